@@ -7,6 +7,8 @@ Breaking one of them reaches a client only in a rare interleaving, but the rule 
 - The state machine applies only entries that the core has released, which are committed and durable, and
   never goes back.
 - A proposal enters the log at most once, because the server does not deduplicate requests.
+- A proposal fails with a definite error only while its member has the only copy: it is queued, or the core
+  has just dropped it. Any other proposal may be in a log or on its way to one.
 - The writes of a state machine take effect only in the term in which they were computed, and only directly
   after the writes from which they were computed.
 - A failed write stops the member or, for a snapshot that is being received, discards it.
@@ -20,20 +22,26 @@ simulated world checks that one task steps the core, and that the event loop nev
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
+from unittest.mock import patch
 
-from tercet.core.command import HEADER, Command
+from tercet.core.command import HEADER, ApplyResult, Command
+from tercet.core.errors import Rejected
 from tercet.core.machine_rows import Position, decode_writes
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, EntryKind, ReadIndex
 from tercet.core.rpc_errors import RpcError
 from tercet.net.node.node import Node
+from tercet.net.node.pending import PendingProposals
 from tercet.net.node.read_index import Done
 
 from ..objects import Component, ObjectId
 from ..violation import Checker, Discrepancy, Violation
+from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 
 __all__ = ["DriverChecker"]
@@ -64,6 +72,7 @@ class _Incarnation:
         self.confirmed_rounds: deque[tuple[int, int]] = deque(maxlen=_CONFIRMED_MAX)  # (context, read index)
         self.released_index = state.applied_index  # the last entry or snapshot that may be applied
         self.applied_index = 0
+        self.dropped: tuple[bytes, ...] = ()  # the proposals that the latest step has dropped
         self.last_writes: Position | None = None  # the last state machine entry that has taken effect
 
 
@@ -104,6 +113,7 @@ class DriverChecker:
                 self._report(name, "fresh read context", detail, _READS)
             member.read_context = event.context
         assert isinstance(effects, Effects)
+        member.dropped = effects.dropped
         if effects.reads:
             member.confirmed_rounds += ((read.context, read.read_index) for read in effects.reads)
         if effects.install is not None:
@@ -111,6 +121,21 @@ class DriverChecker:
         if effects.committed:
             member.released_index = effects.committed[-1].index
             self._check_proposals(name, effects)
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe the results of the proposals of all members while the body runs."""
+        complete = PendingProposals.complete
+
+        def observed_complete(
+            pending: PendingProposals, sequence: int, result: ApplyResult | RpcError
+        ) -> bool:
+            if isinstance(result, Rejected) and sequence in pending:
+                self._check_rejection(pending, sequence, result)
+            return complete(pending, sequence, result)
+
+        with patch.object(PendingProposals, "complete", observed_complete):
+            yield
 
     def _on_start(self, name: str, state: RaftState) -> None:
         self._members[name] = _Incarnation(state, self._node_of(name))
@@ -176,6 +201,23 @@ class DriverChecker:
             if entry.data[0] == Command.MACHINE_WRITES:
                 writes = decode_writes(entry.data[HEADER.size :])
                 self._writes[writes.position] = _CommittedWrites(writes.previous, entry.term, entry.index)
+
+    def _check_rejection(self, pending: PendingProposals, sequence: int, error: Rejected) -> None:
+        """Check that a proposal that fails with a definite error is queued, or has just been dropped."""
+        process = CURRENT_PROCESS.get(None)
+        if process is None or not process.alive:
+            return
+        name = process.host.name
+        member = self._members.get(name)
+        if member is None or member.node is None or member.node._pending is not pending:
+            return
+        queue = member.node._proposals
+        unsent = chain(member.dropped, queue.entries, (change.context for change in queue.changes))
+        if sequence not in map(queue.sequence_of, unsent):
+            detail = f"it failed proposal {sequence} with {error!r}, but had appended or forwarded it"
+            self._report(
+                name, "reject only unsent proposals", detail, ObjectId.component(Component.PROPOSALS)
+            )
 
     def _check_writes(self, name: str, before: Position | None, last: Position) -> None:
         """Check that the writes that a member has applied form a chain, from ``last`` back to ``before``.

@@ -81,6 +81,7 @@ class Checkers:
         self._restart = RestartChecker(sim, cluster, durability, self._replay)
         self._evaluation = EvaluationChecker(sim, self._replay)
         self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
+        self._driver = DriverChecker(sim, node)
         self._holders = LeaseHolderChecker(sim)
         self._shared_limits = SharedLimitsChecker(sim)
         self._pending_work = PendingWorkChecker(sim)
@@ -96,7 +97,7 @@ class Checkers:
             FalseAlarmChecker(node, lambda: cluster().has_other_clients),
             ServingChecker(parts),
             self.rules,
-            DriverChecker(sim, node),
+            self._driver,
             LeaseTimingChecker(expirer),
             ResponseMemoryChecker(lambda: sim.now, lambda name: cluster().servers.get(name)),
         )
@@ -114,8 +115,13 @@ class Checkers:
 
     @contextmanager
     def observing(self) -> Iterator[None]:
-        """Observe all clients. The run must be inside this context manager."""
-        with self._rejections.observing(), self._holders.observing(), self._shared_limits.observing():
+        """Observe all clients and members. The run must be inside this context manager."""
+        with (
+            self._rejections.observing(),
+            self._holders.observing(),
+            self._shared_limits.observing(),
+            self._driver.observing(),
+        ):
             yield
 
     def attach(self, name: str) -> None:

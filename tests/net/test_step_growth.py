@@ -79,7 +79,7 @@ _THREADED = (SimCompute.run.__code__, SimBackend._with_changes.__code__)
 #: The checkers call a member's code too, e.g. to recover a copy of its disk. That work is not the member's,
 #: except in coroutines and in these functions, which stand in for its methods.
 _STAND_INS = re.compile(
-    r"_Observer\.([a-z]|_checked_queries)|DriverChecker\._enqueue|_Leader\._propose_expiry"
+    r"_Observer\.([a-z]|_checked_queries)|DriverChecker\.(_enqueue|observing)|_Leader\._propose_expiry"
 )
 #: These functions resume tasks. The first calls no Trio instruments, so the tracer has to find the steps.
 _SCHEDULERS = ("FastScheduler._step", "unrolled_run")

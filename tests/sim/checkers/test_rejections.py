@@ -1,4 +1,4 @@
-"""A call whose first attempt was applied must not raise ``Rejected`` because its retry is rejected."""
+"""Neither a client nor a member may report a definite error for a write that can take effect."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.state_machines import call_machine
+from tercet.net.node.node import Node
 from tercet.net.statemachine.definition import definition_of
+from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import ClientContext, run_simulation
 
 
@@ -93,3 +95,28 @@ def test_retried_query_is_not_an_effect_of_an_equal_rejected_call(monkeypatch: p
     )
     assert not errors
     assert result.violations == []
+
+
+class _WriteToIsolatedLeader:
+    operations = 0
+
+    async def client(self, context: ClientContext) -> None:
+        async with context.client(0, request_timeout=3.0) as client:
+            await client.get(b"key")
+            await context.world.clock.sleep(1.2)
+            with suppress(TercetError):
+                await client.put(b"key", b"value")
+
+
+@pytest.mark.costly
+def test_definite_error_for_an_appended_proposal_is_detected_although_it_never_commits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Node, "_timeout_error", lambda *_, began: rpc_errors.NOT_PROPOSED)
+    result = run_simulation(
+        1, _WriteToIsolatedLeader(), seconds=3.0, clients=1, knobs={"limits.request_timeout": 1},
+        schedule=(Fault(0, "move-leader", 0, ("n1",)), Fault(1000, "black-hole", 3000, ("n1",))),
+    )  # fmt: skip
+    assert [(violation.property, violation.host) for violation in result.violations] == [
+        ("reject only unsent proposals", "n1")
+    ]
