@@ -5,14 +5,16 @@ is compared periodically, after a start, and in the step that installs a snapsho
 transfer has left in the staging backend show in the next installation.
 
 Two kinds of derived state outlive the state machine that a snapshot replaces. A member may forget tokens, but
-must accept none that the log has invalidated. A watcher must continue where it was. No event
-announces the changes in a snapshot, so the tasks that wait for keys or permissions must be woken.
+must accept none that the log has invalidated. A watcher must continue where it was. No event announces the
+changes in a snapshot, so the member must forget its tokens, and wake the tasks that wait for keys or
+permissions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Final
 
 import trio
@@ -38,6 +40,7 @@ __all__ = ["StateChecker"]
 
 _INTERVAL: Final = 64  # entries between two comparisons of a member
 _CHECKER_WAITER: Final = 0  # a number that ``KeyWaiters`` gives to no task
+_STAND_IN_TOKEN: Final = (b"checker", 0)  # a digest and an index that no entry issues
 _SAME_STATE: Final = "same state at an index"
 _SNAPSHOT: Final = "snapshot equals log"
 
@@ -129,6 +132,7 @@ class StateChecker:
         """Record the watchers' positions at ``revision``, before any service learns of a new snapshot."""
         # Few installations coincide with a waiting Lock call, so the checker stands in for one.
         member.services._key_waiters._waiting[_CHECKER_WAITER] = trio.Event()
+        _add_stand_in_token(member)
         member.positions = {
             watcher: _position(watcher, revision) for watcher in member.services.watch.hub._watchers
         }
@@ -137,12 +141,16 @@ class StateChecker:
         """Check the state after a snapshot, that it has woken all waiters, and that no watcher has moved."""
         services = member.services
         checker_waiter = services._key_waiters._waiting.pop(_CHECKER_WAITER)
+        has_kept_token = _remove_stand_in_token(member)
         if not member.is_alive():
             return
         self._compare(member, _SNAPSHOT)
         if not checker_waiter.is_set():
             detail = "the snapshot does not wake the Lock and Election calls that wait for a key"
             self._report(member, _SNAPSHOT, detail)
+        if has_kept_token:
+            detail = "it keeps the tokens from before the snapshot, which may have invalidated them"
+            self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
         if services._authenticator._last_version != member.node.machine.auth.active_revision:
             detail = "the snapshot does not wake the streams that wait for a change of permissions"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
@@ -159,6 +167,25 @@ def _position(watcher: Watcher, revision: int) -> int:
     if watcher.pending:
         return watcher._pending[0].record.mod_revision
     return watcher.next_revision if watcher.lagging else max(watcher.next_revision, revision + 1)
+
+
+def _add_stand_in_token(member: _Member) -> None:
+    """Give a member a simple token of a user that its new snapshot lacks, as if that user had been deleted.
+
+    Few installations skip an entry that invalidates a real token. Remove this one within the same step.
+    """
+    provider = member.services._authenticator._tokens
+    if isinstance(provider, SimpleProvider):
+        provider._tokens._tokens[_STAND_IN_TOKEN] = ("a deleted user", inf)
+
+
+def _remove_stand_in_token(member: _Member) -> bool:
+    """Undo ``_add_stand_in_token``. Return whether the member's next request would have found the token."""
+    is_accepted = _STAND_IN_TOKEN in _tokens_of(member)._tokens
+    provider = member.services._authenticator._tokens
+    if isinstance(provider, SimpleProvider):
+        provider._tokens._tokens.pop(_STAND_IN_TOKEN, None)
+    return is_accepted
 
 
 def _tokens_of(member: _Member) -> SimpleTokens:

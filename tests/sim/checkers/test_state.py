@@ -26,7 +26,7 @@ from tercet.sim.checkers.state_dump import dump
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.objects import ObjectId
-from tercet.sim.run import ClientContext, run_simulation
+from tercet.sim.run import ClientContext, Result, run_simulation
 
 from tests.support.sim import load
 
@@ -128,6 +128,14 @@ class _MissedChanges:
                     await context.world.clock.sleep(0.05)
 
 
+def _install_snapshot_on_n3(workload: _MissedChanges | load.Load) -> Result:
+    return run_simulation(
+        1, workload, seconds=3.0, clients=1, until=7.0,
+        schedule=(Fault(0, "move-leader", 0, ("n1",)), Fault(1000, "black-hole", 2000, ("n3",))),
+        knobs={"snapshot_count": 5, "snapshot_catchup_entries": 1},
+    )  # fmt: skip
+
+
 def _key_waiters_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyWaiters, "wake_all", lambda _: None)
 
@@ -137,7 +145,6 @@ def _key_waiters_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     (_key_waiters_sleep, "does not wake the Lock and Election calls"),
     (_new_state_is_not_saved, "puts is absent on n3"),
     (_rows_of_an_abandoned_transfer_remain, "the group of rows 'old'"),
-    (_tokens_survive, "accepts the token of 'root'"),
     (_watchers_skip_the_snapshot, "a watch of b'key' continues at revision"),
 ])  # fmt: skip
 def test_installed_snapshot_is_compared_with_the_log(
@@ -145,14 +152,24 @@ def test_installed_snapshot_is_compared_with_the_log(
 ) -> None:
     plant(monkeypatch)
     monkeypatch.setattr(RestartChecker, "_check", lambda *_: None)  # it would see the first two on the disk
-    result = run_simulation(
-        1, _MissedChanges(), seconds=3.0, clients=1, until=7.0,
-        schedule=(Fault(0, "move-leader", 0, ("n1",)), Fault(1000, "black-hole", 2000, ("n3",))),
-        knobs={"snapshot_count": 5, "snapshot_catchup_entries": 1},
-    )  # fmt: skip
-    (found,) = result.violations
+    (found,) = _install_snapshot_on_n3(_MissedChanges()).violations
     assert (found.property, found.host) == ("snapshot equals log", "n3")
     assert words in found.detail
+
+
+@pytest.mark.costly
+def test_token_that_a_skipped_entry_has_invalidated_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    _tokens_survive(monkeypatch)
+    violations = _install_snapshot_on_n3(_MissedChanges()).violations
+    assert any("accepts the token of 'root'" in violation.detail for violation in violations)
+
+
+@pytest.mark.costly
+def test_snapshot_that_keeps_tokens_is_detected_without_a_login(monkeypatch: pytest.MonkeyPatch) -> None:
+    _tokens_survive(monkeypatch)
+    (violation,) = _install_snapshot_on_n3(load.Load()).violations
+    assert (violation.property, violation.host) == ("snapshot equals log", "n3")
+    assert "keeps the tokens from before the snapshot" in violation.detail
 
 
 def test_dump_shows_a_stale_permission_cache() -> None:
