@@ -2,6 +2,7 @@
 
 - The leader's rows at the end of an entry equal those of a replay of the log, if the entry takes effect.
 - What the leader has derived from its rows equals what a new leader would derive from them.
+- A retry of a command would get the outcome that its own session has stored, whichever retry preceded it.
 - No result leaves before the writes that it read are applied, and a query reads only applied rows.
 
 The checker wraps methods of each member's objects, and does not change what they do.
@@ -10,7 +11,9 @@ The checker wraps methods of each member's objects, and does not change what the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from copy import copy
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from tercet.core.group import Group
@@ -23,7 +26,7 @@ from tercet.net.statemachine.evaluator.evaluator import Evaluator
 from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.requests import Response
 from tercet.net.statemachine.schema import stored_schemas
-from tercet.net.statemachine.sessions import Sessions
+from tercet.net.statemachine.sessions import DROPPED, Sessions
 
 from ..objects import Component, ObjectId
 from ..violation import Checker, Discrepancy, Violation
@@ -36,15 +39,21 @@ __all__ = ["EvaluationChecker"]
 
 _EQUAL: Final = "evaluation equals application"
 _APPLIED_FIRST: Final = "result after apply"
+_STORED_OUTCOME: Final = "retry gets its stored outcome"
 _ROWS_PER_ENTRY: Final = 100  # with more rows, entries are skipped so that this is the average cost
 _DERIVED_EVERY: Final = 16  # entries
+_RETRIED_SESSIONS: Final = 4  # of each user, after each entry
 _ROWS: Final = (".custom", ".groups")  # where a ``Machine`` has the rows
 
 
 class EvaluationChecker:
-    """``violation`` is the first violation. It is final after ``Replay.run`` and ``finish``."""
+    """``violation`` is the first violation. It is final after ``Replay.run`` and ``finish``.
 
-    def __init__(self, sim: SimWorld, replay: Replay) -> None:
+    Args:
+        hypothetical: Whether to check retries that the run does not have.
+    """
+
+    def __init__(self, sim: SimWorld, replay: Replay, *, hypothetical: bool = True) -> None:
         """Subscribe to ``replay``, which compares the recorded rows after the run."""
         self.violation: Violation | None = None
         #: The state machine, method and arguments of the successful calls in each entry.
@@ -54,6 +63,7 @@ class EvaluationChecker:
         #: For each entry on which a sent result depends, until its replay: the first sender and the time.
         self.results_sent: dict[Position, tuple[str, float]] = {}
         self.sim = sim
+        self.hypothetical = hypothetical
         self._replay = replay
         replay.on_applied.append(self._on_replayed)
 
@@ -65,10 +75,14 @@ class EvaluationChecker:
         _wrap(machines._leader, "_finish", observer.finish)
         _wrap(machines._queries, "_evaluate", observer.run_queries)
 
-    def report(self, name: str, seconds: float, rule: str, discrepancy: Discrepancy) -> None:
+    def report(
+        self, name: str, seconds: float, rule: str, discrepancy: Discrepancy, *, is_hypothetical: bool = False
+    ) -> None:
         """Record a violation, unless there is one already."""
         discrepancy = discrepancy.with_objects(ObjectId.component(Component.MACHINES))
-        self.violation = self.violation or discrepancy.violation(Checker.DRIVER, rule, name, seconds)
+        self.violation = self.violation or discrepancy.violation(
+            Checker.DRIVER, rule, name, seconds, is_hypothetical=is_hypothetical
+        )
 
     def machines_in(self, position: Position) -> tuple[ObjectId, ...]:
         """Return the state machines with a successful call in an entry."""
@@ -150,7 +164,30 @@ class _Observer:
         _term, number = writes.position
         if number % _DERIVED_EVERY == 0 and not evaluator.lifecycle.has_changed_schemas:
             self._compare_derived(evaluator)
+        if checker.hypothetical and evaluator._sessions is not None:
+            self._check_retries(evaluator._sessions)
         return writes
+
+    def _check_retries(self, sessions: Sessions) -> None:
+        """Check the outcomes that the most recently used sessions would get for their last commands.
+
+        Real retries of several sessions rarely follow each other, so they rarely show a wrong cache.
+        """
+        trial = copy(sessions)  # the leader's own cache decides the size of its entries, and must not change
+        for session_key, sequence, row_key in _last_commands(sessions):
+            row = sessions._load_results(row_key)
+            stored = DROPPED if row.outcomes is None else row.outcomes[row.sequences.index(sequence)]
+            outcome, _decoded_bytes = trial.stored_outcome(row_key, sequence)
+            if outcome != stored:
+                detail = (
+                    f"a retry of command {sequence} of session {session_key.decode()} "
+                    f"would get {outcome!r:.100} instead of {stored!r:.100}"
+                )
+                checker = self._checker
+                discrepancy = Discrepancy(detail, ())
+                checker.report(
+                    self._name, checker.sim.now, _STORED_OUTCOME, discrepancy, is_hypothetical=True
+                )
 
     def _compare_derived(self, evaluator: Evaluator) -> None:
         """Check that what the leader has derived from its rows equals what a new leader would derive."""
@@ -208,6 +245,15 @@ def _successful_calls(progress: Progress) -> Iterator[tuple[str, str, str]]:
         for arguments, outcome in zip(calls.arguments, outcomes, strict=False):
             if isinstance(outcome, bytes):
                 yield calls.machine, calls.method, arguments
+
+
+def _last_commands(sessions: Sessions) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yield the key of each recently used session, the number of its last command, and that one's row key."""
+    for user in sessions._users.values():
+        for session in islice(reversed(user.sessions.values()), _RETRIED_SESSIONS):
+            if session.row_by_sequence:
+                sequence = next(reversed(session.row_by_sequence))
+                yield session.key, sequence, session.row_by_sequence[sequence]
 
 
 def _machines_of(progress: Progress) -> tuple[ObjectId, ...]:

@@ -79,7 +79,7 @@ class Checkers:
         self.rules = RuleChecker(sim.seed, probes=probes and hypothetical)
         self._state = StateChecker(sim, self._replay)
         self._restart = RestartChecker(sim, cluster, durability, self._replay)
-        self._evaluation = EvaluationChecker(sim, self._replay)
+        self._evaluation = EvaluationChecker(sim, self._replay, hypothetical=hypothetical)
         self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
         self._driver = DriverChecker(sim, node)
         self._holders = LeaseHolderChecker(sim)

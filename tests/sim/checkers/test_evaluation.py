@@ -14,10 +14,12 @@ from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.jepsen_like.workloads.features.machines.exactly_once import Meter
 from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.sessions import Sessions, _Session
 from tercet.sim.run import ClientContext, run_simulation
 
 _delete_oldest_results = Sessions._delete_oldest_results
+_stored_outcome = Sessions.stored_outcome
 
 
 class _Calls:
@@ -53,3 +55,28 @@ def test_planted_evaluation_bug_is_detected(
             1, _Calls(), nodes=1, clients=1, seconds=0.5, schedule=(), knobs={}, options=options
         )
     assert [one.property for one in result.violations] == [rule]
+
+
+class _OneCall:
+    operations = 0
+
+    async def client(self, context: ClientContext) -> None:
+        async with context.client() as client:
+            await call_machine(client, Meter.add, (0, context.number, 0.0, False), {})
+
+
+def _outcome_from_any_cached_row(self: Sessions, key: bytes, sequence: int) -> tuple[bytes | Failure, int]:
+    if sequence in self._cached_outcomes:
+        return self._cached_outcomes[sequence], 0
+    return _stored_outcome(self, key, sequence)
+
+
+def test_cache_that_confuses_sessions_is_detected_without_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Sessions, "stored_outcome", _outcome_from_any_cached_row)
+    options = {"machines": (definition_of(Meter),)}
+    result = run_simulation(
+        1, _OneCall(), nodes=1, clients=2, seconds=0.5, schedule=(), knobs={}, options=options
+    )
+    (violation,) = result.violations
+    assert violation.property == "retry gets its stored outcome"
+    assert violation.is_hypothetical
