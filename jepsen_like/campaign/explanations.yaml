@@ -105,6 +105,12 @@ properties:
   definite rejection:
     - A rejected call took effect
     - A call that raised Rejected must never take effect, whichever of its attempts were lost.
+  reject only unsent proposals:
+    - A member rejected a proposal that may still take effect
+    - A definite error is correct only while no log can have the proposal. Otherwise its outcome is unknown.
+  retry gets its stored outcome:
+    - A retry would get another outcome than its first attempt
+    - A retried command must get the outcome that its own session has stored.
   TTL counts from the request:
     - A client relied on a lease for too long
     - The server may start a TTL as soon as the request arrives, so the client must count it from before the request.
