@@ -203,6 +203,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "sim.world.backend.FRAGMENTED_PERCENT": (30, 100),
     "net.storage.committer._QUIET_BYTES": (1_000,),
     "net.storage.committer.SNAPSHOT_RETENTION_BYTES": (1 << 20,),
+    "sim.world.probe.COMMITTER_PAUSE_MS": (2, 10),
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
