@@ -96,7 +96,6 @@ class _RunOptions(msgspec.Struct, frozen=True):
     check_determinism: bool
     minutes: float | None
     fail_fast: bool
-    guided: bool
     coverage: bool
     ignore_progress: bool
     shrink_first: int
@@ -117,10 +116,10 @@ class _RunOptions(msgspec.Struct, frozen=True):
                 BranchTracer()
             if self.dask_scheduler and (self.against or self.endpoints):
                 raise ValueError("--dask-scheduler supports only simulated runs")
-            if self.changed and not self.is_guided:
+            if self.changed and (self.workload or self.nodes or self.seconds or not self.is_designed):
                 raise ValueError(
                     "--changed selects stored plans, so it cannot be combined with --faults, --workload, "
-                    "--nodes, --seconds, --against, --endpoints or --no-guided"
+                    "--nodes, --seconds, --against or --endpoints"
                 )
             if self.endpoints:
                 require_observable(self.plan(0))
@@ -143,11 +142,6 @@ class _RunOptions(msgspec.Struct, frozen=True):
     def is_designed(self) -> bool:
         """Whether the options leave the faults of simulated runs with built-in workloads to the design."""
         return self.faults == "all" and not (self.against or self.endpoints or self.workload.endswith(".py"))
-
-    @property
-    def is_guided(self) -> bool:
-        """Whether the campaign uses the corpus, whose plans have their own workloads, sizes and durations."""
-        return self.guided and self.is_designed and not (self.workload or self.nodes or self.seconds)
 
     def plan(self, seed: int) -> Plan:
         """Return a plan that leaves to the seed whatever the options leave open."""
@@ -172,9 +166,9 @@ class _RunOptions(msgspec.Struct, frozen=True):
             plan_of = Design(self.plan(0), sizes=sizes, seconds=self.seconds).plan
             if not self.workload and self.seconds is None:  # a lasting fault determines both
                 plan_of = with_lasting_faults(plan_of, self.plan(0), sizes)
-        if self.is_guided:
+        if self.changed:
             corpus = load_corpus()
-            order = _announce_change(self.changed, corpus).order() if self.changed else None
+            order = _announce_change(self.changed, corpus).order()
             plan_of = with_guided_runs(plan_of, self.plan(0), corpus.plans, order)
         return map(plan_of, seeds)
 
@@ -264,9 +258,6 @@ def _nodes(text: str) -> list[int]:
 )
 @click.option("--minutes", type=click.FloatRange(min=0.0), help="Stop after this many minutes.")
 @click.option("--fail-fast", is_flag=True, help="Stop at the first failure.")
-@click.option("--guided/--no-guided", default=True, show_default=True,
-              help="Repeat and mutate stored plans that reach rare code. --faults, --workload, --nodes and "
-              "--seconds turn this off.")  # fmt: skip
 @click.option("--coverage", is_flag=True,
               help="Report the branch coverage of core and net. Up to 3 times slower.")  # fmt: skip
 @click.option("--ignore-progress", is_flag=True,

@@ -1,10 +1,10 @@
 """The corpus: stored plans that together take every branch that a long campaign has taken.
 
-A short campaign would take only the common branches of ``core`` and ``net``. With the corpus, it begins where
-the long one ended (``guided``). ``make corpus`` renews the file (``corpus_search``).
+``--changed`` begins with those that reach the changed lines (``changed``). ``make corpus`` renews the file
+(``corpus_search``).
 
-The file also records which plans reach which lines, for ``--changed``. Lines count from the start of their
-function, so that the record survives changes to other functions. An outdated corpus only guides less well.
+The file records which plans reach which lines. Lines count from the start of their function, so that the
+record survives changes to other functions. An outdated corpus only guides less well.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """``make corpus``: run a long campaign that records branches, and store a small set of plans that takes all.
 
-The search runs the stored plans, and then plans of the covering design and mutations of the runs that took
-the rarest branches. It needs Python 3.14, whose ``sys.monitoring`` reports each direction of a branch once
-per run, at almost no cost. coverage.py does not tell the operands of ``and`` and ``or`` apart, and a bug is
-often one missing operand. A plan has the same order of events on every Python version.
+The search runs the stored plans, and then new ones of a default campaign. It needs Python 3.14, whose
+``sys.monitoring`` reports each direction of a branch once per run, at almost no cost. coverage.py does not
+tell the operands of ``and`` and ``or`` apart, and a bug is often one missing operand. A plan has the same
+order of events on every Python version.
 """
 
 from __future__ import annotations
@@ -11,9 +11,8 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache
-from itertools import chain
 from pathlib import Path
 from random import SystemRandom
 from time import process_time
@@ -24,14 +23,12 @@ import click
 import msgspec
 
 from tercet.net.common.command_hints import command
-from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.knobs import require_knobs
 from tercet.sim.process_pool import parallel_map
 
 from .branch_coverage import source_root
 from .corpus import CORPUS_FILE, Corpus, Reach, function_at, functions_of, load_corpus
 from .design import Design, with_lasting_faults
-from .guided import mutated
 from .lasting import MEMBERS_MIN
 from .plan import Plan, resolve_plan, run_plan
 
@@ -41,7 +38,6 @@ __all__ = ["Branch", "TracedRun", "build_corpus", "select_runs"]
 Branch: TypeAlias = tuple[str, int, int, int]
 
 _PYTHON_MIN: Final = (3, 14)
-_UNGUIDED_RUNS: Final = 100  # before that many runs, most branches look rare
 
 
 class TracedRun(NamedTuple):
@@ -117,35 +113,6 @@ def _trace(plan: Plan) -> TracedRun:
     return TracedRun(outcome.plan, cpu_seconds, tuple(set(tracer.branches())), failure)
 
 
-class _Search:
-    """The valid runs so far, and the plans that follow from them."""
-
-    def __init__(self) -> None:
-        self.runs: list[TracedRun] = []
-        #: The positions in ``runs`` of those that took each branch.
-        self.takers: defaultdict[Branch, list[int]] = defaultdict(list)
-        self._shared: dict[Branch, Branch] = {}  # a copy for each run would take gigabytes
-
-    def add(self, run: TracedRun) -> None:
-        run = run._replace(branches=tuple(self._shared.setdefault(branch, branch) for branch in run.branches))
-        for branch in run.branches:
-            self.takers[branch].append(len(self.runs))
-        self.runs.append(run)
-
-    def plans(self, seeds: Iterable[int]) -> Iterator[Plan]:
-        """Yield a plan for each seed. Every other one mutates a run that has taken rare branches."""
-        template = Plan(seed=0)
-        plan_of = with_lasting_faults(Design(template).plan, template)
-        for seed in seeds:
-            if len(self.runs) < _UNGUIDED_RUNS or seed % 2:
-                yield plan_of(seed)
-                continue
-            takers = list(self.takers.values())
-            rng = stream(seed, "corpus")
-            [rare] = rng.choices(takers, [1 / len(positions) ** 2 for positions in takers])
-            yield mutated(self.runs[rng.choice(rare)].plan, seed)
-
-
 def select_runs(runs: Sequence[TracedRun]) -> list[TracedRun]:
     """Return few runs that take all branches of ``runs``, by the greedy algorithm for weighted set cover.
 
@@ -215,32 +182,36 @@ def _report_failure(run: TracedRun) -> None:
 @click.option(
     "--runs",
     type=click.IntRange(min=0),
-    default=500,
+    default=200,
     show_default=True,
     help="New runs, of about 4 CPU seconds each. With 0, only record what the stored plans reach now.",
 )
 @click.option("--jobs", type=click.IntRange(1, 256), default=2, show_default=True, help="Worker processes.")
 def main(runs: int, jobs: int) -> None:
-    """Renew the corpus of the default campaign. The exit code is 1 if a run was not valid."""
+    """Renew the stored plans that --changed selects from. The exit code is 1 if a run was not valid."""
     if sys.version_info[:2] < _PYTHON_MIN:
         raise click.UsageError("the search needs Python 3.14 or later; `make corpus` installs it")
-    search = _Search()
     stored = list(_usable_plans())
     first_seed = SystemRandom().getrandbits(32)
-    total = len(stored) + runs
-    plans = chain(stored, search.plans(range(first_seed, first_seed + runs)))
+    template = Plan(seed=0)
+    plan_of = with_lasting_faults(Design(template).plan, template)
+    plans = [*stored, *map(plan_of, range(first_seed, first_seed + runs))]
+
+    valid_runs = []
+    branches: dict[Branch, Branch] = {}  # the runs share these objects; copies would take gigabytes
     for number, run in enumerate(parallel_map(_trace, plans, jobs), 1):
         if run.failure:
             _report_failure(run)
         else:
-            search.add(run)
-        click.echo(f"{number}/{total} runs, {len(search.takers)} branches", err=True)
+            shared = tuple(branches.setdefault(branch, branch) for branch in run.branches)
+            valid_runs.append(run._replace(branches=shared))
+        click.echo(f"{number}/{len(plans)} runs, {len(branches)} branches", err=True)
 
-    selected = select_runs(search.runs)
+    selected = select_runs(valid_runs)
     CORPUS_FILE.write_bytes(build_corpus(selected).encode())
     cpu_seconds = sum(run.cpu_seconds for run in selected)
-    click.echo(f"{len(selected)} plans take {len(search.takers)} branches in {cpu_seconds:.0f} CPU s")
-    sys.exit(0 if len(search.runs) == total else 1)
+    click.echo(f"{len(selected)} plans take {len(branches)} branches in {cpu_seconds:.0f} CPU s")
+    sys.exit(0 if len(valid_runs) == len(plans) else 1)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Guided runs: repeat and mutate the plans of the corpus (``corpus``).
+"""Guided runs, which ``--changed`` uses: repeat and mutate the plans of the corpus (``corpus``).
 
-A rare branch usually needs an exact order of events, which another seed loses. So a guided run keeps the seed
-of its stored plan. The first use of a plan repeats it. Every later use keeps its faults up to a random time,
-and changes the rest. Until then, the run is the same as the stored one. Half of these mutations take a new
-seed instead, because the seed also selects the clients' requests and the members' settings.
+A rare branch usually needs an exact order of events, which another seed loses. So the first use of a stored
+plan repeats it with its own seed. Every later use keeps its faults up to a random time, and changes the rest.
+Half of these mutations keep the seed, and are the same as the stored run until then. The others take a new
+one, because the seed also selects the clients' requests and the members' settings.
 
 The plans do not depend on results, so a campaign is the same for any number of processes.
 """
@@ -11,7 +11,7 @@ The plans do not depend on results, so a campaign is the same for any number of 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,32 +21,31 @@ from tercet.sim.engine.seeds import stream
 from .design import random_phase
 from .plan import Plan, without_impossible_faults
 
-__all__ = ["PERIOD", "mutated", "with_guided_runs"]
+__all__ = ["UNGUIDED_EVERY", "mutated", "with_guided_runs"]
 
-#: One in this many runs is of the rarer kind: first a new plan, and after the corpus a guided one.
-PERIOD: Final = 4
+#: One in this many runs is not guided, in case the corpus is outdated.
+UNGUIDED_EVERY: Final = 4
 _NEW_SEED_FRACTION: Final = 0.5  # of the mutations
 _SHIFT_MS: Final = 700  # the most that a mutation moves a fault
 
 
 def with_guided_runs(
-    plan_of: Callable[[int], Plan], template: Plan, corpus: Sequence[Plan], order: Iterable[int] | None = None
+    plan_of: Callable[[int], Plan], template: Plan, corpus: Sequence[Plan], order: Iterable[int]
 ) -> Callable[[int], Plan]:
-    """Return a function like ``plan_of`` that gives some seeds a guided run instead.
+    """Return a function like ``plan_of`` that gives most seeds a guided run instead.
 
     Args:
         template: Supplies the planted bug and the user's options for the checkers.
-        corpus: The stored plans. At first most runs are guided, until there were as many as stored plans.
-        order: Endless. For each guided run, the position of its plan in ``corpus``. None takes
-            them in turn.
+        corpus: The stored plans.
+        order: Endless. For each guided run, the position of its plan in ``corpus``.
     """
-    is_guided = _turns(len(corpus))
-    positions = itertools.cycle(range(len(corpus))) if order is None else iter(order)
+    run_numbers = itertools.count(1)
+    positions = iter(order)
     repeated: set[int] = set()
 
     def plan(seed: int) -> Plan:
         """Return the next plan of the campaign, under this seed."""
-        if not next(is_guided):
+        if next(run_numbers) % UNGUIDED_EVERY == 0:
             return plan_of(seed)
         position = next(positions)
         stored = replace(
@@ -58,16 +57,6 @@ def with_guided_runs(
         return replace(stored, seed=seed, corpus_seed=stored.random_seed)
 
     return plan
-
-
-def _turns(corpus_size: int) -> Iterator[bool]:
-    """Yield for each run of a campaign whether it is guided."""
-    guided_runs = 0
-    for number in itertools.count(1):
-        is_rare_turn = number % PERIOD == 0
-        is_guided = not is_rare_turn if guided_runs < corpus_size else is_rare_turn
-        guided_runs += is_guided
-        yield is_guided
 
 
 def mutated(plan: Plan, seed: int) -> Plan:

@@ -400,8 +400,7 @@ def campaigns_phrases() -> list[str]:
         f"for {design._EVENT_RUN_MS / 1000:g} seconds",
         f"{design._RUNBOOK_FRACTION:.0%} of the design's runs",
         f"Each of {len(mixed_settings.SHARED_LIMITS)} limits",
-        f"one run in {guided.PERIOD} is new",
-        f"one run in {guided.PERIOD} is a mutation",
+        f"One run in {guided.UNGUIDED_EVERY} is a new",
         f"computes for {run.STEP_CPU_SECONDS:g} CPU seconds",
     ]
 

@@ -16,7 +16,7 @@ from tercet.jepsen_like.campaign.branch_coverage import source_root
 from tercet.jepsen_like.campaign.changed import Change, changed_lines
 from tercet.jepsen_like.campaign.corpus import Corpus, Reach, functions_of, load_corpus
 from tercet.jepsen_like.campaign.corpus_search import TracedRun, build_corpus, select_runs
-from tercet.jepsen_like.campaign.guided import PERIOD, mutated, with_guided_runs
+from tercet.jepsen_like.campaign.guided import UNGUIDED_EVERY, mutated, with_guided_runs
 from tercet.jepsen_like.campaign.plan import Plan, resolve_plan, run_plan
 from tercet.jepsen_like.campaign.store import load_run
 from tercet.jepsen_like.campaign_command import campaign
@@ -38,6 +38,16 @@ def sample_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / PATH).write_text(SAMPLE)
     for module in ("changed", "corpus_search"):
         monkeypatch.setattr(f"tercet.jepsen_like.campaign.{module}.source_root", lambda: tmp_path)
+
+
+def commit_files(*names: str) -> None:
+    """Create a repository in the current directory, with four lines in each of these files."""
+    for name in names:
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(f"a\nb\nc\n{name}\n")
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
+    for command in (["init"], ["add", "."], ["commit", "-m", "first"], ["config", "diff.noprefix", "true"]):
+        subprocess.run([*git, *command], check=True, capture_output=True)
 
 
 def first_positions(change: Change, count: int) -> list[int]:
@@ -77,11 +87,11 @@ def test_campaign_first_repeats_the_corpus_and_then_mutates_it() -> None:
         asked.append(seed)
         return Plan(seed=seed)
 
-    plan_of = with_guided_runs(new_plan, template, corpus)
-    plans = [plan_of(seed) for seed in range(1, 4 * PERIOD + 1)]
-    assert [plan.seed for plan in plans] == list(range(1, 4 * PERIOD + 1))
+    plan_of = with_guided_runs(new_plan, template, corpus, itertools.cycle(range(len(corpus))))
+    plans = [plan_of(seed) for seed in range(1, 3 * UNGUIDED_EVERY + 1)]
+    assert [plan.seed for plan in plans] == list(range(1, 3 * UNGUIDED_EVERY + 1))
     guided = {plan.seed: plan for plan in plans if plan.workloads}
-    assert list(guided) == [1, 2, 3, 5, 6, 7, 8, 12, 16]
+    assert list(guided) == [1, 2, 3, 5, 6, 7, 9, 10, 11]
     assert sorted([*asked, *guided]) == [plan.seed for plan in plans], "no turn of the design is lost"
     assert [plan.pause_ms for plan in guided.values()] == [*range(100, 106), 100, 101, 102]
     assert [plan.corpus_seed for plan in guided.values()][:6] == list(range(100, 106))
@@ -92,7 +102,7 @@ def test_campaign_first_repeats_the_corpus_and_then_mutates_it() -> None:
 @pytest.mark.costly
 def test_repeated_plan_has_the_digest_of_the_stored_one() -> None:
     stored = replace(SMALL_PLAN, mixed_settings=True)
-    plan = with_guided_runs(lambda seed: Plan(seed=seed), Plan(seed=0), [stored])(77)
+    plan = with_guided_runs(lambda seed: Plan(seed=seed), Plan(seed=0), [stored], [0])(77)
     outcome, _ = run_plan(plan)
     assert outcome.seed == 77
     assert outcome.digest == run_plan(stored)[0].digest
@@ -124,10 +134,14 @@ def test_mutations_of_stored_plans_can_run_and_differ() -> None:
 
 
 @pytest.mark.costly
-def test_default_campaign_saves_and_replays_a_guided_run(tmp_path: Path) -> None:
-    options = "--seeds 9 --mutation ack-before-fsync --shrink 0 --json --folder"
+def test_campaign_saves_and_replays_a_guided_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    commit_files("core/edited.py")
+    Path("core/edited.py").write_text("")
+    options = "--changed HEAD --seeds 9 --mutation ack-before-fsync --shrink 0 --json --folder"
     invoked = CliRunner().invoke(campaign, ["run", *options.split(), str(tmp_path)])
     assert invoked.exit_code == 1, invoked.output
+    assert "changed in core and net since HEAD: 1 file, 0 functions" in invoked.stderr
     assert json.loads(invoked.stdout.splitlines()[-1])["summary"]["failing"] == [9]
     stored = tmp_path / "hypothetical" / "seed-9"
     assert load_run(stored).outcome.plan.corpus_seed == load_corpus().plans[0].random_seed
@@ -161,12 +175,7 @@ def test_change_that_no_plan_reaches_keeps_the_order_of_the_corpus() -> None:
 
 def test_changed_lines_come_from_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in ("core/edited.py", "net/shortened.py", "net/deleted.py", "net/same.py", "sim/other.py"):
-        Path(name).parent.mkdir(exist_ok=True)
-        Path(name).write_text(f"a\nb\nc\n{name}\n")
-    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
-    for command in (["init"], ["add", "."], ["commit", "-m", "first"], ["config", "diff.noprefix", "true"]):
-        subprocess.run([*git, *command], check=True, capture_output=True)
+    commit_files("core/edited.py", "net/shortened.py", "net/deleted.py", "net/same.py", "sim/other.py")
     Path("core/edited.py").write_text("A\nb\nc\nd\ne\ncore/edited.py\n")
     Path("net/shortened.py").write_text("a\nb\nnet/shortened.py\n")
     Path("net/deleted.py").unlink()
@@ -178,7 +187,7 @@ def test_changed_lines_come_from_git(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert "git cannot compare with 'no-such-branch'" in unknown.output
 
 
-@pytest.mark.parametrize("option", ["--faults crash", "--nodes 3", "--workload txn", "--no-guided"])
+@pytest.mark.parametrize("option", ["--faults crash", "--nodes 3", "--workload txn", "--seconds 3"])
 def test_changed_needs_the_corpus(option: str) -> None:
     invoked = CliRunner().invoke(campaign, ["run", "--changed", "HEAD", *option.split()])
     assert invoked.exit_code == 2

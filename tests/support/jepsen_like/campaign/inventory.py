@@ -22,9 +22,7 @@ from unittest.mock import patch
 
 import tercet
 from tercet.core.wire.services import METHODS
-from tercet.jepsen_like.campaign.corpus import load_corpus
 from tercet.jepsen_like.campaign.design import COVERING_RUNS, Design, with_lasting_faults
-from tercet.jepsen_like.campaign.guided import with_guided_runs
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.net.config import MemberConfig
 from tercet.net.flags.flag_table import FLAGS, TABLE, Effect
@@ -124,7 +122,6 @@ def main() -> None:
     runs = int(sys.argv[1]) if sys.argv[1:] else COVERING_RUNS
     template = Plan(seed=0)
     plan_of = with_lasting_faults(Design(template).plan, template)
-    plan_of = with_guided_runs(plan_of, template, load_corpus().plans)
     with recording() as exercised:
         for seed in range(1, runs + 1):
             outcome, _ = run_plan(plan_of(seed))
