@@ -57,7 +57,7 @@ def test_every_limit_meets_every_workload() -> None:
 
 def test_state_machine_workload_makes_its_final_iteration_after_a_full_database() -> None:
     brief = replace(_FULL, pacing=Pacing(brief=("machines", "lock")))
-    assert with_limits(brief, ()).pacing.brief == ("lock",)
+    assert with_limits(brief).pacing.brief == ("lock",)
 
 
 @pytest.mark.costly
