@@ -45,8 +45,8 @@ class DiskThreads:
             await trio.lowlevel.wait_task_rescheduled(_deny_abort)
         self._busy += 1
         resume_caller = partial(_reschedule, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
-        self.start(job, resume_caller)
         try:
+            self.start(job, resume_caller)
             result: T = await trio.lowlevel.wait_task_rescheduled(_deny_abort)
         finally:
             self._busy -= 1

@@ -94,3 +94,16 @@ def test_pool_is_reusable_across_trio_runs() -> None:
     threads = DiskThreads(1)
     assert trio.run(threads.run, lambda: 1) == 1
     assert trio.run(threads.run, lambda: 2) == 2
+
+
+async def test_failure_to_start_a_thread_frees_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    threads = DiskThreads(1)
+    with monkeypatch.context() as patches:
+        patches.setattr(threading.Thread, "start", fail)
+        with pytest.raises(RuntimeError, match="new thread"):
+            await threads.run(int)
+    assert threads._busy == 0  # otherwise the next job would wait forever, and could not be cancelled
+    assert await threads.run(lambda: 7) == 7
