@@ -30,6 +30,7 @@ def with_applied_changes(history: History, records: Iterable[Record], end: int) 
     previous_revision = None
     for revision, group in groupby(records, key=lambda record: record.mod_revision):
         changes = list(group)
+        # A change without its value cannot become an event. Omit the revision, which also ends the span.
         if any(change.data is None for change in changes):
             continue
         if previous_revision != revision - 1:

@@ -80,16 +80,20 @@ def check_retention(history: History) -> Verdict:
         call for call in history.operations if call.f.startswith(_PREFIX) and call.returned is not None
     ]
     for position, operation in enumerate(operations):
+        # A get has the revision that it reads as its value, and the note "compacted" has the compaction
+        # revision that a member has reported.
         revision = operation.value
         assert operation.returned is not None
-        oldest = highest_compacted(compactions, operation.returned)
+        oldest_retained = highest_compacted(compactions, operation.returned)
         if not isinstance(revision, int):
             continue
         is_rejected_read = operation.f.endswith(_GET) and operation.error == rpc_errors.COMPACTED.message
-        is_wrongly_rejected = is_rejected_read and revision >= oldest
-        is_compacted_too_far = operation.f.endswith(_COMPACTED) and revision > oldest
+        is_wrongly_rejected = is_rejected_read and revision >= oldest_retained
+        is_compacted_too_far = operation.f.endswith(_COMPACTED) and revision > oldest_retained
         if is_wrongly_rejected or is_compacted_too_far:
-            reason = f"revision {revision} was compacted, but revisions from {oldest} on must be retained"
+            reason = (
+                f"revision {revision} was compacted, but revisions from {oldest_retained} on must be retained"
+            )
             return Verdict(
                 verdict="invalid",
                 checker="auto-compaction",

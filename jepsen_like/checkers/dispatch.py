@@ -59,6 +59,9 @@ def check_history(
 ) -> Verdict:
     """Check a history. If ``model`` is None, use the model in its header.
 
+    With feature workloads, the main operations, the features and the retention are checked separately. The
+    first invalid verdict is returned. Without one, the result is unknown if either of the first two is.
+
     Raises:
         ValueError: The model is unknown or does not support an operation.
     """
@@ -94,15 +97,18 @@ def _check_main(history: History, model: str | None, limits: Limits | None, *, c
 
 
 def _check_etcd(history: History, limits: Limits | None) -> Verdict:
-    """Check the key-value operations, then check watches, errors, hashes and leases against the result."""
+    """Check the key-value operations, then check watches, errors, hashes and leases against the result.
+
+    Return the first invalid verdict, or else the first unknown one.
+    """
     key_values = examine(history, limits)
     if key_values.verdict.verdict != "valid" or key_values.evidence is None:
         return key_values.verdict
-    others = [check_watches(history, key_values), check_errors(history), check_hashes(history)]
+    dependent_verdicts = [check_watches(history, key_values), check_errors(history), check_hashes(history)]
     if any(operation.f == "grant" for operation in history.operations):
-        others.append(check_leases(history))
+        dependent_verdicts.append(check_leases(history))
     for status in ("invalid", "unknown"):
-        for verdict in others:
+        for verdict in dependent_verdicts:
             if verdict.verdict == status:
                 return verdict
     return key_values.verdict

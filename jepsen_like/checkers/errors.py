@@ -132,6 +132,7 @@ class _ErrorChecker:
             return any(request.keep for request in requests)
         if operation.error == _NO_LEASE:
             return any(request.lease for request in requests)
+        # The other ``KEY_ERRORS`` reject a malformed request, and the checker assumes that there is none.
         return False
 
     def _check_compaction(self, operation: Operation) -> str:
@@ -139,7 +140,8 @@ class _ErrorChecker:
         at = operation.at
         returned = operation.returned
         assert returned is not None
-        others = [
+        # A compaction cannot justify its own rejection.
+        other_compactions = [
             (time, revision)
             for time, revision in self.requested_compactions
             if (time, revision) != (operation.invoke, at)
@@ -150,7 +152,7 @@ class _ErrorChecker:
                 return f"compacted future revision {at} at current revision {operation.result.revision}"
             if at <= highest_compacted(self.acknowledged_compactions, operation.invoke):
                 return f"succeeded at revision {at}, which was already compacted"
-        elif operation.error == _COMPACTED and at > highest_compacted(others, returned):
+        elif operation.error == _COMPACTED and at > highest_compacted(other_compactions, returned):
             return f"was rejected as already compacted at revision {at}, but no earlier compaction covers it"
         elif operation.error == _FUTURE and at <= self.highest_seen(operation.invoke):
             return f"was rejected as a future revision, but revision {at} existed"

@@ -64,7 +64,11 @@ def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
 
 
 def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
-    """Like ``check_etcd``, but also return the evidence and the order that the search found."""
+    """Like ``check_etcd``, but also return the evidence and the order that the search found.
+
+    The replay runs up to 3 times, each time with fewer constraints from the watches, so that a wrong watch is
+    not reported as a wrong operation.
+    """
     limits = limits or Limits()
     budget = Budget(limits)
     total = len(history.operations)
@@ -74,6 +78,7 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     seen_before = _check_real_time(history, evidence)
     if isinstance(seen_before, Contradiction):
         return EtcdCheck(_invalid(seen_before, history, budget, evidence), evidence)
+    # The replay needs the failed operations only for its message about an unexplained gap.
     failed = [call for call in history.operations if call.outcome == "fail"] if evidence.gaps else []
     result = replay(evidence, seen_before, history.header, budget, failed)
     doubted: tuple[Watch, ...] = ()
@@ -90,6 +95,7 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
         evidence.watched_changes.clear()
         budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
         unguided = replay(evidence, seen_before, history.header, budget, failed)
+        # If this retry decides nothing, the earlier contradiction stands.
         if unguided.limit is None:
             result = unguided
             doubted = tuple(evidence.full_watches)
@@ -169,9 +175,11 @@ def _check_real_time(history: History, evidence: Evidence) -> dict[int, int] | C
             if revision > highest:
                 highest = revision
                 witness = None
+        # An indeterminate operation has no revision to check yet. The replay enforces its lower bound.
         if indeterminate_numbers and id(operation) in indeterminate_numbers:
             seen_before[indeterminate_numbers[id(operation)]] = highest
             continue
+        # A get without a response constrains nothing, and a serializable read may be stale.
         if operation.outcome == "info" or operation.serializable:
             continue
         response = operation.result

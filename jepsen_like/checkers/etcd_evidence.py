@@ -280,10 +280,13 @@ def collect(history: History) -> Evidence | Contradiction:
             if other is not operation:
                 return Contradiction(f"two writes returned revision {revision}", (other, operation), revision)
         else:
+            # A delete or a transaction that has changed nothing counts as a read too.
             reads.setdefault(operation.at or revision, []).append(operation)
         if revision > evidence.last:
             evidence.last = revision
     _extend_to_watches(evidence, history)
+    # Only a history with gaps needs the observations. A write at or below ``start`` can make the count match
+    # although there is a gap.
     has_one_write_per_revision = len(writes) == evidence.last - evidence.start
     if not has_one_write_per_revision or any(revision <= evidence.start for revision in writes):
         _Observer(history, evidence).observe()
@@ -354,15 +357,20 @@ class _Observer:
             self._observe_step(request, response, revision, wrote=wrote)
 
     def _observe_step(self, request: Request, response: Response, revision: int, *, wrote: bool) -> None:
-        """Record a step's response. ``wrote``: its operation created ``revision``, so keys may be older."""
+        """Record what the response of one step shows about its keys.
+
+        ``wrote`` means that the step's operation has created ``revision``. Otherwise it has only read there.
+        """
         has_value = request.view is None or not request.view.keys_only
         for kv in response.kvs:
+            # The write may have replaced an older state, which is therefore certain only before the write.
             is_previous_state = wrote and kv.mod_revision < revision
             self._record(kv, revision - 1 if is_previous_state else revision, has_value=has_value)
         deleted_its_key = request.f == "delete" and wrote and not request.range_end and response.count > 0
         if request.f == "put" or deleted_its_key:
             self.evidence.write_revisions_by_key.setdefault(request.key, []).append(revision)
         elif not wrote and not request.range_end and response.count == 0:
+            # This would not follow in a write, where a later step may create the key in the same revision.
             self.facts_by_key.setdefault(request.key, set()).add(Fact.absent(revision))
 
     def _record(self, kv: Kv, revision: int, *, has_value: bool = True) -> None:
@@ -401,7 +409,7 @@ class _Observer:
                 response = operation.result
                 if operation.f != "get" or not operation.range_end or not isinstance(response, Response):
                     continue
-                if response.count != len(response.kvs):
+                if response.count != len(response.kvs):  # the response may omit keys that exist
                     continue
                 returned_keys = {kv.key for kv in response.kvs}
                 for key, facts in self.facts_by_key.items():

@@ -100,18 +100,22 @@ class WriteCandidates:
         return put.key, str(put.value) if is_sensitive else "", put.lease
 
     def for_revision(self, revision: int) -> Iterator[Candidate]:
-        """Yield the operations that may have created a gap, with their effects, the most likely first."""
+        """Yield the operations that may have created a gap, with their effects, the most likely first.
+
+        The replay backtracks through all of them, so the order does not decide whether a history is valid.
+        """
         watched = self.evidence.watched_changes.get(revision)
         if watched is not None:
             yield from self._matching_watch(revision, watched)
             return
         observed = self.evidence.observed_changes.get(revision)
+        # Each item has the fit, ``seen_before``, the operation's number and its effects.
         ranked: list[tuple[_Fit, int, int, Effects]] = []
         for number in self._possible(revision, observed):
             effects, _ = execute(self.operations[number], self.store, revision - 1)
             if not effects or (observed is not None and not _include(effects, observed)):
                 continue
-            fit = max(self._fit(key, state, revision) for key, state in effects)
+            fit = max(self._fit(key, state, revision) for key, state in effects)  # the worst one
             if fit is not _Fit.RULED_OUT:
                 ranked.append((fit, self.seen_before[number], number, effects))
         ranked.sort(key=itemgetter(0, 1, 2))
@@ -124,7 +128,11 @@ class WriteCandidates:
                 yield Candidate(None, effects)
 
     def _matching_watch(self, revision: int, watched: dict[str, KeyState | None]) -> Iterator[Candidate]:
-        """Yield the operations whose effects are exactly the changes that a full watch reported."""
+        """Yield the operations whose effects are exactly the changes that a full watch reported.
+
+        A writer outside the history comes last, if one can exist. A feature workload can be that writer only
+        if ``watched`` is empty, because it changes none of the history's keys.
+        """
         if watched:
             matching = []
             for number in self._possible(revision, _values_of(watched.items())):
@@ -145,7 +153,7 @@ class WriteCandidates:
         """
         if observed is None:
             yield from self._unobserved_puts(revision)
-            states = list(self.store.values())
+            deletable_states = list(self.store.values())
         else:
             puts = [(key, value) for key, value in observed.items() if value is not None]
             if puts:  # the writer must have all of these puts, so any one narrows the search
@@ -153,9 +161,10 @@ class WriteCandidates:
                 yield from self._available(self.writers.get((key, value), ()), revision)
                 yield from self._available(self.writers.get((key, _KEPT_VALUE), ()), revision)
                 return
-            states = [self.store[key] for key in observed if key in self.store]
+            # Only deletions were observed, so no plain put fits, and only the leases of these keys do.
+            deletable_states = [self.store[key] for key in observed if key in self.store]
         yield from self._available(self.other_writes, revision)
-        for lease in sorted({state.lease for state in states if state.lease}):
+        for lease in sorted({state.lease for state in deletable_states if state.lease}):
             # A lease's keys are deleted once, however many revokes there are.
             yield from islice(self._available(self.lease_endings.get(lease, ()), revision), 1)
 
@@ -207,6 +216,7 @@ class WriteCandidates:
             )
             return _Fit.POSSIBLE if may_be_recreated else _Fit.RULED_OUT
         if fact.is_absent:
+            # Without an acknowledged write in between, only a gap can explain that the key is absent.
             has_known_write = self.evidence.known_writes(key, revision, fact.revision) > 0
             return _Fit.POSSIBLE if has_known_write else _Fit.REQUIRED
         was_created_later = fact.create_revision > revision
@@ -236,7 +246,12 @@ class WriteCandidates:
         return _Fit.RULED_OUT
 
     def _external_writes(self, revision: int, observed: dict[str, str | None] | None) -> Iterator[Effects]:
-        """Yield the possible changes of an external writer: the observed ones, or else unobserved ones."""
+        """Yield the changes with which a writer outside the history may have created a gap.
+
+        ``observed`` has the known changes of the gap, in which a value of None is a deletion. They are then
+        the only candidate. If ``observed`` itself is None, nothing is known. The candidates are then a write
+        to an unrelated key, and each deletion or put of a single key that a later fact requires.
+        """
         if observed is not None:
             effects: Effects = []
             for key, value in sorted(observed.items()):
@@ -251,6 +266,7 @@ class WriteCandidates:
                 yield [(key, None)]
         yield []  # a write to a key that the history does not use
         for key in sorted(self.evidence.facts_by_key):
+            # No response has shown the value, so "" is a placeholder. ``_fit`` does not compare values.
             state = self._state_after_put(key, "", revision)
             if self._fit(key, state, revision) is _Fit.REQUIRED:
                 yield [(key, state)]

@@ -191,17 +191,22 @@ class _Replayer:
                 self.store[key] = state
 
     def _backtrack(self, failed_at: int) -> int | None:
-        """Backtrack to the last choice with an alternative. Return the revision to resume at, or None."""
+        """Backtrack to the last choice with an alternative. Return the revision to resume at, or None.
+
+        ``failed_at`` is the revision of the contradiction. None means that every candidate has been tried.
+        """
         while self.choices:
             choice = self.choices[-1]
+            # Charge one step for each revision that is undone. ``_forward`` itself charges none.
             self.budget.steps += failed_at - choice.revision + 1
             self._undo(choice)
+            # ``_forward`` resumes after the gap, so the reads at the gap itself are checked here.
             if not self._apply_next_candidate(choice):
                 self.choices.pop()
             elif self._check_reads(choice.revision) is None:
                 return choice.revision + 1
             elif self.budget.exceeded() is not None:
-                return choice.revision + 1  # the caller checks the limits and stops
+                return choice.revision + 1  # the caller stops at its next contradiction
         return None
 
     def _undo(self, choice: _Choice) -> None:

@@ -136,6 +136,7 @@ class _Agenda:
         while self._heap:
             _, level = heappop(self._heap)
             waiting = self._levels[level]
+            # Within a level, continue with the configuration that was added last.
             successor = next(waiting[-1], None)
             if successor is None:
                 waiting.pop()
@@ -196,7 +197,11 @@ class _Searcher:
         self.changes: dict[_Position, list[int]] = {}
 
     def run(self) -> Finding:
-        """Expand configurations, best first, until one has no pending operation or none is left."""
+        """Expand configurations, best first, until one has no pending operation or none is left.
+
+        After each ``_STALL_STEPS`` steps without getting past another return, a refutation gets a turn. If it
+        succeeds, the verdict is invalid although configurations are left.
+        """
         agenda = _Agenda()
         initial = self._absorb(state=0, invoked=0, pending=(), absorbed=())
         furthest = _Configuration(initial, used=0, guesses=0, displaced=(), parent=None, change=None)
@@ -218,6 +223,7 @@ class _Searcher:
                 furthest = current
                 best_progress = progress
             if self.budget.steps >= refute_at:
+                # A refutation that has ended without a proof stays, so it is not repeated for this return.
                 refutation = refutation or self._refutation(furthest)
                 if self._continue_refutation(refutation):
                     break
@@ -281,7 +287,7 @@ class _Searcher:
             if self._step(self.kinds[number], state) != state:
                 still_pending.append(number)
                 deadline = min(deadline, self.returns[number])
-            elif not self.table.is_read_only[self.completed[number]]:
+            elif not self.table.is_read_only[self.completed[number]]:  # the absorption of a read is final
                 revocable.append(number)
         return _Position(state, invoked, tuple(still_pending), tuple(sorted(revocable)))
 
@@ -298,6 +304,7 @@ class _Searcher:
         pending = [
             number for number in position.pending if number < invoked and self.completed[number] != index
         ]
+        # The absorption of an operation that returned before this one was invoked becomes final.
         absorbed = [
             number
             for number in position.absorbed
@@ -314,6 +321,7 @@ class _Searcher:
     def _visit(self, position: _Position, used: int) -> bool:
         """Cache a configuration and return True, unless it was reached with a subset of ``used`` before."""
         earlier_visits = self.seen.setdefault(position, [])
+        # The loop below is cheap, so 8 of its iterations count as one step.
         self.budget.steps += 1 + len(earlier_visits) // 8
         for earlier_used in earlier_visits:
             if earlier_used & ~used == 0:
@@ -332,7 +340,7 @@ class _Searcher:
             if self._step(self.kinds[number], position.state) not in (ILLEGAL, position.state):
                 indexes.append(self.completed[number])
                 yield self.completed[number]
-        self.changes[position] = indexes
+        self.changes[position] = indexes  # reached only if the caller has taken all, so the list is complete
 
     def _completed_successors(self, current: _Configuration) -> Iterator[_Configuration]:
         """Yield the new configurations after one successful operation that changes the state."""
@@ -352,7 +360,7 @@ class _Searcher:
                 break
             if not current.used >> number & 1:
                 earliest.setdefault(self.table.kinds[index], number)
-        self.budget.steps += len(self.indeterminate) // 8
+        self.budget.steps += len(self.indeterminate) // 8  # for the loop above, as in ``_visit``
         useful = [
             number for kind, number in earliest.items() if self._step(kind, state) not in (ILLEGAL, state)
         ]
@@ -379,21 +387,28 @@ class _Searcher:
         """Sort indeterminate operations, given as indexes of ``indeterminate``, the most likely first."""
         position = current.position
         confirmed: list[int] = []  # the reader fits right after the operation
-        read: list[int] = []  # it has a reader, which does not fit yet
-        unread: list[int] = []  # it has no reader
+        with_reader: list[int] = []  # the reader does not fit yet
+        without_reader: list[int] = []
         for number in reversed(numbers):
             index = self.indeterminate[number]
             after = self._step(self.table.kinds[index], position.state)
             if index not in self.readers:
-                unread.append(number)
+                without_reader.append(number)
             elif self._step(self.table.kinds[self.readers[index]], after) != ILLEGAL:
                 confirmed.append(number)
             else:
-                read.append(number)
-        read.sort(key=lambda number: self.operations[self.readers[self.indeterminate[number]]].returned or 0)
+                with_reader.append(number)
+        with_reader.sort(
+            key=lambda number: self.operations[self.readers[self.indeterminate[number]]].returned or 0
+        )
         # A store with several keys returns a value long after its write. In a register, a value that cannot
         # be read now belongs to a later revision. Alternate, so that either needs at most two attempts.
-        alternating = [number for pair in zip_longest(read, unread) for number in pair if number is not None]
+        alternating = [
+            number
+            for pair in zip_longest(with_reader, without_reader)
+            for number in pair
+            if number is not None
+        ]
         ordered = confirmed + alternating
         # No successful operation can come next, so prefer the write that explains the most.
         is_stuck = not current.displaced and next(self._changes(position), None) is None
@@ -407,12 +422,12 @@ class _Searcher:
         while path[-1].parent is not None:
             path.append(path[-1].parent)
         path.reverse()
-        blocked, *others = sorted(furthest.position.pending, key=self.returns.__getitem__)
+        blocked, *other_pending = sorted(furthest.position.pending, key=self.returns.__getitem__)
         context = [self.operations[self.completed[blocked]], *self._conflicts(blocked, path)]
         # After a duplicate revision, the first operation to return may be a later write.
         missed = 0
-        for number in others:
-            conflicts = self._conflicts(number, path[-len(others) - 2 :])
+        for number in other_pending:
+            conflicts = self._conflicts(number, path[-len(other_pending) - 2 :])
             if conflicts and missed < _MISSED_SHOWN:
                 missed += 1
                 context += [self.operations[self.completed[number]], *conflicts[:2]]

@@ -55,7 +55,10 @@ def _is_plain(cls: type) -> bool:
 
 
 def _compile(value: Any, visited: set[int]) -> Callable[[], Any]:
-    """Return the copier of a mutable value. ``visited`` has the ``id`` of each mutable part seen so far."""
+    """Return the copier of a mutable value. ``visited`` has the ``id`` of each mutable part seen so far.
+
+    Raises ``_NeedsDeepcopy`` for a part that occurs twice, or whose type it cannot copy.
+    """
     if id(value) in visited:
         raise _NeedsDeepcopy
     visited.add(id(value))
@@ -64,7 +67,7 @@ def _compile(value: Any, visited: set[int]) -> Callable[[], Any]:
         if _are_immutable(value):
             return value.copy  # type: ignore[no-any-return]
         return _with_copied_items(value, dict(enumerate(value)), visited)
-    if cls in (dict, defaultdict, OrderedDict) and _are_immutable(value):
+    if cls in (dict, defaultdict, OrderedDict) and _are_immutable(value):  # this tests the keys
         if not isinstance(getattr(value, "default_factory", None), type | FunctionType | NoneType):
             raise _NeedsDeepcopy  # a bound method must be bound to the copy
         if _are_immutable(value.values()):

@@ -145,12 +145,14 @@ def _late_expiries(history: History, leases: dict[int, _Lease], bound_seconds: f
     if not history.header.healed:
         return
     for read in history.operations:
+        # A serializable or historical read may still return a key that has been deleted.
         if read.f != "get" or read.outcome != "ok" or read.serializable or read.at:
             continue
         for kv in getattr(read.result, "kvs", ()):
             lease = leases.get(kv.lease)  # a later put may have detached the key
             if lease is None:
                 continue
+            # Assume the latest possible renewal, which includes the attempts without a response.
             renewed_at = max((attempt.returned or attempt.invoke) for attempt in lease.attempts)
             wait_ns = int((lease.ttl + bound_seconds) * _SECOND)
             deadline = _expiry_deadline(history.header, renewed_at, wait_ns)

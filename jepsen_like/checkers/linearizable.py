@@ -93,10 +93,11 @@ def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: B
     If all partitions are valid, the key is "".
     """
     pending = {key: prune(part, model) for key, part in parts.items()}
-    worst = ("", Search("valid"))
+    final_result = ("", Search("valid"))
     round_steps = _FIRST_ROUND_STEPS
     while pending:
         for key, (operations, pruned_model) in list(pending.items()):
+            # The last partition has no other one to yield to, so its search is never paused.
             budget.pause_at = budget.steps + round_steps if len(pending) > 1 else inf
             budget.states = 0  # the previous search has released its memory
             result = search(operations, pruned_model, budget)
@@ -105,14 +106,15 @@ def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: B
             if result.verdict == "valid":
                 del pending[key]
                 continue
+            # The result is unknown. Unless a real limit is the cause, the next round searches again.
             budget.pause_at = inf
             if budget.states > budget.limits.states:  # give up on this partition; another may be invalid
-                worst = key, result
+                final_result = key, result
                 del pending[key]
             elif (limit := budget.exceeded()) is not None:
                 return key, msgspec.structs.replace(result, reason=limit)
         round_steps *= _ROUND_FACTOR
-    return worst
+    return final_result
 
 
 def _return_times(operations: Iterable[Operation]) -> list[int]:

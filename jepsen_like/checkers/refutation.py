@@ -132,6 +132,7 @@ class _Refuter:
             if after != ILLEGAL and target != key:
                 node.edges.append((number, target))
             elif after != ILLEGAL and is_completed:
+                # The operation leads back to this node, so it needs no edge.
                 node.linearized |= 1 << number
         node.tried = self.invoked
         return fits
@@ -151,7 +152,7 @@ class _Refuter:
             self._try_new_operations(key, node)
             self.budget.steps += 1 + len(node.edges) // 4
             for number, target in node.edges:
-                if number not in self.open:
+                if number not in self.open:  # it has returned, so it can no longer take effect
                     continue
                 has_changed = self._merge(node, number, target)
                 if has_changed and target not in queued:

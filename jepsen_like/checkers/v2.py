@@ -130,9 +130,11 @@ def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
 def _wrong_reads(
     calls: list[Operation], changes: dict[str, dict[int, _Change]], indeterminate_deletes: list[Operation]
 ) -> Iterator[_Violation]:
-    """Yield the reads that do not see the last change up to their index.
+    """Yield the reads that return a wrong value, or that miss a put up to their index.
 
     A key may be absent at any time if it has a TTL or an indeterminate deletion.
+
+    A read that still returns a key after its deletion is not detected.
     """
     for call in calls:
         if call.f != "get":

@@ -64,7 +64,7 @@ def changes(check: EtcdCheck) -> list[Change]:
     log: list[Change] = []
     for revision in range(evidence.start + 1, evidence.last + 1):
         operation = evidence.writes.get(revision) or check.gaps.get(revision)
-        if operation is None:
+        if operation is None:  # a writer outside the history has created this revision
             continue
         effects, _ = execute(operation, store, revision - 1)
         observed = evidence.observed_changes.get(revision, {})
@@ -305,6 +305,7 @@ def _wrong_events(watch: Watch, expected: list[Change], reference: _Reference) -
                     "filtered", f"it delivered a {event.f} that its filters exclude", revision, key
                 )
             elif change is not None:
+                # A compaction at the event's revision or later removes the previous value.
                 may_be_compacted = revision <= highest_compacted(reference.compactions, batch.time)
                 is_prev_excused = may_be_compacted and event.prev is None
                 yield from _event_violations(event, change, check_prev=watch.prev_kv and not is_prev_excused)
@@ -325,6 +326,7 @@ def _missing_events(watch: Watch, expected: list[Change]) -> Iterator[_Violation
         if (revision, key) in delivered or change.guessed:
             continue
         if change.after is None and revision == revisions.start:
+            # Some etcd versions have this bug. Its own name lets ``campaign.known_issues`` recognize it.
             guarantee = "reliable start"
             text = f"the deletion of {key!r} at revision {revision}, its start revision, is missing"
             seen = "no such event"

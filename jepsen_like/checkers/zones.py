@@ -174,6 +174,7 @@ class _Clusters:
         elif operation.f != "append" or operation.value:  # an empty append has no effect
             # An append that no get shows acts like a blind write: the next observed state follows a put.
             self._reads.setdefault(position, [])
+            # ``_observe`` has already linked this cas if an earlier operation in the list saw its value.
             if operation.f == "cas" and position not in self._replaced:
                 expected, _ = cas_pair(operation)
                 self._replaced[position] = expected
@@ -181,7 +182,12 @@ class _Clusters:
                 self._observe(position, expected)
 
     def _observe(self, witness: int, state: State) -> None:
-        """Link a completed operation to the write of the state that it saw, and that write to its own."""
+        """Link a completed operation to the write of the state that it saw, and that write to its own.
+
+        The chain ends at a blind write, at a write that is already linked, or at a state that several writes
+        can explain. Raises ``_Contradiction`` if no write can have produced a state, or if two links
+        conflict.
+        """
         observer = witness
         while state is not _BLIND:
             sources = self._sources(state)
@@ -257,6 +263,7 @@ class _Clusters:
         """Return a member of ``first`` that returned before one of ``second`` began. Prefer blind writes."""
         earlier = next(member for member in first.members if self._return[member] < second.last_invoke)
         later = [member for member in second.members if self._invoke[member] > self._return[earlier]]
+        # Prefer the blind write of ``second``, and then a read. Only writes are keys of ``_reads``.
         return earlier, min(later, key=lambda member: (member != second.members[0], member in self._reads))
 
     def core(self, *positions: int) -> tuple[Operation, ...]:
