@@ -104,6 +104,7 @@ class _Execution:
             mismatch = self._put(request, response, in_txn=in_txn)
         else:
             mismatch = self._delete(request, response, in_txn=in_txn)
+        # If a step's response has a revision, it must be the new one from the transaction's first write on.
         if not mismatch and in_txn and response is not None and response.revision:
             revision = self.before + 1 if self.effects else self.before
             if response.revision != revision:

@@ -96,7 +96,7 @@ def _selected(store: Store, keys: list[str], view: View) -> list[str]:
     if any(bounds):
         keys = [key for key in keys if _within(store[key], view)]
     elif view.limit and not view.order:  # etcd applies the limit first and then sorts the remainder
-        keys = keys[: view.limit + 1]
+        keys = keys[: view.limit + 1]  # the extra key shows that there are more
     if view.target in _SORT_VALUES:
         sort_value = _SORT_VALUES[view.target]
         return sorted(keys, key=lambda key: sort_value(store[key]), reverse=view.order == "descend")

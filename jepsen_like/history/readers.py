@@ -147,6 +147,7 @@ def _read_log(text: str, validate: Validator | None) -> History:
     has_logger = _has_logger(text)
     for number, line in enumerate(lines, 1):
         match = _LOG_EVENT.fullmatch(line)
+        # Either all events of a file follow a logger's prefix, or none does.
         if match is not None and bool(match["prefix"]) == has_logger and not _hides_event(match):
             events += _log_event(number, match, values)
             if match["process"] == _NEMESIS.text:
@@ -202,14 +203,15 @@ def _require_whole_last_read(last: _Event, lines: list[str], value_texts: Iterab
 
     Without a final newline, "1" may be the beginning of "12", if the log has that value elsewhere.
     """
+    # After a final newline, ``lines`` ends with an empty line, so no event is in the last one.
     if last.line != len(lines) or last.type != "ok" or last.f not in _READS:
         return
-    read = lines[-1].split()[-1]
-    if not read.isdigit():
+    last_value = lines[-1].split()[-1]
+    if not last_value.isdigit():
         return
-    extensions = re.findall(rf"\b{read}\d*", " ".join(value_texts))
-    if any(extension != read for extension in extensions):
-        raise ValueError(f"line {len(lines)}: no newline follows the value {read}; it may be truncated")
+    extensions = re.findall(rf"\b{last_value}\d*", " ".join(value_texts))
+    if any(extension != last_value for extension in extensions):
+        raise ValueError(f"line {len(lines)}: no newline follows the value {last_value}; it may be truncated")
 
 
 def _has_logger(text: str) -> bool:

@@ -319,7 +319,7 @@ def _changes(calls: list[_Call], watches: list[_Watch]) -> dict[int, dict[str, b
     watched: dict[int, dict[str, bool]] = {}
     for event in _watch_events(watches):
         watched.setdefault(event.revision, {})[event.key] = event.type == "put-operation"
-    return watched | written
+    return watched | written  # for a revision that both have, the response takes precedence
 
 
 class _Derived(NamedTuple):
@@ -338,10 +338,15 @@ class _Converter:
         Raises ``ValueError`` if the report has more revisions than requests.
         """
         changes = _changes(calls, watches)
-        last = max([1, *changes, *(call.output.revision for call in calls)])
-        if last > len(calls) + 1:
-            raise ValueError(f"{len(calls)} requests cannot reach revision {last}: the report is incomplete")
-        self.unobserved = next((revision for revision in range(2, last + 1) if revision not in changes), None)
+        last_revision = max([1, *changes, *(call.output.revision for call in calls)])
+        # An empty store has revision 1, and each request creates at most one more.
+        if last_revision > len(calls) + 1:
+            raise ValueError(
+                f"{len(calls)} requests cannot reach revision {last_revision}: the report is incomplete"
+            )
+        self.unobserved = next(
+            (revision for revision in range(2, last_revision + 1) if revision not in changes), None
+        )
         self._derived: dict[tuple[str, int], _Derived] = {}  # by key and mod revision
         store: dict[str, _Derived] = {}
         for revision in sorted(changes):

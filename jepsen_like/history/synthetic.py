@@ -60,7 +60,7 @@ class _Generator:
         """Generate ``count`` operations. Each takes effect at one instant between invocation and return."""
         rng = self.rng
         idle_at = [rng.randrange(1, 1000) for _ in range(self.processes)]
-        timings: list[tuple[int, int, int, int]] = []
+        timings: list[tuple[int, int, int, int]] = []  # effect, invocation, return, process
         for _ in range(count):
             process = min(range(self.processes), key=idle_at.__getitem__)
             invoke = idle_at[process]
@@ -200,6 +200,7 @@ def _wrong_value(history: History, rng: random.Random) -> History | None:
 def _lost_key(history: History, rng: random.Random) -> History | None:
     """Make a read omit an existing key."""
     reads = [read for read in _completed(history, "get") if read.response.kvs]
+    # An indeterminate delete could explain the missing key, so that the history would stay valid.
     unknown_deletes = {
         call.key for call in history.operations if call.outcome == "info" and call.f == "delete"
     }
