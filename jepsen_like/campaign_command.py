@@ -356,6 +356,7 @@ def _run_seeds(
             if outcome.verdict != "valid":
                 failures.append(outcome)
             _print_outcome(outcome, folder, bar, as_json=run_options.as_json)
+            # The searches for concrete failures do not count toward --minutes.
             if run_options.should_stop(outcome, bar.elapsed - bar.search_seconds):
                 break
     except (NoWorkers, NeverStarted) as error:
@@ -463,6 +464,7 @@ def replay(
     if as_json:
         echo_json(outcome)
     else:
+        # The first two lines have the replay command, which the user has just run.
         for line in describe_run(run_folder, outcome, record)[2:]:
             click.echo(line)
         click.echo(f"\n{_compare_digest(_run_directory(run_folder), outcome)}")

@@ -144,18 +144,20 @@ def analyze(results: Iterable[Arcs]) -> Iterator[Function]:
     measured = _new_coverage()
     reasons = load_reasons()
     files = sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")])
-    seen: Arcs = {str(file): [] for file in files if _area_of(file.relative_to(root).as_posix())}
+    arcs_by_file: Arcs = {str(file): [] for file in files if _area_of(file.relative_to(root).as_posix())}
     for arcs in results:
         for path, pairs in arcs.items():
-            seen.get(str(root / path), []).extend(pairs)
-    measured.get_data().add_arcs(seen)
+            # This discards the arcs of the files whose area is "".
+            arcs_by_file.get(str(root / path), []).extend(pairs)
+    measured.get_data().add_arcs(arcs_by_file)
     with tempfile.TemporaryDirectory(prefix="tercet-") as directory:
         output = Path(directory, "coverage.json")
-        measured.json_report(list(seen), outfile=str(output))
+        measured.json_report(list(arcs_by_file), outfile=str(output))
         report = json.loads(output.read_bytes())
     for file, details in report["files"].items():
         path = Path(file).resolve().relative_to(root).as_posix()
         for name, function in details["functions"].items():
+            # coverage.py lists the code outside all functions under the name "".
             if name and function["summary"]["num_statements"]:
                 missed = [(source, target) for source, target in function["missing_branches"]]
                 yield Function(
@@ -176,12 +178,12 @@ def write_coverage(results: Iterable[Arcs], path: Path) -> list[str]:
     with path.open("w", encoding="utf-8") as file:
         for (source, area), group in groupby(incomplete, lambda function: (function.path, function.area)):
             print(f"{source} ({area})", *map(_describe, group), "", sep="\n", file=file)
-    others = [area for area in _AREAS.values() if area and area not in CRITICAL_AREAS]
+    other_areas = [area for area in _AREAS.values() if area and area not in CRITICAL_AREAS]
     return [
         f"{'branch coverage':<20}{'reached':>8}{'of':>7}{'':>8}  missed without a reason",
         *(_row(area, [area], functions) for area in CRITICAL_AREAS),
         _row("these together", CRITICAL_AREAS, functions),
-        *(_row(area, [area], functions) for area in others),
+        *(_row(area, [area], functions) for area in other_areas),
         f"{path} lists the missed branches",
     ]
 

@@ -122,20 +122,20 @@ def find_concrete(
         run: Yields the result of each plan, lazily and in order.
     """
     plans = [_plan(hypothetical, number) for number in range(RUNS_MAX)]
-    best = None
-    limit = RUNS_MAX
+    internal_failure = None
+    runs_allowed = RUNS_MAX
     tried = 0
     for tried, outcome in enumerate(run(plans), start=1):
         if outcome.verdict == "invalid" and outcome.checker != Checker.HARNESS:
             is_seen_by_client = outcome.checker not in tuple(Checker)  # it checks the history or a workload
             if is_seen_by_client:
                 return outcome, tried
-            if best is None:
-                best = outcome
-                limit = tried + _RUNS_FOR_A_CLIENT
-        if tried >= limit:
+            if internal_failure is None:
+                internal_failure = outcome
+                runs_allowed = tried + _RUNS_FOR_A_CLIENT
+        if tried >= runs_allowed:
             break
-    return best, tried
+    return internal_failure, tried
 
 
 def _plan(hypothetical: RunResult, number: int) -> Plan:

@@ -130,8 +130,9 @@ class _Coverage:
         candidates = [value for value in unused if value in self._preferred] or unused
 
         def rank(value: str) -> tuple[float, int, float]:
-            repeated = sum(self._pairs[value, other] for other in self.row)
-            return (self._uses[factor, value] + 1) / weights.get(value, 1), repeated, self._rng.random()
+            # The rank has the weighted uses, the earlier pairings with this run's values, and a tiebreaker.
+            pairings = sum(self._pairs[value, other] for other in self.row)
+            return (self._uses[factor, value] + 1) / weights.get(value, 1), pairings, self._rng.random()
 
         chosen = min(candidates, key=rank)
         self._uses[factor, chosen] += 1
@@ -173,7 +174,7 @@ class Design:
         plan = replace(plan, mixed_settings=self._runs % _UNIFORM_EVERY != 1)
         plan = self._with_runbook(plan)
         if self._runs > COVERING_RUNS and rng.random() < _UNCONSTRAINED_FRACTION:
-            return replace(plan, seconds=self._seconds or plan.seconds)
+            return replace(plan, seconds=self._seconds or plan.seconds)  # the seed chooses everything else
         plan, has_own_scenario = self._with_workloads(plan, rng)
         plan = self._with_faults_and_knobs(plan, rng, has_own_scenario=has_own_scenario)
         if not self._template.features:  # a workload that the user has requested runs in full
@@ -188,6 +189,7 @@ class Design:
         main = plan.main_workload or self._coverage.pick("main", _MAIN, _WEIGHTS)
         is_possible = bool(WORKLOADS[main].scenarios) and self._runs > OPENING_RUNS and plan.nodes >= 3
         has_own_scenario = is_possible and rng.random() < _PREFERRED_FRACTION
+        # Add no feature workloads if the user has chosen the workloads, or if the main one runs alone.
         features = plan.features if plan.workloads or has_own_scenario else self._features()
         plan = replace(plan, workloads=(main, *features), clients=3, pause_ms=rng.choice(_PAUSES_MS))
         return plan, has_own_scenario
@@ -202,6 +204,7 @@ class Design:
             faults, total_ms = _chain(self._scenario_faults, phases, plan, rng)
         else:
             faults, total_ms = _chain(self._event_faults, phases, plan, rng)
+            # The durations of the reactions in ``event_faults`` assume this short election timeout.
             knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
         triggered = tuple(fault for fault in faults if fault.event)
         timed = tuple(fault for fault in faults if not fault.event and fault.at < total_ms)
@@ -224,12 +227,15 @@ class Design:
         return plan
 
     def _features(self) -> tuple[str, ...]:
+        """Pick the feature workloads of a run: one for state machines, and ``_OTHER_FEATURES`` more."""
         pick = self._coverage.pick
+        # The opening runs ignore the weights, so that together they use every feature workload.
         weights = _WEIGHTS if self._runs > OPENING_RUNS else {}
-        others = [pick("feature", _FEATURES, weights) for _ in range(_OTHER_FEATURES)]
-        return (pick("machine", _MACHINES, _WEIGHTS), *others)
+        other_features = [pick("feature", _FEATURES, weights) for _ in range(_OTHER_FEATURES)]
+        return (pick("machine", _MACHINES, _WEIGHTS), *other_features)
 
     def _total(self, default_ms: int) -> int:
+        """Return the duration in ms that the user has chosen, or else ``default_ms``."""
         return default_ms if self._seconds is None else round(self._seconds * 1000)
 
     def _preferred_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
@@ -242,6 +248,7 @@ class Design:
         """Return a scenario and random faults, and the run's duration in ms."""
         name = self._pick_fault(plan, "scenario", _LOCAL_SCENARIOS if plan.nodes == 1 else SCENARIOS)
         faults = SCENARIOS[name](rng, member_names(plan.nodes), rng.randrange(200, 800))
+        # End 1.5 s after the start of the scenario's last fault, within the bounds.
         total_ms = self._total(min(max(_SCENARIO_MS[0], max(faults).at + 1500), _SCENARIO_MS[1]))
         return [*faults, *self._random_faults(plan, rng, total_ms, 3)], total_ms
 
@@ -249,6 +256,7 @@ class Design:
         """Return faults at events and failpoints, one after another, and the run's duration in ms."""
         nodes = member_names(plan.nodes)
         total_ms = self._total(_EVENT_RUN_MS)
+        # Spread the start times evenly, with some jitter.
         slots = _EVENTS_PER_RUN + _FAILPOINTS_PER_RUN
         times = [
             total_ms * slot // (slots + 1) + rng.randrange(total_ms // 50, total_ms // 15)
@@ -269,7 +277,10 @@ class Design:
         return faults, total_ms
 
     def _random_faults(self, plan: Plan, rng: random.Random, total_ms: int, count: int) -> list[Fault]:
-        """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total_ms``."""
+        """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total_ms``.
+
+        One in ``_CALM_EVERY`` runs gets none, so that they cannot prevent the effect of its other faults.
+        """
         if self._runs % _CALM_EVERY == 0:
             return []
         kinds = [kind for kind in parse_kinds("all") if plan.nodes >= 3 or Trait.LOCAL in KINDS[kind].traits]

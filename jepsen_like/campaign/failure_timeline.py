@@ -107,7 +107,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             objects.append(self._watch_id(watch))
         failed_checks = (check for check in self.verdict.core if check.outcome == "ok" and check.error)
         objects += map(self._client_id, failed_checks)
-        if not objects and self.verdict.core:
+        if not objects and self.verdict.core:  # fall back on the last operation's keys and lease
             objects += _objects_of(self.verdict.core[-1])
         return tuple(dict.fromkeys(objects))
 
@@ -160,6 +160,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         if operation.error and operation.outcome != "ok":
             call += f" ({operation.error})"
         end = operation.returned
+        # Such a short operation only marks an instant, so show it without a duration.
         if end is not None and end - operation.invoke < INSTANT_NS:
             end = operation.invoke
         return CallEvent(
@@ -182,9 +183,11 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         Args:
             recorded: Those of ``ClusterRecorder``, if the run had one.
         """
+        # The other events are timed from the start of the run. Join the calls with them on that clock, and
+        # shift all to ``origin`` afterward.
         calls = replace(self, origin=0).client_events()
         timeline = list(result.timeline)
-        if not recorded:
+        if not recorded:  # otherwise ``recorded`` already has the members' log lines
             timeline += _logged_errors(result)
         return [*self.violations(), *map(self._shifted, join_events(timeline, calls, recorded))]
 

@@ -242,7 +242,7 @@ def run_plan(
     """
     plan = resolve_plan(plan)
     workload = workload_for(plan)
-    parts = list[bytes]()
+    trace_parts = list[bytes]()
     workload.recorder.idle = plan.idle
     workload.recorder.pacing = plan.pacing
     schedule = plan.all_faults
@@ -264,7 +264,7 @@ def run_plan(
             seconds=plan.seconds,
             clients=plan.clients,
             schedule=schedule,
-            trace=None if trace is None else parts.append,
+            trace=None if trace is None else trace_parts.append,
             options=options,
             upgrade=workload.upgrade,
             knobs=knobs,
@@ -275,6 +275,7 @@ def run_plan(
             hypothetical=plan.hypothetical_checks,
             drill=stream(plan.random_seed, "campaign/drill").random() < _DRILL_FRACTION,
             runbook=plan.runbook,
+            # The health drill needs faults that all last until healing, so the schedule must be empty.
             checks_health=conditions is not None and not plan.all_faults,
             entry_bytes=None if conditions is None else conditions.entry_bytes,
             observer=None if recorder is None else recorder.observing,
@@ -283,11 +284,11 @@ def run_plan(
     if recorder is not None:
         record = msgspec.structs.replace(record, recorded=recorder.events())
     if trace is not None and outcome.verdict == "valid":
-        trace(b"".join(parts))
+        trace(b"".join(trace_parts))
     elif trace is not None:
         headline, _ = explain_verdict(outcome.verdict, outcome.violations)
         verdict = f"{outcome.verdict} ({outcome.checker}): {headline}\n{outcome.reason}"
-        trace(timeline_of(outcome, record.history, record.verdict).annotate(b"".join(parts), verdict))
+        trace(timeline_of(outcome, record.history, record.verdict).annotate(b"".join(trace_parts), verdict))
     return outcome, record
 
 
@@ -305,15 +306,20 @@ def timeline_of(outcome: RunResult, history: History, verdict: Verdict) -> Failu
 
 
 def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult, Record]:
-    """Check a finished run, simulated or real, and return its result and record."""
+    """Check a finished run, simulated or real, and return its result and record.
+
+    The simulator's violations are in ``result``. This adds those that need the history: responses without a
+    ReadIndex round, unjustified NOSPACE errors, and the verdict of the history's checker.
+    """
     workload.recorder.add_compactions(result.compactions)
+    # The leader changes give the lease checker a tighter bound, which holds only under gentle faults.
     if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.all_faults):
         workload.recorder.add_leader_changes(result.elections, _HANDOVER_SECONDS)
     history = workload.history()
     violations = list(result.violations)
-    calls = (f"{name}.{call}" for name in plan.features for call in WORKLOADS[name].confirmed)
+    calls_needing_round = (f"{name}.{call}" for name in plan.features for call in WORKLOADS[name].confirmed)
     if result.rounds is not None and (
-        unconfirmed := find_unconfirmed_response(history, result.rounds, calls)
+        unconfirmed := find_unconfirmed_response(history, result.rounds, calls_needing_round)
     ):
         violations.append(unconfirmed)
     if _has_ample_quota(plan, workload) and (unjustified := find_unjustified_no_space(history, result)):
@@ -324,18 +330,20 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         history = without_progress(history)
     started = time.process_time()
     history, verdict = _check_with_applied_changes(history, result)
-    spent = time.process_time() - started
+    check_seconds = time.process_time() - started
     if verdict.verdict == "valid" and not _main_workload_succeeded(history):
         reason = f"no operation of the workload {plan.main_workload or 'script'} succeeded"
         verdict = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+    # The history has only the text of a feature workload's anomaly. The recorder has its details.
     if verdict.core and (anomaly := workload.recorder.discrepancies.get(verdict.core[-1].invoke)):
         verdict = msgspec.structs.replace(
             verdict, objects=anomaly.objects, expected=anomaly.expected, seen=anomaly.seen
         )
     violations = FailureTimeline(history, verdict, plan.clients).with_history_violation(violations)
+    # The first violation determines the headline, so the hypothetical ones come last.
     violations.sort(key=lambda violation: violation.is_hypothetical)
     status, checker, reason = _combine_verdicts(verdict, violations)
-    if status != "valid":
+    if status != "valid":  # only a failed run pays for the descriptions of its calls
         history = msgspec.structs.replace(history, operations=workload.recorder.described(history.operations))
         verdict = msgspec.structs.replace(verdict, core=workload.recorder.described(verdict.core))
     outcome = RunResult(
@@ -347,7 +355,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         virtual_seconds=round(result.virtual_seconds, 3),
         began_seconds=result.began / 1e9,
         cpu_seconds=round(result.cpu_seconds, 3),
-        check_seconds=round(spent, 3),
+        check_seconds=round(check_seconds, 3),
         faults_fired=result.faults_fired,
         points=result.points,
         operations=result.operations,
@@ -363,7 +371,7 @@ def _has_ample_quota(plan: Plan, workload: Clients) -> bool:
     if plan.is_real or plan.lasting or not isinstance(workload, WorkloadRun):
         return False
     settings = {**(plan.knobs or {}), **workload.options}
-    quota_bytes: int = settings.get("quota_backend_bytes", 0)
+    quota_bytes: int = settings.get("quota_backend_bytes", 0)  # 0 selects the default
     return not 0 < quota_bytes < DEFAULT_QUOTA_BYTES
 
 
@@ -428,12 +436,13 @@ def without_impossible_faults(plan: Plan) -> Plan:
 def resolve_choices(plan: Plan) -> Plan:
     """Return the plan with the workloads, clients, faults and knobs that it leaves to its seed."""
     if plan.script is not None:
-        clients = len(plan.script.steps) + 1
+        clients = len(plan.script.steps) + 1  # one more client makes the final reads
         return msgspec.structs.replace(
             plan, clients=clients, schedule=plan.schedule or (), knobs=plan.knobs or {}
         )
     if plan.faults.startswith("lasting") and plan.schedule is None:
         plan = _with_lasting_fault(plan)
+    # Draw these values even if the plan sets them, so that setting one does not change the others.
     rng = stream(plan.seed, "campaign")
     drawn = draw_workloads(plan.seed, rng)
     workloads = with_main(plan.workloads or drawn, drawn[0])
@@ -450,17 +459,19 @@ def resolve_choices(plan: Plan) -> Plan:
         else:
             schedule = generate_schedule(plan.seed, nodes, plan.seconds, parse_kinds(plan.faults))
         if plan.faults == "all":
-            more = generate_client_faults(plan.seed, plan.clients or clients, plan.seconds)
-            schedule = faults_for(workloads, tuple(sorted((*schedule, *more))), plan.seconds)
+            client_faults = generate_client_faults(plan.seed, plan.clients or clients, plan.seconds)
+            schedule = faults_for(workloads, tuple(sorted((*schedule, *client_faults))), plan.seconds)
         generated = msgspec.structs.replace(plan, clients=plan.clients or clients, schedule=schedule)
         schedule = without_impossible_faults(generated).all_faults
         if main.endswith(".py") and plan.faults != "none":
-            own = user_faults(main, plan.seed, nodes)
-            schedule = tuple(sorted((*schedule, *own)))
+            file_faults = user_faults(main, plan.seed, nodes)
+            schedule = tuple(sorted((*schedule, *file_faults)))
     knobs = plan.knobs
     if knobs is None:
-        named = scenarios_named(plan.faults) if plan.faults.startswith("scenarios:") else ()
-        knobs = knobs_for(workloads, generate_knobs(plan.seed) | knobs_for_faults(schedule, named), plan.seed)
+        named_scenarios = scenarios_named(plan.faults) if plan.faults.startswith("scenarios:") else ()
+        knobs = knobs_for(
+            workloads, generate_knobs(plan.seed) | knobs_for_faults(schedule, named_scenarios), plan.seed
+        )
     return msgspec.structs.replace(
         plan,
         workloads=workloads,
@@ -509,27 +520,37 @@ def _is_gentle(schedule: Schedule) -> bool:
 
 
 def _check_with_applied_changes(history: History, result: Result) -> tuple[History, Verdict]:
-    """Check the history. If the search is hard, add the changes that the members applied, and return both."""
+    """Check the history. Return it, with the applied changes if the verdict used them, and the verdict.
+
+    A short search decides most histories. If the checker "etcd" or "watch" does not pass the history, the
+    changes that the members applied may settle the order of the indeterminate writes. The verdict of any
+    other checker is final. If nothing is decided by then, the history is checked alone with the full limits.
+    """
     limits = Limits(seconds=_CHECK_SECONDS, clock=time.process_time)
     if result.changes and history.header.model == "etcd":
         verdict = check_history(history, limits=msgspec.structs.replace(limits, steps=_UNGUIDED_STEPS))
         if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):
             return history, verdict
-        guided = with_applied_changes(history, result.changes, round(result.virtual_seconds * 1e9) + 1)
+        guided_history = with_applied_changes(
+            history, result.changes, round(result.virtual_seconds * 1e9) + 1
+        )
         if verdict.checker == "watch":
             # A search that has reached its step limit cannot decide a watch, but the applied order can.
-            second = check_history(guided, limits=msgspec.structs.replace(limits, steps=_GUIDED_STEPS))
-            if second.verdict == "valid" or second.checker not in ("etcd", "watch"):
-                return guided, second
+            guided_verdict = check_history(
+                guided_history, limits=msgspec.structs.replace(limits, steps=_GUIDED_STEPS)
+            )
+            if guided_verdict.verdict == "valid" or guided_verdict.checker not in ("etcd", "watch"):
+                return guided_history, guided_verdict
+            # The changes have not cleared the watch. Prefer the verdict that does not depend on them.
             if verdict.verdict == "invalid":
                 return history, verdict
-            if second.verdict == "invalid" and second.checker == "watch":
-                return guided, second
+            if guided_verdict.verdict == "invalid" and guided_verdict.checker == "watch":
+                return guided_history, guided_verdict
         elif verdict.verdict == "unknown":
-            verdict = check_history(guided, limits=limits)
+            verdict = check_history(guided_history, limits=limits)
             # After a contradiction, the changes may be at fault, so the history is checked alone.
             if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):
-                return guided, verdict
+                return guided_history, verdict
     return history, check_history(history, limits=limits)
 
 

@@ -65,15 +65,19 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     )
     violations = timeline.with_history_violation([])
 
-    end = verdict.time or max((named.returned or named.invoke for named in verdict.core), default=max(times))
-    earlier = [operation for operation in history.operations if operation.invoke <= end]
+    violation_time = verdict.time or max(
+        (named.returned or named.invoke for named in verdict.core), default=max(times)
+    )
+    earlier = [operation for operation in history.operations if operation.invoke <= violation_time]
     earlier.sort(key=lambda operation: operation.invoke)
-    considered = {operation.invoke for operation in (*earlier[-_OPERATIONS_MAX:], *verdict.core)}
-    operations = tuple(operation for operation in history.operations if operation.invoke in considered)
+    considered_invokes = {operation.invoke for operation in (*earlier[-_OPERATIONS_MAX:], *verdict.core)}
+    operations = tuple(
+        operation for operation in history.operations if operation.invoke in considered_invokes
+    )
 
     timeline = replace(timeline, history=replace(history, operations=operations), run_violations=violations)
-    others = sorted((*timeline.nemesis_events(), *timeline.client_events()), key=lambda event: event.at)
-    events = [*timeline.violations(), *others]
+    timed_events = sorted((*timeline.nemesis_events(), *timeline.client_events()), key=lambda event: event.at)
+    events = [*timeline.violations(), *timed_events]
     story = tell_story(events)
 
     caveats = []

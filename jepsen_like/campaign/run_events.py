@@ -49,6 +49,7 @@ def join_events(
     kept_calls: list[TimelineEvent] = []
     for call in calls:
         if not isinstance(call, CallEvent):
+            # This is a note. Unless it is a suspect, one about a watch would repeat a recorded event.
             if call.is_suspect or not recorded or not _is_about_watch(call):
                 kept_calls.append(call)
             continue
@@ -94,5 +95,6 @@ def _spans(call: CallEvent, request: RpcEvent) -> bool:
     if request.at - call.at > _CONNECT_SECONDS:
         return False
     if call.end is None or request.end is None:
+        # A call with an unknown outcome has no end. It matches a request that has failed or never ended.
         return call.end is None and (request.has_failed or request.end is None)
     return abs(call.end - request.end) <= _RETURN_SECONDS

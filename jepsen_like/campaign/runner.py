@@ -193,7 +193,7 @@ def _run_all(
             return
         listener.on_running([queued.seed for queued in queue[:capacity]], capacity)
         unfinished = [queued.unfinished() for queued in queue]
-        if all(unfinished):
+        if all(unfinished):  # no plan is ready to be yielded
             wait(chain.from_iterable(unfinished), _UPDATE_SECONDS, return_when=FIRST_COMPLETED)
         for queued in [queued for queued in queue if not queued.unfinished()]:
             queue.remove(queued)
@@ -214,6 +214,7 @@ def _made_concrete(
     listener.on_search_end(runs, concrete)
     if concrete is None:
         return hypothetical
+    # The search measures no coverage, so keep that of the run that it replaces.
     return msgspec.structs.replace(concrete, arcs=hypothetical.arcs)
 
 
@@ -237,6 +238,10 @@ def _outcome(future: Future[JobResult]) -> RunResult:
 
 
 def _compared(first: RunResult, second: RunResult) -> RunResult:
+    """Return ``first`` if two runs of a plan agree, and otherwise a violation of determinism.
+
+    A harness failure of the second run is returned instead, because it proves no nondeterminism.
+    """
     if first.digest == second.digest and first.verdict == second.verdict:
         return first
     if second.checker == Checker.HARNESS:
@@ -294,23 +299,23 @@ def shrink_run(
         first.plan = msgspec.structs.replace(first.plan, hypothetical_checks=False)
         if any(violation.is_hypothetical for violation in first.violations):
             first, record = run_plan(first.plan)  # such a violation hides the later ones of its checker
-    wanted, reproduction = _first_violation(first, record)
+    wanted_cause, reproduction = _first_violation(first, record)
 
     def fails(candidate: Plan) -> Reproduction | Literal[False]:
         outcome, record = run_plan(candidate)
         cause, failure = _first_violation(outcome, record)
-        return cause == wanted and _without_later_operations(failure, record, wanted)
+        return cause == wanted_cause and _without_later_operations(failure, record, wanted_cause)
 
     shrunk = shrink_plan(
         first.plan,
         fails,
         runs=runs,
         seconds=seconds,
-        reproduction=_without_later_operations(reproduction, record, wanted),
+        reproduction=_without_later_operations(reproduction, record, wanted_cause),
         progress=lambda tried, smallest: progress(tried, smallest.outcome or first),
     )
     smallest = shrunk.reproduction.outcome
-    ended = _ended_at_violation(shrunk.reproduction, wanted).outcome
+    ended = _ended_at_violation(shrunk.reproduction, wanted_cause).outcome
     assert smallest is not None and ended is not None
     if ended.operations == smallest.operations:  # the order of the results must not depend on this last step
         smallest = ended
@@ -344,7 +349,10 @@ def _ended_at_violation(failure: Reproduction, cause: tuple[str, str] | None) ->
 
 
 def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str] | None, Reproduction]:
-    """Return the checker and the property of a run's earliest violation, and its time if it has one."""
+    """Return the checker and the property of a run's earliest violation, and its time if it has one.
+
+    The cause is None if the run has no violation. A hypothetical one counts only if there is no other.
+    """
     if not outcome.violations:
         return None, Reproduction()
     concrete = [violation for violation in outcome.violations if not violation.is_hypothetical]

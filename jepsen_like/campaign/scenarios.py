@@ -59,8 +59,9 @@ def _unsynced_majority(rng: random.Random, nodes: Sequence[str], at: int) -> lis
     cut_at = at + rng.randint(200, length)
     if rng.random() < 0.5:
         return [*slow, Fault(cut_at, "power-cut-all", rng.randint(100, 1500))]
-    others = [name for name in nodes if name != spared]
-    power_cuts = [Fault(cut_at, "power-cut", rng.randint(200, 800), (name,)) for name in others]
+    # Alternatively, isolate the only member with a fast disk, so that the others must recover alone.
+    victims = [name for name in nodes if name != spared]
+    power_cuts = [Fault(cut_at, "power-cut", rng.randint(200, 800), (name,)) for name in victims]
     return [
         *slow,
         *power_cuts,
@@ -226,7 +227,11 @@ def _power_loss_all(rng: random.Random, nodes: Sequence[str], at: int) -> list[F
 
 
 def _trusted_page_cache(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Kill a majority during slow fsyncs, restart it, then cut its power and isolate another member."""
+    """Kill a majority during slow fsyncs, restart it, then cut its power and isolate another member.
+
+    A killed member finds its unsynced writes in the page cache. If it relies on them without an fsync, the
+    power cut loses them. The isolated member cannot supply them again.
+    """
     victims = rng.sample(list(nodes), len(nodes) // 2 + 1)
     others = [name for name in nodes if name not in victims]
     spared = (rng.choice(others),) if others else ()
@@ -438,6 +443,7 @@ def reach_failpoint(rng: random.Random, kind: str, nodes: Sequence[str], target:
     """Return a fault of a kind such as ``disk-errors:NAME``, and the faults that lead to that failpoint."""
     point = failpoint_of(kind)
     start = at + rng.randint(100, 600)
+    # Only the random amount of this fault is used, so its times do not matter.
     amount = generate_fault(rng, kind, tuple(nodes), total_ms=1).amount
     fault = Fault(start, kind, _FAILPOINT_WINDOW_MS, (target,), amount)
     if kind.startswith("crash") and not point.startswith(_FREQUENT):
