@@ -208,6 +208,7 @@ async def _require_access(client: RpcClient, prefix: bytes) -> int:
     await client.renew_token()
     end = prefix_end(prefix)
     revision = (await client.get(prefix, range_end=end, limit=1)).header.revision
+    # The prefix is new, so this deletes nothing. It only tests the permission to write.
     try:
         await client.delete(prefix, range_end=end)
     except Rejected as error:
@@ -286,7 +287,11 @@ class _MemberHash(NamedTuple):
 
 
 async def _compare_hashes(client: RpcClient, prefix: bytes, credentials: Credentials) -> list[Violation]:
-    """Report members that have the same compaction revision but different hashes at one revision."""
+    """Report members that have the same compaction revision but different hashes at one revision.
+
+    A mismatch counts only if it occurs in ``_HASH_COMPARISONS`` attempts in a row. A member that returns an
+    error is left out. Different compaction revisions end the check without a violation.
+    """
 
     def member_client(url: str) -> RpcClient:
         member = _direct_client((url,), credentials)

@@ -268,6 +268,7 @@ class ProcessCluster:
                 if have_all_responded:
                     if len(set(hashes.values())) == 1:
                         return
+                    # The hashes differ. Give up early only if they stay the same, at equal revisions.
                     is_any_behind = len({reported.revision for reported in hashes.values()}) > 1
                     if is_any_behind or hashes != previous_hashes:
                         previous_hashes = hashes
