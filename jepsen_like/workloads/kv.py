@@ -50,7 +50,12 @@ class KvClient(msgspec.Struct, frozen=True):
     limited: bool = False  # only the API subset that Kubernetes needs
 
     async def __call__(self, recorder: Recorder, context: ClientContext, pause_ms: int) -> None:
-        """Run one client until ``context.stop``, and finish its in-flight operations."""
+        """Run one client until ``context.stop``, and finish its in-flight operations.
+
+        The client's number selects its further roles. The first ``watchers`` clients watch, and client 0
+        records all events. If they are enabled, client 1 runs the maintenance and watches through the
+        gateway, and client 2 sends its requests through the gateway.
+        """
         async with (
             context.client(request_timeout=self.request_seconds, login=USER) as client,
             self._watch_client(context) as watch_client,

@@ -245,12 +245,14 @@ def faults_for(names: Iterable[str], schedule: Schedule, seconds: float) -> Sche
     faults = list(schedule)
 
     amounts = {kind: amount for workload in workloads for kind, amount in workload.faults.items()}
+    # A missing fault starts after 5% of the run, and lasts until its end.
     start_ms = run_ms // 20
     for kind in amounts.keys() - {fault.kind for fault in schedule}:
         _, longest_ms = KINDS[kind].durations  # 0 for a fault that is a single event
         duration_ms = run_ms - start_ms if longest_ms else 0
         faults.append(Fault(start_ms, kind, duration_ms, (), amounts[kind]))
 
+    # A workload's first burst fills the third quarter of the run, and its second one the fourth.
     quarter_ms = run_ms // 4
     for workload in workloads:
         for number, kind in enumerate(workload.bursts):

@@ -118,7 +118,7 @@ class UserWorkload:
         check = getattr(self.module, "check_operations", None)
         if check is None:
             return history
-        now = self.recorder.time(0)
+        now = self.recorder.time(0)  # the next unused timestamp, after all operations
         try:
             anomaly = check(history.operations)
         except (Exception, SystemExit) as error:

@@ -83,7 +83,11 @@ class WatchClient:
         self._stream_scope = trio.CancelScope()  # cancels the current stream
 
     async def run(self) -> None:
-        """Watch until canceled."""
+        """Watch until canceled.
+
+        A stream normally ends after a random lifetime, and the next one uses another member. The client that
+        records all events, and any client that is finishing, keeps its stream and prefers a raw one.
+        """
         rng = self.rng
         while True:
             needs_every_event = self.records_all or self._final_revision
@@ -137,6 +141,7 @@ class WatchClient:
                 call.send(rpc.WatchRequest(create_request=request).SerializeToString())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._request_progress, call)
+                # On a stream with 4 watches, cancel watch 2 while the others continue.
                 if len(requests) > 2:
                     nursery.start_soon(self._cancel, call, 2)
                 try:

@@ -344,7 +344,7 @@ class _Link(ReceiveLoop):
                     self._scope.cancel()
         finally:
             self._upstream.connection.close()
-            if not self.is_stalled:
+            if not self.is_stalled:  # the client of a stalled connection must not learn of its end
                 self.hang_up()
 
     def apply(self, fault: EndpointFault | None) -> None:
@@ -396,7 +396,7 @@ class _Link(ReceiveLoop):
             await self._readable.wait()
         if self._is_closed:
             raise trio.ClosedResourceError
-        if self._reframes and self._to_client:
+        if self._reframes and self._to_client:  # also split the frames at random bytes
             max_bytes = min(max_bytes, self._proxy.rng.randint(1, 2 * len(self._to_client)))
         data = bytes(self._to_client[:max_bytes])
         del self._to_client[:max_bytes]
@@ -445,6 +445,7 @@ class _Link(ReceiveLoop):
                 self._faults.pop(frame.stream, None)
             if frame.ends_stream:
                 self.unfinished.pop(frame.stream, None)
+            # Forward neither a withheld call, nor the acknowledgment of a PING that the proxy has sent.
             if frame.stream in self._withheld:
                 if frame.kind == FrameType.DATA and frame.payload:  # return its credit, as the member would
                     self._deliver(window_frame(0, len(frame.payload)))
@@ -565,7 +566,7 @@ class _Link(ReceiveLoop):
             self.is_stalled = True
         elif fault is CallFault.OUTAGE:
             self._proxy._fail_endpoint(EndpointFault.DOWN, "")
-        elif fault is not CallFault.DRAIN:
+        elif fault is not CallFault.DRAIN:  # CLOSE, DRAIN_AND_CLOSE or TRUNCATE
             self.hang_up()
 
     def _end_stream(self, stream: int) -> None:

@@ -82,6 +82,7 @@ class GatewayStream:
     def send(self, message: bytes, *, end: bool = False) -> None:
         """See ``Call.send``."""
         request = self._method.request.FromString(message)
+        # A POST has a single body, so it fits only a first request that no other one will follow.
         self._may_post = not self._queued and (end or _is_only_request(request))
         text = MessageToJson(request, indent=None)
         if self._frames is None:

@@ -129,6 +129,7 @@ class _Iteration:
         context = self.feature.context
         with self.feature.clock.timeout(_WATCH_SECONDS), suppress(TercetError):
             async with context.client(context.number, login=LOGIN) as client:
+                # A watch from revision 1 reveals the member's compaction revision, if it has compacted.
                 oldest = await self._compact_revision(client, 1)
                 if oldest > 1:
                     self.feature.check(

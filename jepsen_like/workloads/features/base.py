@@ -525,7 +525,11 @@ class FeatureClient:
         self.recorder.discrepancies[seen_at] = anomaly.discrepancy
 
     async def _run_final_iteration(self, iteration: Iteration) -> None:
-        """Complete an iteration, unless clock jumps, a full database or slow real hosts prevent it."""
+        """Complete an iteration, unless clock jumps, a full database or slow real hosts prevent it.
+
+        With one of those excuses, give up after ``_FINAL_ATTEMPTS`` attempts. Otherwise keep trying for
+        ``_PROGRESS_SECONDS``, and then raise ``Anomaly``.
+        """
         self.is_final = True
         deadline = self.now + _PROGRESS_SECONDS
         attempts = 0
@@ -564,7 +568,7 @@ class FeatureClient:
             self._names.clear()
             self._involved.clear()
             await iteration(self)
-            if self.is_final:
+            if self.is_final:  # no later iteration would run it
                 await self._run_deferred_check()
         except (Indeterminate, OutcomeUnknown) as unknown:
             self._last_error = str(unknown)
@@ -585,6 +589,10 @@ class FeatureClient:
         return True
 
     async def _run_deferred_check(self) -> None:
+        """Run the check that the last iteration has left, if any, at most once.
+
+        The limit ``known_until`` applies only to the iteration or the check that has set it.
+        """
         self.known_until = inf
         deferred_check = self.deferred_check
         self.deferred_check = None

@@ -191,9 +191,12 @@ class ClientGroup:
                 await self._write_filler_key()  # ends the iteration if the cluster accepts no writes
             if steps_before == self._steps:
                 text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._step}"
-                last_wait_began = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
-                stuck = sorted(invoked for invoked in feature.pending_calls if invoked < last_wait_began)
-                raise Anomaly(text, *stuck, violates="progress", objects=feature.involved())
+                # The anomaly names the calls that have been pending throughout the last wait.
+                last_wait_began_ns = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
+                stuck_calls = sorted(
+                    invoked for invoked in feature.pending_calls if invoked < last_wait_began_ns
+                )
+                raise Anomaly(text, *stuck_calls, violates="progress", objects=feature.involved())
 
 
 @asynccontextmanager

@@ -130,7 +130,10 @@ class KvModel:
         return tuple(self.rows[key] for key in sorted(self.rows))
 
     async def verify_events(self) -> None:
-        """Replay all events with a watch and verify them. Skip the revisions that were compacted."""
+        """Replay all events with a watch and verify them. Skip the revisions that were compacted.
+
+        Check nothing if the watch is canceled for another reason, or if its outcome is unknown.
+        """
         if not self._events:
             return
         received: list[ModelEvent] = []
@@ -146,6 +149,7 @@ class KvModel:
                     received.clear()
                 except (WatchCancelled, OutcomeUnknown):
                     return
+        # After healing, no fault excuses a timeout, so the check below reports the missing event.
         if scope.cancelled_caught and not self.feature.is_final:
             raise Indeterminate("timed out waiting for watch events")
         self.feature.check_events(

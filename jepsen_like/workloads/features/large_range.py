@@ -207,10 +207,11 @@ class _Iteration:
                 reads.append(read)
                 error = await self.feature.request("begin", read.begin, value=revision, client=reader)
                 _allow_compacted(error)
-                if error is not None:
+                if error is not None:  # its revision is compacted, so there is nothing to finish
                     reads.pop()
             self.rng.shuffle(reads)
             for read in reads:
+                # A physical compaction would wait for the reads that only this loop finishes.
                 await self.change_and_compact(may_be_physical=False)
                 await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
                 response = await self.feature.request("rest", read.finish, value=read.request.revision)

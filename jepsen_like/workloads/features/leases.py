@@ -284,7 +284,7 @@ class _Iteration:
             self.keys.delete(keys, event.kv.mod_revision)
         del self.leases[lease.id]
         self.revoked.append(lease.id)
-        self._set_deadline(lease, 0.0)
+        self._set_deadline(lease, 0.0)  # recomputes ``known_until`` without this lease
         return True
 
     # -- time -------------------------------------------------------------------------------------
@@ -313,30 +313,31 @@ class _Iteration:
         lease = lease or self.rng.choice(list(self.leases.values()))
         sent_at = self.feature.now
         request = rpc.LeaseTimeToLiveRequest(ID=lease.id, keys=True)
-        read = rpc.LeaseTimeToLiveResponse.FromString
-        call = partial(self.client.call, _TTL_PATH, request, read, idempotent=True)
-        response = await self.feature.expect_ok("ttl", call, value=lease.id)
-        ttl_call = self.feature.last_call
+        parse_response = rpc.LeaseTimeToLiveResponse.FromString
+        query = partial(self.client.call, _TTL_PATH, request, parse_response, idempotent=True)
+        response = await self.feature.expect_ok("ttl", query, value=lease.id)
+        query_invoked = self.feature.last_call
         check_equal = self.feature.check_equal
         check_equal(
             f"the keys of lease {lease.id}",
             list(response.keys),
             self.keys.on_lease(lease.id),
-            ttl_call,
+            query_invoked,
             objects=[ObjectId.lease(lease.id)],
         )
         check_equal(
             "the lease's ID and granted TTL",
             (response.ID, response.grantedTTL),
             (lease.id, lease.ttl),
-            ttl_call,
+            query_invoked,
             objects=[ObjectId.lease(lease.id)],
         )
-        least = floor(lease.alive_until - self.feature.now) - 1
+        # A member rounds the remaining TTL down to whole seconds. The bound has 1 s of tolerance beyond that.
+        remaining_min = floor(lease.alive_until - self.feature.now) - 1
         self.feature.check(
-            least <= response.TTL <= lease.ttl,
-            f"{response.TTL} s left, should be {least} to {lease.ttl}",
-            ttl_call,
+            remaining_min <= response.TTL <= lease.ttl,
+            f"{response.TTL} s left, should be {remaining_min} to {lease.ttl}",
+            query_invoked,
             objects=[ObjectId.lease(lease.id)],
         )
         header = response.header
@@ -345,7 +346,8 @@ class _Iteration:
 
     def _check_ttl_decreases(self, lease: _Lease) -> None:
         """Check that the remaining TTL falls with time. Only a new leader may raise it."""
-        # Of 3 responses from one member in one term, the last 2 come from the same leader.
+        # A member adds its own term to the leader's response, so its first response in a term may come from
+        # an earlier leader. Of 3 responses with the same member and term, the last 2 have the same leader.
         recent = lease.reports[-3:]
         if len(recent) < 3 or len({(report.member_id, report.term) for report in recent}) > 1:
             return
@@ -393,6 +395,7 @@ class _Iteration:
                 )
                 raise Indeterminate("the lease was lost")
             self.keys.compare(response)
+        # Convert the deadline from the client's monotonic clock to true time.
         alive_until = feature.now + keepalive.alive_until - feature.clock.monotonic()
         await self._check_expiry(lease, alive_until)
         await self.renew_expiring()

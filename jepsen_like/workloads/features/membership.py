@@ -180,6 +180,6 @@ async def list_members(db: Client) -> Sequence[Member]:
 async def update_member(db: Client, member_id: int, peer_url: str) -> Sequence[Member]:
     """Change a member's peer URL, and return the members."""
     request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[peer_url])
-    read = rpc.MemberUpdateResponse.FromString
-    response = await rpc_client_of(db).call("/etcdserverpb.Cluster/MemberUpdate", request, read)
+    parse_response = rpc.MemberUpdateResponse.FromString
+    response = await rpc_client_of(db).call("/etcdserverpb.Cluster/MemberUpdate", request, parse_response)
     return [member_of(member) for member in response.members]

@@ -79,8 +79,8 @@ class AuthAdmin:
         """Call the Auth service. The call must succeed, or fail with ``expected_error`` if that is given."""
         path = f"/etcdserverpb.Auth/{method}"
         request = METHODS[path].request(**fields)
-        read = METHODS[path].response.FromString
-        call = partial(self.feature.client.call, path, request, read)
+        parse_response = METHODS[path].response.FromString
+        call = partial(self.feature.client.call, path, request, parse_response)
         if expected_error is None:
             return await self.feature.expect_ok(method, call)
         return await self.feature.expect_error(method, call, expected_error)

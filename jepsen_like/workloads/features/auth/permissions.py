@@ -258,6 +258,8 @@ class _User:
 
     def _administrate(self) -> _Attempt:
         """Return an admin call. It requires root; no key permission allows it."""
-        read = rpc.AuthUserListResponse.FromString
-        call = partial(self.client.call, "/etcdserverpb.Auth/UserList", rpc.AuthUserListRequest(), read)
+        parse_response = rpc.AuthUserListResponse.FromString
+        call = partial(
+            self.client.call, "/etcdserverpb.Auth/UserList", rpc.AuthUserListRequest(), parse_response
+        )
         return _Attempt("administrate", [(WRITE, b"\0", b"\0")], call)

@@ -170,24 +170,29 @@ async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
         return
     await feature.request("log-in", client.log_in, client=client)
     anonymous = feature.context.client(request_timeout=_TIMEOUT_SECONDS)
-    old = feature.context.client(request_timeout=_TIMEOUT_SECONDS)
-    old.metadata = client.metadata
+    old_token_client = feature.context.client(request_timeout=_TIMEOUT_SECONDS)
+    old_token_client.metadata = client.metadata
     await admin.change_password("last")
-    async with anonymous, old, admin.user_client() as new:
+    async with anonymous, old_token_client, admin.user_client() as new_password_client:
         # By credentials: the name of a call, the call, and the error that it must get.
         attempts: dict[str, tuple[str, Callable[[], Awaitable[object]], RpcError | None]] = {
             "the old password": ("log-in", client.log_in, rpc_errors.AUTH_FAILED),
-            "the new password": ("log-in", new.log_in, None),
-            "the old token": ("put", partial(old.put, key, b"no"), rpc_errors.INVALID_AUTH_TOKEN),
+            "the new password": ("log-in", new_password_client.log_in, None),
+            "the old token": (
+                "put",
+                partial(old_token_client.put, key, b"no"),
+                rpc_errors.INVALID_AUTH_TOKEN,
+            ),
             "no credentials": ("put", partial(anonymous.put, key, b"no"), rpc_errors.USER_EMPTY),
         }
         errors = {}
         for what, (f, call, expected) in attempts.items():
             error = await error_of(feature, f, call)
             errors[what] = (error, expected, feature.last_call)
+    # The password change must be the only new revision of the auth state.
     if await admin.status() != AuthStatus(is_enabled=True, revision=before.revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
-    admin.stale_tokens.append(new.metadata)  # becomes invalid when the user is deleted
+    admin.stale_tokens.append(new_password_client.metadata)  # becomes invalid when the user is deleted
     for what, (error, expected, invoked) in errors.items():
         if what == "the old token" and error == rpc_errors.AUTH_OLD_REVISION:
             continue  # the error for signed tokens
@@ -219,6 +224,7 @@ async def check_stale_tokens(admin: AuthAdmin) -> None:
     for token in admin.stale_tokens[-_STALE_TOKENS_TRIED:]:
         member = feature.rng.randrange(len(feature.context.endpoints))
         client = feature.context.client(member, request_timeout=_TIMEOUT_SECONDS)
+        # A linearizable read as root ensures that the member has applied the invalidation.
         async with feature.context.client(member, request_timeout=_TIMEOUT_SECONDS, login=LOGIN) as root:
             await feature.request("catch-up", partial(root.get, key), client=root)
         client.metadata = token

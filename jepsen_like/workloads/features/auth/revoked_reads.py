@@ -42,7 +42,7 @@ async def run_revoked_reads(feature: FeatureClient) -> None:
     rng = feature.rng
     await admin.wait_for_auth()
     if not (await admin.status()).is_enabled:  # the run has stopped
-        feature.checked += 1
+        feature.checked += 1  # a workload without any check would make the verdict unknown
         return
     await admin.create_user()
     key = admin.keys.key("a")
@@ -74,6 +74,7 @@ async def run_revoked_reads(feature: FeatureClient) -> None:
         await feature.concurrently(*reads, revoke)
     after = await admin.status()
     await admin.delete_user()
+    # The revocation must be the only new revision of the auth state.
     if before.is_enabled and after != AuthStatus(is_enabled=True, revision=before.revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
     has_leaked = before.is_enabled and any(_SECRET.decode() in repr(response) for response in responses)

@@ -223,6 +223,7 @@ class _User:
         response = await self._request("intrude", partial(self.client.put, key, b"not mine"))
         put_call = self.feature.last_call
         if not isinstance(response, RpcError):
+            # The put may succeed while authentication is disabled, so the model must follow it.
             other.keys.put(key, b"not mine", 0, response.header.revision)
         if before.is_enabled and await self.admin.status() == before:
             what = "the response to a write of another user's key"
@@ -260,7 +261,10 @@ class _User:
         raise Indeterminate(str(response))
 
     async def _request(self, f: str, call: Callable[[], Awaitable[T]]) -> T | RpcError:
-        """Make a call as an application does, leaving token renewal to the client."""
+        """Make a call as an application does, leaving token renewal to the client.
+
+        Return its result or its error. If the member rejects the token, make the call up to ``_TRIES`` times.
+        """
         if not self.client.metadata:
             await self.feature.request("log-in", self.client.renew_token, client=self.client)
 

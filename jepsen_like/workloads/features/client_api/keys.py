@@ -124,15 +124,19 @@ class _Iteration:
         key = self.keys.key()
         value = self.keys.value()
         row = self.keys.rows.get(key)
-        current = row.mod_revision if row else 0
-        created = row.create_revision if row else 0
-        wanted = self.rng.choice((current, current, current, 0, current + 1, created))
-        call = partial(self.db.put, key, value, if_revision=wanted, idempotent=self.rng.random() < 0.7)
-        if wanted != current:
+        mod_revision = row.mod_revision if row else 0
+        create_revision = row.create_revision if row else 0
+        required_revision = self.rng.choice(
+            (mod_revision, mod_revision, mod_revision, 0, mod_revision + 1, create_revision)
+        )
+        call = partial(
+            self.db.put, key, value, if_revision=required_revision, idempotent=self.rng.random() < 0.7
+        )
+        if required_revision != mod_revision:
             outcome = await self.session.attempt("put-if", call)
             if isinstance(outcome, TercetError) and not isinstance(outcome, Conflict):
                 abandon("put-if", outcome)
-            text = f"a put if {key!r} is at {wanted} succeeded at revision {current}"
+            text = f"a put if {key!r} is at {required_revision} succeeded at revision {mod_revision}"
             self.feature.check(isinstance(outcome, Conflict), text, objects=[ObjectId.key(key)])
             return
         revision = await self.keys.write("put-if", call, [Change(key, value)])
@@ -147,11 +151,11 @@ class _Iteration:
         else:
             change = Change(self.keys.key())
             call = partial(self.db.delete, self.keys.argument(change.key))
-        before = len(self.keys.rows)
+        count_before = len(self.keys.rows)
         deleted = await self.keys.write("delete", call, [change])
         if deleted is not None:
             await self.keys.verify("delete", [change])
-            self.feature.check_equal(f"the count of {change}", deleted, before - len(self.keys.rows))
+            self.feature.check_equal(f"the count of {change}", deleted, count_before - len(self.keys.rows))
         if len(self.keys.rows) < 2:
             await self.fill()
 
@@ -180,6 +184,7 @@ class _Iteration:
                 self.session.check_definite(
                     f"the creation of {key!r}", outcome, has_effect=version > 0, keys=ObjectId.key(key)
                 )
+            # An unknown outcome allows a missing key, but no outcome allows a repeated write.
             elif version or not isinstance(outcome, TercetError):
                 self.feature.check_equal(
                     f"the version of {key!r} after one write", version, 1, objects=[ObjectId.key(key)]
@@ -363,12 +368,14 @@ class _Iteration:
         remaining = listed(rows, prefix, argument)
         pages = aiter(self.db.pages(prefix=argument, size=size, revision=revision))
         next_page = partial(anext, pages, None)
+        # A compaction of the revision ends the step. ``Session.read`` raises no other ``RpcError``.
         with suppress(RpcError):
             while True:
                 page = await self.session.read("page", next_page, accepted=[rpc_errors.COMPACTED])
                 if page is None:
                     raise Anomaly(f"the pages of {prefix!r} end before {remaining[:1]}")
                 self._check_listing(f"a page of {prefix!r}", page, remaining, size)
+                # Without a requested revision, the first page fixes it for the later ones.
                 revision = revision or page.revision
                 self.feature.check_equal("the revision of a page", page.revision, revision)
                 del remaining[:size]

@@ -94,6 +94,7 @@ async def _require(feature: FeatureClient, part: _Part) -> None:
         failure = await _run(feature, part)
         if failure is None:
             return
+    # A slow real host or a clock jump can explain the failures.
     if feature.timeout_scale == 1 and not feature.clocks_jump:
         raise Anomaly(f"{failure}, {_ATTEMPTS} times after all faults had healed", violates="progress")
 
@@ -135,17 +136,17 @@ async def _attach(session: Session, lease: Lease) -> tuple[bytes, int]:
 
 def _check_deadline(session: Session, lease: Lease) -> float:
     """Check ``Lease.remaining``, and return the latest time until which the client may rely on the lease."""
-    sent = [session.proxy.forwarded_at.get(method, -inf) for method in ("LeaseGrant", *_RENEWALS)]
+    request_times = [session.proxy.forwarded_at.get(method, -inf) for method in ("LeaseGrant", *_RENEWALS)]
     now = session.feature.clock.monotonic()
-    limit = max(sent) + lease.ttl * _TRUSTED_FRACTION
-    if limit == -inf:  # the proxy cannot read TLS
-        limit = now + lease.ttl
-    excess = now + lease.remaining - limit
+    trusted_until = max(request_times) + lease.ttl * _TRUSTED_FRACTION
+    if trusted_until == -inf:  # the proxy cannot read TLS
+        trusted_until = now + lease.ttl
+    excess = now + lease.remaining - trusted_until
     text = (
         f"the client relies on {lease!r} for {excess:.6f} s more than 90% of the TTL since its last request"
     )
     session.feature.check(lease.lost or excess < _ROUNDING_SECONDS, text, objects=[ObjectId.lease(lease.id)])
-    return limit
+    return trusted_until
 
 
 def _check_ended(session: Session, lease: Lease) -> None:
@@ -202,7 +203,10 @@ def _disturbed(session: Session, fault: CallFault | EndpointFault) -> AbstractCo
 
 
 async def _survive(fault: CallFault | EndpointFault, session: Session) -> str | None:
-    """Hold a lease until it has been renewed twice despite a fault."""
+    """Hold a lease until it has been renewed twice despite a fault.
+
+    Return a description of the failure if the client loses the lease, and otherwise None.
+    """
     clock = session.feature.clock
     try:
         async with session.db.lease(_SURVIVOR_TTL) as lease:
@@ -220,7 +224,10 @@ async def _survive(fault: CallFault | EndpointFault, session: Session) -> str | 
 
 
 async def _notice_revocation(session: Session, *, waits: bool) -> str | None:
-    """Revoke a lease as the witness. A renewal must notice that if the body ``waits``, and else the exit."""
+    """Revoke a lease as the witness. A renewal must notice that if the body ``waits``, and else the exit.
+
+    Return a description of the failure if the client notices it too late or never, and otherwise None.
+    """
     feature = session.feature
     has_finished = False
     try:
@@ -235,7 +242,10 @@ async def _notice_revocation(session: Session, *, waits: bool) -> str | None:
 
 
 async def _release(session: Session) -> str | None:
-    """End a lease's scope normally, with an exception or by cancelling it. Its key must be deleted."""
+    """End a lease's scope normally, with an exception or by cancelling it. Its key must be deleted.
+
+    Return a description of the failure if a key remains, and otherwise None.
+    """
     key = b""
     for ending in ("returned", "raised", "was cancelled"):
         with suppress(InterruptedError), trio.CancelScope() as scope:
@@ -269,6 +279,7 @@ async def _put_with_ttl(session: Session) -> None:
     rng = feature.rng
     key = feature.name().encode()
     conflicts = rng.random() < 0.25
+    # No key has the mod revision 1, so that condition always fails.
     call = partial(session.db.put, key, b"1", ttl=_LONG_TTL, if_revision=1 if conflicts else None)
     methods = rng.choice((WRITES, ("LeaseGrant",)))
     fault = rng.choice((*AFTER_REQUEST, *BEFORE_REQUEST, CallFault.STALL))

@@ -169,6 +169,8 @@ class Keys:
             raise Indeterminate(f"{f} may still be applied: {error}")
         else:
             self._check_and_adopt(f"{f}, whose outcome was unknown", changes, stored)
+        # Among the injected faults, only REJECT explains a rejection. Any of them can explain an unknown
+        # outcome, except those that the client must hide from its caller.
         is_expected = CallFault.REJECT in faults if isinstance(error, Rejected) else bool(faults)
         client_must_hide_faults = set(faults) <= {*BEFORE_REQUEST, CallFault.DRAIN}
         if not is_expected or client_must_hide_faults:

@@ -160,6 +160,7 @@ class _Watch(_Stream):
         """Also allow ``Compacted``, if the compaction can include an event that is not delivered yet."""
         if not isinstance(error, Compacted) or isinstance(error, ClusterRestored):
             return super()._may_raise(error)
+        # A watch can still start at the compaction revision itself.
         if self.received:
             return error.compact_revision > self.received[-1].revision + 1
         return self._may_start_earlier or error.compact_revision > self.since + 1
@@ -345,7 +346,11 @@ class Streams:
                     await watch.receive()
 
     async def check_restore(self) -> None:
-        """Show a watch the evidence of a restored cluster. It must raise ``ClusterRestored``, repeatedly."""
+        """Show a watch the evidence of a restored cluster. It must raise ``ClusterRestored``, repeatedly.
+
+        The evidence is either a start revision far beyond that of the cluster, or a response that the proxy
+        changes after the watch has reconnected.
+        """
         key = self._keys.key("restored")
         revision = await self._put(key)
         evidence = self._rng.choice(("a lower revision", "another cluster ID", "another event"))
@@ -359,7 +364,7 @@ class Streams:
             self._proxy.close_connections()
             self._proxy.replacement = await self._replacement(evidence, key)
             await self._put(key)
-        watch.has_ended = True
+        watch.has_ended = True  # only this method reads it from now on
         watches_before = self._proxy.calls["Watch"]
         try:
             async with in_background(

@@ -91,7 +91,11 @@ class _LockState(msgspec.Struct):
     ),
 )
 async def run_lock(feature: FeatureClient) -> None:
-    """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
+    """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election.
+
+    The first iteration of the first client checks the wait queues instead. Some iterations begin with an
+    eviction. The final one also checks canceled and evicted waiters, and always contends for the lock.
+    """
     rng = feature.rng
     if feature.context.number == 0 and not feature.iterations:
         await _check_wait_queues(feature, sizes=[1, rng.choice((2, 2, 3))])
@@ -184,8 +188,8 @@ async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHa
     """Acquire the lock through the Lock service, which queues on the server on the client's behalf."""
     async with open_lease(client, _TTL) as lease:
         request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
-        read = lockpb.LockResponse.FromString
-        key = (await client.call("/v3lockpb.Lock/Lock", request, read, LAST_SECONDS)).key
+        parse_response = lockpb.LockResponse.FromString
+        key = (await client.call("/v3lockpb.Lock/Lock", request, parse_response, LAST_SECONDS)).key
         stored = await client.get(key)
         if stored.kvs:
             yield LockHandle(key, stored.kvs[0].create_revision, lease)
@@ -198,8 +202,10 @@ async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIte
     """Campaign with ``value`` through the Election service, and resign after the body."""
     async with open_lease(client, _TTL) as lease:
         request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
-        read = electionpb.CampaignResponse.FromString
-        leader = (await client.call("/v3electionpb.Election/Campaign", request, read, LAST_SECONDS)).leader
+        parse_response = electionpb.CampaignResponse.FromString
+        leader = (
+            await client.call("/v3electionpb.Election/Campaign", request, parse_response, LAST_SECONDS)
+        ).leader
         yield _ServiceLeaderHandle(LockHandle(leader.key, leader.rev, lease), client, leader)
         resign = electionpb.ResignRequest(leader=leader)
         await client.call("/v3electionpb.Election/Resign", resign, electionpb.ResignResponse.FromString)
@@ -258,6 +264,7 @@ async def check_hold(
 
 def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _LockState) -> None:
     """Check the holders of a lock that has just been acquired with ``token``."""
+    # A paused client cannot notice that its lease has expired, so it does not count as a holder.
     holds = [hold for hold in state.inside.values() if not feature.context.is_paused(hold.client)]
     check_exclusion(feature, name, state.size, holds)
     feature.check(

@@ -45,8 +45,8 @@ async def _lead_by_service(client: RpcClient, db: Client, name: str) -> AsyncIte
     """Like ``_lock_by_service``, but through the Election service."""
     lease = (await client.lease_grant(_TTL)).id
     request = electionpb.CampaignRequest(name=name.encode(), lease=lease)
-    read = electionpb.CampaignResponse.FromString
-    held = await client.call("/v3electionpb.Election/Campaign", request, read, _TTL)
+    parse_response = electionpb.CampaignResponse.FromString
+    held = await client.call("/v3electionpb.Election/Campaign", request, parse_response, _TTL)
     yield
     await client.delete(held.leader.key)
 

@@ -119,6 +119,7 @@ class _WaitQueueModel:
             value = f"candidate {len(self.contenders)}"
             scope = db.election(self.name).campaign(value, ttl=_TTL, wait=wait)
         contender = _Contender(self.feature, self.name, api, participant, value)
+        # The first contenders find free slots, so they must acquire even without waiting.
         may_time_out = len(self.contenders) >= self.size and wait not in (None, _LONG_WAIT_SECONDS)
         self.contenders.append(contender)
         self.group.start(self._contend, contender, scope, may_time_out)
@@ -159,22 +160,23 @@ class _WaitQueueModel:
         """Remove the last key of the queue. Its waiter must queue again with a new key."""
         feature = self.feature
         rows = await feature.expect_ok("range", partial(feature.db.range, prefix=f"{self.name}/"))
-        last = max((row for row in rows if row.lease), key=lambda row: row.create_revision, default=None)
-        if last is None:
+        last_key = max((row for row in rows if row.lease), key=lambda row: row.create_revision, default=None)
+        if last_key is None:
             return
-        tokens = [other.handle.revision for other in self.contenders if other.handle and other.is_owner]
-        if len(tokens) < self.size or last.create_revision <= max(tokens):
+        owner_tokens = [other.handle.revision for other in self.contenders if other.handle and other.is_owner]
+        if len(owner_tokens) < self.size or last_key.create_revision <= max(owner_tokens):
             return  # the key may belong to a holder
-        ahead = [other for other in self.contenders if other.is_owner]
+        owners = [other for other in self.contenders if other.is_owner]
         waiters = [other for other in self.contenders if other.handle is None]
         for waiter in waiters:  # if a holder loses its lease now, the waiter can acquire before its eviction
             waiter.may_be_evicted = True
         if self.rng.random() < 0.5:
-            await feature.expect_ok("delete", partial(feature.db.delete, last.key), key=last.key)
+            await feature.expect_ok("delete", partial(feature.db.delete, last_key.key), key=last_key.key)
         else:
-            await revoke(feature, last.lease)
-        if all(other.is_owner for other in ahead):
-            self.evicted_tokens.add(last.create_revision)
+            await revoke(feature, last_key.lease)
+        # If every holder still owns its key, the waiter cannot have acquired before its eviction.
+        if all(other.is_owner for other in owners):
+            self.evicted_tokens.add(last_key.create_revision)
             for waiter in waiters:
                 waiter.may_be_evicted = False
 
@@ -194,7 +196,9 @@ class _WaitQueueModel:
         holder = self.rng.choice(self._holders())
         await self._check_election(holder)
         await group.pause()
-        others = [participant for participant in group.participants if participant is not holder.participant]
+        other_participants = [
+            participant for participant in group.participants if participant is not holder.participant
+        ]
         if self.rng.random() < 0.5:
             async with group.disturbing(*group.participants):
                 await holder.evict()
@@ -205,7 +209,7 @@ class _WaitQueueModel:
                 f"the cancellation of an evicted holder of {self.name}", lambda: holder.has_ended
             )
         else:
-            async with group.disturbing(*others):
+            async with group.disturbing(*other_participants):
                 holder.release.set()
                 await group.until(f"the release of {self.name}", lambda: holder.has_ended)
 

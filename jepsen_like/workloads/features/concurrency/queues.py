@@ -122,6 +122,8 @@ class _QueueModel:
     async def _check_size(self) -> None:
         """Check the queue's size against the jobs that certainly exist and those that may exist."""
         is_serializable = self.rng.random() < 0.2
+        # The workers continue during the read. So count the removed jobs before it, and the unfinished ones
+        # after it. A serializable read may miss any put or removal.
         most = len(self.attempted)
         if not is_serializable:
             most -= len(self.removed)
@@ -171,4 +173,4 @@ class _QueueModel:
         with trio.CancelScope(shield=True):
             await holder.evict()
         if self.rng.random() < 0.5:
-            await trio.sleep_forever()
+            await trio.sleep_forever()  # until the client notices the eviction and cancels the body

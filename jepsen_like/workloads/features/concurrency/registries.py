@@ -140,7 +140,7 @@ class _RegistryModel:
             del self.expected[self.checked.name]
         async with self.group.disturbing(self.observer, self.checked.participant):
             self.checked.is_healthy = is_healthy
-            await self.feature.clock.sleep(0.25)
+            await self.feature.clock.sleep(0.25)  # time for 2 health checks, the highest rise or fall
         await self._wait_for_observer()
 
     async def _evict(self, instance: _Instance) -> None:

@@ -133,7 +133,7 @@ class _Tree(AnyMember):
         """Send one random request for a path that may or may not exist."""
         names = [self.rng.choice("abc") for _ in range(self.rng.choice((1, 1, 2)))]
         if self.rng.random() < 0.1:
-            names[-1] = f"_{names[-1]}"
+            names[-1] = f"_{names[-1]}"  # a hidden node
         path = "/".join((self.root, *names))
         if self.nodes and self.rng.random() < 0.5:
             path = self.rng.choice(sorted(self.nodes))
@@ -264,7 +264,7 @@ class _Tree(AnyMember):
     async def remove(self, relative_path: str, fields: dict[str, str]) -> None:
         """Delete a file, an empty directory, or a directory recursively."""
         path = self.root + relative_path
-        if not relative_path and "recursive" not in fields:
+        if not relative_path and "recursive" not in fields:  # only a recursive request may target the root
             return
         reply = await self.request("DELETE", path, **fields)
         node = self.nodes.get(path)
@@ -355,6 +355,7 @@ class _Tree(AnyMember):
         earlier_changes = len(self.responses)
         async with self.open_watch(self.root, recursive="true") as waiting:
             await self.put(relative_path, self._value())
+            # No event is due if the put was rejected, or if its key is hidden.
             if len(self.responses) == earlier_changes or not _is_watchable(self.responses[-1]):
                 return
             event = await self.feature.expect_ok(

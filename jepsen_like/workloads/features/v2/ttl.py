@@ -108,6 +108,7 @@ class _Keys(AnyMember):
         self.lifetimes[path] = _Lifetime(is_dir=False)
         await self._set_ttl(path, 1, {"value": "made"})
         await self.feature.clock.sleep(1 - self.rng.uniform(*_EARLY_SECONDS))
+        # The first refresh races with the expiry. The second one shows whether the key has survived it.
         for _ in range(2):
             await self._set_ttl(path, 2, refresh)
 
@@ -125,7 +126,10 @@ class _Keys(AnyMember):
         await self._set_ttl(path, ttl, {**fields, "prevExist": "true"})
 
     async def _set_ttl(self, path: str, ttl: int, fields: dict[str, str]) -> None:
-        """Set a key's TTL. 0 makes the key permanent."""
+        """Set a key's TTL. 0 makes the key permanent.
+
+        Update the bounds on its expiry. If the key is already gone, check that it has not expired early.
+        """
         sent_at = self.feature.now
         lifetime = self.lifetimes[path]
         early = sent_at + ttl * (1 - self.feature.fast_clocks) if ttl else inf
@@ -143,6 +147,7 @@ class _Keys(AnyMember):
             f"PUT {path} {fields} was rejected: {reply.body}",
             objects=[ObjectId.key(path)],
         )
+        # The TTL may have started as late as the response, so the upper bound moves by the call's duration.
         lifetime.set_bounds(early, late + self.feature.now - sent_at)
 
     def _check_not_early(self, path: str) -> None:
