@@ -126,6 +126,7 @@ def _grpc(path: str, message: Message) -> st.SearchStrategy[Pattern]:
     framed = frame_message(data)
     # By family, a function from a size to the data of each stream.
     builders: dict[str, Callable[[int], list[bytes]]] = {
+        # Each call adds 22 bytes: two frame headers, and 4 indexed header fields.
         "gRPC calls": lambda size: [framed] * min(_STREAMS_MAX, 1 + size // (len(framed) + 22)),
         "gRPC fields": lambda size: [frame_message(_repeated(data, min(size, _MESSAGE_BYTES_MAX)))],
     }

@@ -149,6 +149,7 @@ def _rapid_reset(rng: random.Random) -> list[bytes]:
         if number < 2:  # from the second block on, all fields come from the HPACK table
             block = _header_block(rng, encoder, "/etcdserverpb.Watch/Watch")[:_PAYLOAD_BYTES]
         pieces.append(frame(FrameType.HEADERS, Flag.END_HEADERS, stream_id, block))
+        # The error code 8 is CANCEL.
         pieces.append(frame(FrameType.RST_STREAM, 0, stream_id, struct.pack(">I", 8)))
     return pieces
 

@@ -111,23 +111,24 @@ class _Sender:
         address = endpoint.peer if stream.port == "peer" else endpoint.client
         assert address is not None
         received: list[bytes] = []
-        end = "member"
+        ended_by = "member"
         try:
             with trio.fail_after(END_SECONDS):
-                end = await self._exchange(stream, address, received)
+                ended_by = await self._exchange(stream, address, received)
         except trio.TooSlowError:
             self._totals.add_finding(
                 f"stream {stream.number} ({stream.kind}): the member did not close the connection"
             )
         except OSError as error:
-            end = "reset"
+            ended_by = "reset"
             if isinstance(error, ConnectionRefusedError):
-                end = "port closed"
+                ended_by = "port closed"
             elif not isinstance(error, ConnectionError):
                 self._totals.add_finding(f"stream {stream.number} ({stream.kind}): {error}")
         response = b"".join(received)
         sent = b"".join(stream.chunks)
-        if end == "member" and not is_well_formed(stream.port, sent, response):
+        # Only a response that the member has ended itself must be complete.
+        if ended_by == "member" and not is_well_formed(stream.port, sent, response):
             self._totals.add_finding(
                 f"stream {stream.number} ({stream.kind}): malformed response {response[:80]!r}"
             )
@@ -138,7 +139,7 @@ class _Sender:
         totals.sent_bytes += len(sent)
         totals.received_bytes += len(response)
         totals.kinds[stream.kind] += 1
-        totals.ends[end] += 1
+        totals.ends[ended_by] += 1
 
     async def _exchange(self, stream: ByteStream, address: tuple[str, int], received: list[bytes]) -> str:
         """Send the stream, apply its ending, and collect the response in ``received``.
@@ -294,7 +295,7 @@ async def fuzz(
     targets = tuple(
         endpoint.target for endpoint in endpoints if endpoint.target is not None and endpoint.peer is not None
     )
-    if len(targets) != len(endpoints):
+    if len(targets) != len(endpoints):  # fuzz the peer ports of all members or of none
         targets = ()
     sender = _Sender(endpoints, totals, canaries)
     world = real_world("fuzz", write_log=lambda line: None, environment={})

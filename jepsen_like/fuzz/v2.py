@@ -98,4 +98,5 @@ def _request(rng: random.Random) -> bytes:
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n"
     if body:
         head += f"Content-Type: {rng.choice(('application/x-www-form-urlencoded', 'text/plain'))}\r\n"
+    # Escape the space in the part "a b" if another part follows it. As the last part, it stays invalid.
     return f"{head}\r\n".replace(" b/", "%20b/").encode() + body
