@@ -79,7 +79,7 @@ async def _trial(target: Target, signal_number: signal.Signals) -> float:
         for name in cluster.names:
             if name != leader:
                 clients.append(await stack.enter_async_context(cluster.client(name)))
-                await clients[-1].put(b"/failover", b"")
+                await clients[-1].put(b"/failover", b"")  # connects before the measurement
         cluster.kill(leader, signal_number)
         began = time.monotonic()
         async with trio.open_nursery() as nursery:
@@ -90,6 +90,7 @@ async def _trial(target: Target, signal_number: signal.Signals) -> float:
                     nursery.start_soon(put, client)
             seconds = time.monotonic() - began
             nursery.cancel_scope.cancel()
+    # A frozen leader still exists, so kill it before the restart.
     cluster.kill(leader)
     cluster.reap(leader)
     if not written.is_set():

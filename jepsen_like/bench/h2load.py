@@ -73,15 +73,15 @@ def run_h2load(
     if program is None:
         raise LoadFailed("h2load is not installed; on Debian: apt-get install nghttp2-client")
     with tempfile.TemporaryDirectory(prefix="tercet-bench-") as directory:
-        data = Path(directory, "body")
-        log = Path(directory, "log")
-        data.write_bytes(body)
+        body_file = Path(directory, "body")
+        log_file = Path(directory, "log")
+        body_file.write_bytes(body)
         command = [
             program, "-n", str(requests), "-c", str(load.connections), "-m", str(load.streams), "-t", "1",
-            "-w", str(window_bits), "-W", str(max(24, window_bits)), f"--log-file={log}",
+            "-w", str(window_bits), "-W", str(max(24, window_bits)), f"--log-file={log_file}",
         ]  # fmt: skip
         if body:
-            command += ["-d", str(data)]
+            command += ["-d", str(body_file)]
         if http1 is not None:
             method, content_type = http1
             command += [
@@ -100,7 +100,7 @@ def run_h2load(
             process = subprocess.run(command, capture_output=True, text=True, timeout=timeout_seconds)
         except subprocess.TimeoutExpired:
             raise LoadFailed(f"h2load timed out after {timeout_seconds:.0f} s at {url}") from None
-        return _parse_results(process.stdout, log, requests)
+        return _parse_results(process.stdout, log_file, requests)
 
 
 def _parse_results(output: str, log: Path, requests: int) -> Measurement:

@@ -40,8 +40,8 @@ async def renewal_figures(target: Target) -> list[Figure]:
 
     async with scale_client(target.url("")) as client:
         path = "/etcdserverpb.Lease/LeaseLeases"
-        read = rpc.LeaseLeasesResponse.FromString
-        leases = (await client.call(path, rpc.LeaseLeasesRequest(), read)).leases
+        parse_response = rpc.LeaseLeasesResponse.FromString
+        leases = (await client.call(path, rpc.LeaseLeasesRequest(), parse_response)).leases
         figures = await cost_figures(target, f"renewing {len(leases):,} leases on one stream", renew)
     return figures
 
