@@ -102,6 +102,8 @@ class _Replayer:
             if limit is not None:
                 return Replay(limit=limit)
             revision = self._backtrack(contradiction.revision)
+        if self.choices:
+            return Replay(limit=self.budget.exceeded())
         return Replay(self.furthest_contradiction)
 
     def _chosen_writers(self) -> dict[int, Operation | None]:
@@ -193,7 +195,8 @@ class _Replayer:
     def _backtrack(self, failed_at: int) -> int | None:
         """Backtrack to the last choice with an alternative. Return the revision to resume at, or None.
 
-        ``failed_at`` is the revision of the contradiction. None means that every candidate has been tried.
+        ``failed_at`` is the revision of the contradiction. None means that every candidate has been tried,
+        or that the budget has ended. Only in the second case do choices remain.
         """
         while self.choices:
             choice = self.choices[-1]
@@ -206,7 +209,7 @@ class _Replayer:
             elif self._check_reads(choice.revision) is None:
                 return choice.revision + 1
             elif self.budget.exceeded() is not None:
-                return choice.revision + 1  # the caller stops at its next contradiction
+                break
         return None
 
     def _undo(self, choice: _Choice) -> None:

@@ -277,6 +277,14 @@ def test_checker_stops_at_the_step_limit() -> None:
     assert found.steps < 60_000
 
 
+def test_wrong_read_is_not_valid_under_any_step_limit() -> None:
+    """Every candidate for revision 2 creates a key, but a range at that revision is empty."""
+    puts = [Operation(number, "put", number, key=f"k{number}", value=str(number)) for number in range(1, 5)]
+    history = History((*puts, ok(9, "get", (10, 11), Response(2), range_end="l")))
+    verdicts = {check_etcd(history, Limits(steps=steps)).verdict for steps in range(1, 40)}
+    assert verdicts == {"unknown", "invalid"}
+
+
 def test_contradiction_stands_if_search_without_watches_hits_the_limit() -> None:
     silent = Watch(1, "a", 1, range_end="z", start_revision=2, batches=(WatchBatch(400, 25),))
     history = msgspec.structs.replace(hard_to_explain(), watches=(silent,))
