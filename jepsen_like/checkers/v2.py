@@ -130,11 +130,9 @@ def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
 def _wrong_reads(
     calls: list[Operation], changes: dict[str, dict[int, _Change]], indeterminate_deletes: list[Operation]
 ) -> Iterator[_Violation]:
-    """Yield the reads that return a wrong value, or that miss a put up to their index.
+    """Yield the reads that return a wrong value, or that miss a change up to their index.
 
     A key may be absent at any time if it has a TTL or an indeterminate deletion.
-
-    A read that still returns a key after its deletion is not detected.
     """
     for call in calls:
         if call.f != "get":
@@ -157,7 +155,7 @@ def _wrong_reads(
                 continue
         seen_index = seen.mod_revision if seen is not None else _last_deletion(key_changes, response.revision)
         for change in key_changes.values():
-            if seen_index < change.index <= response.revision and change.value is not None:
+            if seen_index < change.index <= response.revision:
                 what = "as absent" if seen is None else f"with index {seen.mod_revision}"
                 yield _Violation(
                     f"a read at index {response.revision} saw {call.key!r} {what} and missed its change at "

@@ -47,6 +47,12 @@ def test_impossible_response_is_invalid(later: Operation, reason: str) -> None:
     assert (found.verdict, found.checker) == ("invalid", "v2") and reason in found.reason
 
 
+def test_read_of_a_deleted_key_is_invalid() -> None:
+    calls = (WRITE, call("delete", 6, 2, mod=6), call("get", 6, 3, mod=5, value="x"))
+    verdict = check_history(History(calls, header=Header(model="v2")))
+    assert "with index 5 and missed its change at index 6" in verdict.reason
+
+
 def test_watch_that_skips_a_change_is_invalid() -> None:
     event = WatchEvent("put", Kv("/k/b", "z", 7, 7, 0))
     watch = Watch(1, "/k", SECOND, start_revision=4, batches=(WatchBatch(3 * SECOND, 7, (event,)),))
