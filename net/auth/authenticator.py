@@ -116,7 +116,8 @@ class Authenticator:
     def identify(self, call: Credentials) -> Identity:
         """Return the caller's identity by the applied state; ``ANONYMOUS`` while auth is disabled.
 
-        A record keeps the user of its token, because the request may invalidate that token.
+        If ``call`` is a ``RequestRecord``, the user of its token is stored in it for the diagnostics. They
+        could not look it up later, because the request itself may invalidate that token.
 
         Raises:
             RpcError: INVALID_AUTH_TOKEN.

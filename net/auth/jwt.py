@@ -131,6 +131,7 @@ class JwtTokens:
         expires_at = claims.get("exp")
         if not isinstance(name, str) or not _is_number(revision) or not _is_number(expires_at):
             return None
+        # An identity with revision 0 would count as an anonymous caller.
         if not 0 < revision < 1 << 64:
             return None
         return Identity(name, int(revision)), float(expires_at)
