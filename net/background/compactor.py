@@ -156,7 +156,10 @@ class _Samples:
             self._samples.append(_Sample(now, current))
 
     async def advance(self) -> bool:
-        """Sleep for at most one step, and return whether a new sample was taken."""
+        """Sleep for at most one step, and return whether a new sample was taken.
+
+        This also drops the samples that a newer expired one supersedes, and saves the rest to the file.
+        """
         clock = self._world.clock
         now = clock.monotonic()
         remaining = max(0.0, self._samples[-1].time + self._step - now)
@@ -170,6 +173,7 @@ class _Samples:
         while len(self._samples) > 1 and now - self._samples[1].time >= self._period:
             self._samples.popleft()
         machine = self._member.machine
+        # A fully compacted store has no history to expire, so the file need not be written.
         if now - self._saved >= _SAVE_SECONDS and machine.revision > machine.store.compacted:
             await self._save(now)
         return is_sampled

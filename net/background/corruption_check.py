@@ -137,6 +137,7 @@ class CorruptionCheck:
         clock = self._world.clock
         voters = self._voters()
         deadline = clock.monotonic() + _MAJORITY_TIMEOUTS * self._peer_timeout
+        # Let the connections open first, because a member that does not respond is not compared.
         with clock.timeout(self._peer_timeout):
             while self._count_disconnected(voters):
                 await clock.sleep(_POLL_SECONDS)
@@ -149,6 +150,7 @@ class CorruptionCheck:
             except RpcError as error:
                 self._world.probe.log("warn", "initial check compared only keys", error=error.message)
         self._stop_if_corrupt(comparisons)
+        # No majority contradicts this member, so it starts. Other mismatches are logged, without an alarm.
         accused_ids = self._log_mismatches(comparisons)
         if not accused_ids:
             self._world.probe.log("info", "initial corruption checking passed; no corruption")
@@ -196,6 +198,7 @@ class CorruptionCheck:
             nursery.start_soon(self._repeat, self._interval, self.check, self.check_state)
             nursery.start_soon(self._repeat, lambda: self._compaction_seconds, self.check_compaction)
             has_restarted = self._member.machine.applied_index > 0
+            # The default includes one check after a restart. This member runs it even if it is a follower.
             if self._seconds is None and has_restarted:
                 while not self._member.leader_id:
                     await self._world.clock.sleep(self._peer_timeout)
@@ -224,10 +227,10 @@ class CorruptionCheck:
     async def _expire_captures(self) -> None:
         """Release captures that are never requested, for example because their proposer crashed."""
         while True:
-            applied = self._member.machine.applied_index
+            applied_before_sleep = self._member.machine.applied_index
             await self._world.clock.sleep(_KEY_HASH_SECONDS + self._catch_up_seconds)
             pending = self._member.machine.captures.pending
-            expired = [index for index in pending if index <= applied]
+            expired = [index for index in pending if index <= applied_before_sleep]
             for index in expired:
                 del pending[index]
 
@@ -284,6 +287,7 @@ class CorruptionCheck:
         """Capture the state on all members and return their hashes, grouped by component and layout."""
         member = self._member
         outcome = await member.propose_and_wait(Command.CAPTURE_STATE, b"")
+        # The result of the entry is its own log index, which identifies the capture on every member.
         index = int.from_bytes(b"".join((outcome.body, *outcome.parts)), "big")
         responses: list[tuple[int, _StateHashes]] = []
 
@@ -368,7 +372,10 @@ class CorruptionCheck:
         return msgspec.msgpack.encode(await self._hash(_decode_request(payload)))
 
     async def _serve_state_hash(self, payload: bytes) -> bytes:
-        """Wait until the requested index is applied, and return the encoded hashes of its capture."""
+        """Wait until the requested index is applied, and return the encoded hashes of its capture.
+
+        Raises ``RpcError`` if this member does not catch up in time, or has no such capture.
+        """
         index = _decode_request(payload)
         clock = self._world.clock
         with clock.timeout(self._catch_up_seconds):
@@ -380,7 +387,10 @@ class CorruptionCheck:
     async def _query_peers(
         self, method: str, position: int, response_type: type[T], hash_seconds: float = _KEY_HASH_SECONDS
     ) -> list[tuple[int, T]]:
-        """Request the hash at a revision or index from all peers; return the responses by member ID."""
+        """Request the hash at a revision or index from all peers, and return (member ID, response) pairs.
+
+        A peer that fails or exceeds the timeout is logged and omitted.
+        """
         responses: dict[int, T] = {}
         payload = msgspec.msgpack.encode(position)
         timeout = self._catch_up_seconds + hash_seconds

@@ -140,6 +140,7 @@ class LeaseExpirer:
         """
         self._require_leader()
         began = self._clock.monotonic()
+        # If this renewal waits long for the log, ``_expire`` extends the leases that are about to expire.
         self._blocking.append(began)
         try:
             return await self._renew_after_log(lease_id)
@@ -195,7 +196,10 @@ class LeaseExpirer:
             del self._renewing[key]
 
     def _restart_held(self, lease_ids: Sequence[int], arrived: float) -> None:
-        """Restart the TTL of the leases that were not overdue at the time ``arrived``."""
+        """Restart the TTL of the leases that were not overdue at the time ``arrived``.
+
+        A deadline is never moved to an earlier time, so a lease keeps its grace period.
+        """
         now = self._clock.monotonic()
         lessor = self._member.machine.lessor
         for lease_id in lease_ids:
@@ -213,7 +217,10 @@ class LeaseExpirer:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
     def _unapplied_endings(self) -> dict[int, int]:
-        """Return the leases that a committed entry will end when it is applied. Each entry is read once."""
+        """Return the leases that a committed but unapplied entry ends, each with the index of that entry.
+
+        The result is kept between calls, so that each entry is read only once.
+        """
         applied = self._member.applied_index
         committed = self._member.commit_index
         self._ending = {lease_id: index for lease_id, index in self._ending.items() if index > applied}
@@ -250,6 +257,7 @@ class LeaseExpirer:
             RpcError: This member is not the leader.
         """
         self._require_leader()
+        # A lease whose renewal is in progress must not be reported as expired.
         self._restart_renewing()
         deadline = self._deadline(lease_id)
         if deadline is None:
@@ -283,7 +291,11 @@ class LeaseExpirer:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
     def _refresh(self) -> bool:
-        """Update the deadlines. Return False if this member is not the leader."""
+        """Update the deadlines for new and removed leases, and extend them if this member was paused.
+
+        Return whether this member tracks deadlines. It does while it leads, once it has applied all entries
+        of earlier terms.
+        """
         self._sync_role()
         if not self._term:
             return False
@@ -297,12 +309,17 @@ class LeaseExpirer:
             self._deadlines.set(lease.id, now + lease.ttl)
         # After a pause, a renewal may be served before the sweep, so every caller checks.
         if now - self._sweep_at > _PAUSE_SECONDS:
+            # The pause may have begun at any time during the sleep before ``_sweep_at``.
             self._extend(now, now - self._sweep_at + _SWEEP_SECONDS)
             self._sweep_at = now
         return True
 
     def _extend(self, now: float, paused: float) -> None:
-        """Give the clients time to renew after a pause of at most ``paused`` seconds."""
+        """Give the clients time to renew after a pause of at most ``paused`` seconds.
+
+        Only the leases that have become overdue during the pause, or that expire within the grace period, are
+        extended.
+        """
         lessor = self._member.machine.lessor
         for lease_id in self._deadlines.due(now + self._grace, len(self._deadlines)):
             lease = lessor.get(lease_id)
@@ -440,6 +457,7 @@ class LeaseExpirer:
             if deadline is None or lease.ttl <= interval or deadline <= now:
                 continue
             remaining_ttl = ceil(deadline - now)
+            # A checkpoint is useful only if it lowers the TTL from which the next leader would resume.
             if remaining_ttl < (lease.remaining or lease.ttl):
                 batch.append(rpc.LeaseCheckpoint(ID=lease.id, remaining_TTL=remaining_ttl))
         if batch:

@@ -104,6 +104,7 @@ class V2Expiry:
     def _on_events(self, events: Sequence[Event], is_replayed: bool) -> None:
         """Start, restart or drop the deadlines of the keys that a batch of entries has changed."""
         expirations = self._node.machine.v2.tree.expirations
+        # A replayed write is old, so its TTL must not start now. ``_track_all`` uses its expiration time.
         if is_replayed or not (expirations or self._tracked):
             return
         now = self._clock.monotonic()
@@ -116,12 +117,14 @@ class V2Expiry:
             elif self._tracked.get(path) != expiration and node.expiration is not None:
                 self._track(path, expiration, now + node.ttl)
                 self._changed.set()
+        # Keys that were deleted with their directory have no events, so their deadlines accumulate.
         if len(self._tracked) > 2 * len(expirations) + _STALE_MAX:
             stale_paths = [
                 path for path, tracked in self._tracked.items() if expirations.get(path) != tracked
             ]
             for path in stale_paths:
                 self._forget(path)
+        # This comes last, so that the keys above keep the deadlines that do not depend on the wall clock.
         if not self._tracking:
             self._track_all()
 
@@ -136,6 +139,7 @@ class V2Expiry:
                 self._forget(path)
             elif path not in self._proposed:
                 room_bytes -= len(path.encode()) + _PATH_OVERHEAD_BYTES
+                # The first key is always included, or a very long path would never expire.
                 if room_bytes < 0 and due:
                     break
                 due.append((path, expiration))
@@ -148,7 +152,11 @@ class V2Expiry:
             )
 
     def _expiry_done(self, due: Sequence[tuple[str, int]]) -> Callable[[ApplyResult | RpcError], None]:
-        """Return the callback for the proposal that expires these paths."""
+        """Return the callback for the proposal that expires the ``due`` (path, expiration time) pairs.
+
+        Success wakes ``run`` for the next overdue keys. A failure does not, so that the keys are proposed
+        again only when ``run`` polls, which it does every ``_RETRY_SECONDS`` in that case.
+        """
 
         def done(outcome: ApplyResult | RpcError) -> None:
             for path, _ in due:

@@ -32,8 +32,8 @@ async def call_other_members(member: Node, peer_calls: PeerCalls, method: str) -
     Returns:
         The responses by member id; None for a call that failed or took longer than the request timeout.
     """
-    others = [other.id for other in member.machine.members.all() if other.id != member.member_id]
-    responses: dict[int, bytes | None] = dict.fromkeys(others)
+    other_ids = [other.id for other in member.machine.members.all() if other.id != member.member_id]
+    responses: dict[int, bytes | None] = dict.fromkeys(other_ids)
     timeout = member.limits.request_timeout  # a learner may be farther away than any voter
 
     async def call(member_id: int) -> None:
@@ -41,7 +41,7 @@ async def call_other_members(member: Node, peer_calls: PeerCalls, method: str) -
             responses[member_id] = await peer_calls.call_member(member_id, method, b"", timeout)
 
     async with trio.open_nursery() as nursery:
-        for member_id in others:
+        for member_id in other_ids:
             nursery.start_soon(call, member_id)
     return responses
 
