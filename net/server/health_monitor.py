@@ -103,6 +103,7 @@ class HealthMonitor:
         """Return this member's report, those of ``peers``, and those of ``relayed`` that they can fetch."""
         reports: dict[int, MemberReport] = {}
         request = msgspec.json.encode(relayed)
+        # A peer that relays reports first waits up to one peer timeout for them.
         timeout = report_timeout(self._node, peer_timeouts=2 if relayed else 1)
 
         async def fetch(peer: int) -> None:

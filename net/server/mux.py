@@ -119,6 +119,7 @@ class ClientServer(ServerState):
         self.flusher.flush()
         clock = self.world.clock
         with clock.timeout(seconds):
+            # Accept the streams that clients have opened before they saw the first GOAWAY.
             await clock.sleep(min(0.1, seconds / 2))  # Fixed: the drain continues afterward.
             while self._connections:
                 self._finish_drain()

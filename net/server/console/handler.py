@@ -117,6 +117,7 @@ class Console:
         if request.method != "GET" or request.path == "/ui/raft/trace":  # a change, or a download of values
             record = self._recorder.begin_http("Console", request.path, request.remote)
             record.metadata = caller.metadata
+        # Given the record, the authenticator stores the user in it for the audit log.
         permission = Permission(self._authenticator, record or caller)
         status: RpcError | None = rpc_errors.CANCELED  # remains if the task is cancelled
         try:

@@ -173,7 +173,11 @@ class Recordings:
 
 
 def _drop_unmatched(steps: list[Step], unreachable_since: dict[int, int]) -> list[Step]:
-    """Drop sent messages whose arrival was not recorded, so that they are not shown as lost."""
+    """Drop sent messages whose arrival was not recorded, so that they are not shown as lost.
+
+    A message is kept if its receiver was known to be unreachable when it was sent. ``unreachable_since`` has
+    those times in ns, by member ID.
+    """
     arrived = {_encode(step.event.message) for step in steps if isinstance(step.event, Receive)}
 
     def shown(messages: tuple[Message, ...], time_ns: int) -> tuple[Message, ...]:

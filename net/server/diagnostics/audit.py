@@ -143,7 +143,7 @@ class AuditLog:
     def add_request(self, record: RequestRecord, error: RpcError | None, response: Sequence[bytes]) -> None:
         """Log a request whose outcome no applied entry has shown, unless it only reads."""
         path = record.path
-        # A transaction that succeeds without an entry has no writes.
+        # A transaction that succeeds without an entry has no writes. A login is logged only if it fails.
         if error is None and path in (_TXN, AUTHENTICATE):
             return
         user = self._user_of(record)
@@ -188,6 +188,7 @@ def _entry_lines(line: Line, command: LoggedCommand, result: ApplyResult) -> Ite
     """Yield the lines of an applied entry: with the writes that it has executed, or else has requested."""
     references = result.references
     if references is not None and isinstance(references.operation, Branch):
+        # The result has the executed operations, so the transaction need not be parsed again.
         summary = Summary("Txn", [], {"succeeded": references.operation.succeeded})
     else:
         summary = summarize_command(command)

@@ -174,7 +174,7 @@ class AuditQueue:
                 yield
         except Exception as error:  # no request may stop a member
             self._drop_unencodable(1, error)
-        yield
+        yield  # an iterator without lines has also done work, such as parsing its request
 
     def _enqueue(self, lines: list[Line]) -> None:
         """Encode lines and queue them for the file. Drop them if that queue is full."""

@@ -146,7 +146,10 @@ class RequestRecorder:
         )
 
     def begin_download(self, record: RequestRecord) -> None:
-        """Report that a stream sends its first response. Its client could put off the end indefinitely."""
+        """Audit a stream when it sends its first response, and log the start of a snapshot.
+
+        This cannot wait for ``end``, because the client could put off the end of the stream indefinitely.
+        """
         record.is_audited = True
         if record.path == _SNAPSHOT:
             user = self._user_of(record)

@@ -53,7 +53,7 @@ class _Parser:
         self._next = start  # the offset that ``_peek`` found
 
     def fill(self, message: Message, depth: int) -> None:
-        """Read an object into ``message``."""
+        """Read an object into ``message``. ``depth`` is the number of nesting levels that remain allowed."""
         if depth == 0:
             raise InputError("proto: exceeded max recursion depth")
         self._expect("{")
@@ -107,6 +107,7 @@ class _Parser:
         """Read the value of a scalar field; None for an unknown enum name."""
         value = self._read()
         kind = _KINDS[field.type]
+        # A failed conversion, like a value of the wrong JSON type, ends in the error below.
         with suppress(ValueError, ArithmeticError):
             match kind, value:
                 case ("bool", bool()) | ("string", str()):

@@ -110,6 +110,7 @@ class GrpcConnection:
                     self._nursery = None  # no new tasks after this point
                     self._deferred.clear()
                     self.abort()
+                    # This resets the open streams. Their handlers are then cancelled in steps.
                     self.protocol.connection_lost()
                     self.dispatch(self.protocol.take_events())
                 await self._cancel_all()
@@ -226,6 +227,7 @@ class GrpcConnection:
         """Dispatch protocol events to handlers and streams. Calls beyond the budget are deferred."""
         budget = self.server.dispatch_budget
         budget.renew()
+        # Streams remain from an earlier call only if that call has left them to ``_cancel_all``.
         was_cancelling = bool(self._reset)
         for event in events:
             if isinstance(event, UnaryRequest):
@@ -302,7 +304,12 @@ class GrpcConnection:
     # -- output ----------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write the protocol's output without blocking, and hand the remainder to the writer task."""
+        """Write the protocol's output without blocking, and hand the remainder to the writer task.
+
+        First, this records the unary calls that have ended and updates the admission of large requests, which
+        may add window updates to the output. Afterward, it reports the unread bytes to the account
+        (``net.response_memory``), and closes the connection if the backlog exceeds its limit.
+        """
         if self._completed:
             self._record_completed()
         if self.protocol.large_requests and not self._broken:
@@ -319,6 +326,7 @@ class GrpcConnection:
                 self.abort()
                 return
             if sent == len(data):
+                # A shortcut for the common case: no bytes were unread before, and none are now.
                 if self.account.unread or self.protocol.queued_bytes:
                     self.count_unread(sent)
                 self._resume_output()
@@ -334,7 +342,11 @@ class GrpcConnection:
             self._nursery.start_soon(self._write)
 
     def count_unread(self, sent: int = 0) -> None:
-        """Update the account, after the kernel has accepted ``sent`` further bytes."""
+        """Report the bytes that wait for the client to the account, which detects stalled clients.
+
+        These are the bytes that flow control holds back, and the backlog. ``sent`` is the number of bytes
+        that the kernel has accepted since the last call; they count as the client's progress.
+        """
         protocol = self.protocol
         self.account.set_unread(protocol.queued_bytes + self.backlog_bytes, sent, protocol.unary_bytes)
 

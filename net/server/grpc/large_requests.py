@@ -26,6 +26,9 @@ class LargeRequests:
     A waiting message blocks only its own stream, so the connection's other calls continue. A unary request
     counts until it has a response, and the message of a streaming call until it has arrived.
 
+    While memory is short, the account closes a connection that makes no progress. The bytes that
+    ``RequestAccount.receive`` adds to ``Upload.received`` count as that progress.
+
     Args:
         flush: Schedules a write of the protocol's output.
         common_name: Of the client certificate; "" if there is none.
@@ -40,10 +43,11 @@ class LargeRequests:
         self._protocol = protocol
         self._flush = flush
         self._common_name = common_name
-        # By stream ID: the upload, and the position of its message among the bytes of the stream.
+        # By stream ID: the upload of the message that the stream is receiving.
         self._uploads: dict[int, Upload] = {}
+        # By stream ID: the bytes that the stream has received before that message. They identify the message.
         self._offsets: dict[int, int] = {}
-        # The peak size of ``_uploads`` since it was empty.
+        # The largest number of simultaneous uploads since the connection last had none.
         self._peak_uploads = 0
 
     def update(self) -> None:
@@ -78,7 +82,10 @@ class LargeRequests:
         self._protocol.active_requests.clear()
 
     def _on_data(self, stream: PartialRequest | Stream) -> None:
-        """Charge the bytes of an incomplete large message, and request more window if it needs that."""
+        """Charge the bytes of an incomplete large message, and request more window if it needs that.
+
+        A new unary request is rejected instead if too many uploads are waiting.
+        """
         stream_id = stream.stream_id
         received = stream.reader.pending  # of the current message
         message_offset = stream.received - received
@@ -97,7 +104,11 @@ class LargeRequests:
             self.account.request(upload, min(upload.size, WINDOW_GROWTH * received))
 
     def _begin(self, stream: PartialRequest | Stream) -> None:
-        """Register the upload for the message that a stream is receiving."""
+        """Register the upload for the message that a stream is receiving.
+
+        The first window of a message arrives without a grant. It counts as progress only if the connection
+        now has more simultaneous uploads than before.
+        """
         received = stream.reader.pending
         if not self._uploads:
             self._peak_uploads = 0
@@ -106,12 +117,14 @@ class LargeRequests:
         upload = self.account.begin(
             stream.reader.expected, window, stream.head.metadata, self._common_name, on_granted
         )
-        # grpc-go begins all its requests before it continues one, which takes long on a slow link. Only a
-        # new peak is progress, or a client could keep its share by resetting streams forever.
+        # It must count then, because grpc-go begins all its requests before it continues one, which takes
+        # long on a slow link. It must not count otherwise, or a client could hold its memory forever by
+        # resetting streams and opening new ones.
         if len(self._uploads) == self._peak_uploads:
             self._peak_uploads += 1
         else:
-            upload.received = min(received, window)  # so that these bytes do not count as progress
+            # Mark these bytes as already received, so that ``receive`` does not add them to the progress.
+            upload.received = min(received, window)
         self._uploads[stream.stream_id] = upload
         self._offsets[stream.stream_id] = stream.received - received
 

@@ -254,6 +254,7 @@ class _HttpConnection:
         assert body is not None
         async with aclosing(body):
             first = await anext(body)
+            # Only the last piece can be this short. As in Go, such a body is sent with its length.
             if len(first) <= BUFFER_BYTES:
                 rest = [piece async for piece in body]
                 await self._send(Response(200, _SUCCESS, first + b"".join(rest)))
@@ -429,7 +430,10 @@ async def _without_newline(pieces: AsyncIterator[bytes]) -> AsyncGenerator[bytes
 def _bind_call(
     world: World, gateway: Gateway, head: Head, http: HttpProtocol, remote: str
 ) -> InlineHandler | None:
-    """Return the inline handler for a gateway method that has a callback, or None for other requests."""
+    """Return the inline handler for a gateway method that has a callback, or None for other requests.
+
+    The handler parses the body in the event loop, so a request with a large body is left to the task.
+    """
     route = gateway.callback_route(head.target)
     if route is None or head.method != "POST" or (head.fields.length or 0) > PARSE_INLINE_BYTES:
         return None
@@ -448,14 +452,16 @@ def _bind_call(
         if call.error is not None:
             error = gateway.errors.response(GatewayFailure(call.error.code, call.error.message))
             http.reply(error.status, encode_headers(error.headers), error.body, error.trailers or b"")
-        elif (text := encode_small(method, call.parts)) is not None:
+        elif (small_json := encode_small(method, call.parts)) is not None:
             if call.reservation is not None:  # the protobuf response is no longer needed
                 call.reservation.resize(0)
-            http.reply(200, _SUCCESS_LINES, text)
+            http.reply(200, _SUCCESS_LINES, small_json)
         else:
+            # The response is too large to convert in one step.
             http.reply_in_pieces(_SUCCESS_LINES, encode_chunked(world, method, call))
 
     def serve(body: bytes) -> bool:
+        """Start the call and return True, or return False without any effect if the body is invalid."""
         try:
             message = gateway.first_message(method, body)
         except GatewayFailure:

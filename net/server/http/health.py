@@ -42,7 +42,11 @@ class HealthChecks:
         self._gate = gate
 
     async def health(self, world: World, *, serializable: bool, exclude: Iterable[str]) -> str:
-        """Run the ``/health`` check."""
+        """Run the ``/health`` check.
+
+        ``exclude`` names the alarms to ignore, and "MACHINES" for the state machines. With ``serializable``,
+        only the alarms are checked.
+        """
         excluded = tuple(exclude)
         for name in self._alarms():
             if name not in excluded:

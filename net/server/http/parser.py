@@ -203,6 +203,7 @@ def _parse_fields(block: bytes) -> Fields:
     connection_values = [value for name, value in pairs if name == "connection"]
     keep_alive = "close" not in map(str.strip, ",".join(connection_values).lower().split(","))
     is_plain = keep_alive and all(name.startswith("grpc-metadata-") for name in headers.keys() - _PLAIN)
+    # A length may have any number of leading zeros, but ``int`` rejects more than 4,300 digits.
     length = None if codings else int(headers.get("content-length", "").lstrip("0") or 0)
     return Fields(headers, length, keep_alive, is_plain)
 

@@ -208,6 +208,7 @@ class HttpProtocol:
             if self._must_close():
                 return None
             is_deferred = self._on_release is not None
+            # Inline requests do not wake this task, so it wakes periodically to check the idle time.
             with clock.timeout(IDLE_SECONDS / 2) as self._waiting:
                 # Backpressure: read nothing until the response is sent. A long poll must see a disconnect.
                 if self._is_input_blocked and not is_deferred:
@@ -240,10 +241,12 @@ class HttpProtocol:
         while not (self._busy or self._needs_task) and (head := parser.read_head()) is not None:
             handler = head.handler or self._bind(head)
             # After the time slice, the task takes over, because it lets others run between requests.
+            # ``_active_at`` is when the previous request of this loop began.
             if handler is None or self._active_at > slice_end:
                 self._needs_task = True
                 return
             data = parser.buffer
+            # A chunked request is not plain, so it never has an inline handler.
             length = head.fields.length or 0
             if len(data) < length:  # the body is incomplete
                 return
@@ -256,8 +259,9 @@ class HttpProtocol:
                 return
             parser.head = None
             parser.buffer = data[length:]
-            if len(data) == length:
+            if len(data) == length:  # a shortcut: the buffer has no further request
                 break
+        # A pipelined request or the EOF must wait until the outstanding response is sent.
         self._is_input_blocked = self._busy and (self._ended or bool(parser.buffer))
 
     def _bind(self, head: Head) -> InlineHandler | None:
@@ -270,7 +274,7 @@ class HttpProtocol:
     # ---- responses of inline handlers
 
     def reply(self, status: int, headers: bytes, body: bytes, trailers: bytes = b"", /) -> None:
-        """Send a complete response."""
+        """Send a complete response. As in Go, it is chunked if it has trailers or a long body."""
         if len(body) > BUFFER_BYTES or trailers:
             framing = _CHUNKED
             body = b"%b0\r\n%b\r\n" % (_chunk(body), trailers)
@@ -408,11 +412,13 @@ class HttpProtocol:
 
     async def _send(self, data: bytes) -> None:
         """Send all of ``data``, which counts as unread until then. Raises ``ConnectionError``."""
+        # A large request counts only until its response begins.
         self.uploads.release()
         rest = memoryview(data)
         sent = 0
         try:
             while rest:
+                # All of ``data`` stays in memory until the end. ``sent`` is the progress of the last write.
                 self.account.set_unread(len(data), sent)
                 sent = 0
                 with self._clock.timeout(IDLE_SECONDS):

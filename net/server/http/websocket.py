@@ -149,6 +149,7 @@ class WebSocket:
             return
         self._closed = True
         try:
+            # A close frame has room for 123 bytes of the reason.
             frame = self._frames.send(CloseConnection(code=code, reason=reason[:120]))
         except LocalProtocolError:  # the client already closed and disconnected
             return
@@ -164,6 +165,7 @@ class WebSocket:
         sent = 0
         try:
             while rest:
+                # All of ``data`` stays in memory until the end. ``sent`` is the progress of the last write.
                 self._account.set_unread(len(data), sent)
                 sent = await send_some(self._connection, rest[:_WRITE_BYTES])
                 rest = rest[sent:]

@@ -41,7 +41,10 @@ class AttemptChecks:
         parts.peer_calls.register(_METHOD, self._answer)
 
     def start(self, nursery: trio.Nursery, attempts: Attempts) -> None:
-        """Start a task for each of ``attempts.members_to_ask``. The evaluator must not be running."""
+        """Start a task for each of ``attempts.members_to_ask``. The evaluator must not be running.
+
+        An attempt is skipped if its outcome is known, or if a task is checking it already.
+        """
         for token, member in attempts.members_to_ask.items():
             if token not in attempts.crash_reports and (attempts, token) not in self._asking:
                 self._asking.add((attempts, token))

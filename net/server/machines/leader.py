@@ -262,6 +262,7 @@ class Leader:
                     await self._evaluate(evaluator)
                     if evaluator.attempts.members_to_ask:
                         self._checks.start(nursery, evaluator.attempts)
+                    # A change of role or a failed entry discards the evaluator, also while user code runs.
                     is_discarded = evaluator is not self._evaluator
                     if not is_discarded:
                         self._requeue_waiting(evaluator)
@@ -351,7 +352,10 @@ class Leader:
         return min(max(seconds, _TIMER_SECONDS_MIN), _TIMER_SECONDS_MAX)
 
     def _reject_waiting(self) -> None:
-        """Fail the requests that have timed out; all of them if this member does not lead, or on CORRUPT."""
+        """Fail the requests at the front of the queue that have timed out.
+
+        If this member does not lead or the CORRUPT alarm is active, fail all waiting requests instead.
+        """
         if not self._node.is_leader or (self._node.alarms and self._has_alarm(rpc.CORRUPT)):
             waiting = (*self._held, *self._queue)
             self._queue = deque()
@@ -378,6 +382,7 @@ class Leader:
         self._is_suspect_queued = False
         admitted = [pending for pending in taken if self._admit(pending, evaluator, now)]
         denied = [pending for pending in admitted if pending.error is not None]
+        # The condition is a shortcut: without a denial, both lists are equal.
         requests = [pending for pending in admitted if pending.error is None] if denied else admitted
         activations = self._take_activations(evaluator) if rollout.activations else []
         batch = Batch(
@@ -419,7 +424,8 @@ class Leader:
     def _take_started(self, count: int) -> list[_Pending]:
         """Take the ``count`` requests that the evaluator has reached, and return those that are in its entry.
 
-        The unfinished ones are queued again.
+        ``_evaluate`` has put the requests of the batch back at the front of the queue, in order. Suspects
+        that must wait are set aside, and the unfinished requests are queued again.
         """
         started = [self._queue.popleft() for _ in range(count)]
         waiting = [pending for pending in started if pending.wait_reason]
@@ -428,9 +434,11 @@ class Leader:
             self._postpone(waiting)
         # The unfinished requests go last, so that others get a turn.
         self._queue.extend(pending for pending in started if not pending.is_complete)
+        # The queue is served in the order of arrival, unless it has a backlog.
         if self._queue and self._world.clock.monotonic() - self._queue[0].arrived > _BACKLOG_SECONDS:
             self._take_turns(started)
         for pending in started:
+            # The results of forwarded and of unfinished requests stay in this member's memory.
             if pending.on_results is not None or not pending.is_complete:
                 self._count_results(pending)
         return started
@@ -444,6 +452,8 @@ class Leader:
         auth_revision: int,
     ) -> None:
         """Propose the evaluator's writes. ``_on_result`` responds to the requests when it is applied."""
+        # The number exceeds that of the evaluator's last entry, and all that this member has used. A failed
+        # entry thus never has the position of one that takes effect.
         _last_term, last_number = evaluator.last
         self._last_entry_number = max(self._last_entry_number, last_number) + 1
         payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._last_entry_number, auth_revision))
@@ -537,7 +547,11 @@ class Leader:
             self._hold(pending, now)
 
     def _check_lock(self, pending: _Pending, now: float) -> bool:
-        """Record whether the lock of a request was lost. If that is unknown, hold it and return False."""
+        """Record whether the lock of a request was lost, and return whether the request can run now.
+
+        If this member has not applied the creation of the lock, the request is held until a ReadIndex round
+        has completed. If the revision still does not exist then, the request is rejected.
+        """
         options = pending.request.options
         machine = self._node.machine
         if options is None or options.held is None:
@@ -570,6 +584,7 @@ class Leader:
             if options.held is not None and (error := check_keys(auth, user, options.held.key, b"", READ)):
                 return error
             if options.subscription is not None:
+                # A change of a subscription needs WRITE on its pseudo-method, and READ on the events.
                 machine = request.groups[0].machine
                 method = request.groups[0].method
                 error = check_call(auth, user, machine, method, WRITE)
@@ -627,6 +642,7 @@ class Leader:
             # While Raft rejects proposals, a due timer or a deletion would be evaluated in a busy loop.
             self._should_pause = isinstance(outcome, RpcError)
         if has_attempt and error is None:
+            # The attempt is replicated, so its suspect may run.
             evaluator.attempts.replicating_token = ""
         for pending, is_last in parts:
             if error is not None:

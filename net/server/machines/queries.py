@@ -97,7 +97,11 @@ class Queries:
         self._waker.wake()
 
     def _retry(self, query: _Query, size: int) -> None:
-        """Queue a query again, once ``size`` bytes are reserved for its result."""
+        """Queue a query again, once ``size`` bytes are reserved for its result.
+
+        The caller has counted the request in ``_queued_bytes`` again. If the client has gone, the query fails
+        instead.
+        """
         account = account_of(query.call.client)
         if query.call.responded or account.is_closed:
             self._queued_bytes.add(query.call.client, -query.request.size)

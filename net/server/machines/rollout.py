@@ -341,6 +341,7 @@ class Rollout:
         active = stored_schemas(self._node.machine.custom.groups)
         unreadable = self._check_announced()
         targets = active | self._successors(voters, active, unreadable)  # the schemas that should be active
+        # No schema should be active while its state machine is being imported, renamed or deleted.
         for name in stored_operations(self._node.machine.custom.groups):
             targets.pop(name, None)
         self.activations = []
@@ -451,7 +452,10 @@ class Rollout:
             node.transfer_leadership(best)
 
     def _agree_on_time(self, voters: list[int], *, is_complete: bool) -> None:
-        """Set ``clock.offset`` from the wall clocks of a quorum, and warn about clocks that differ."""
+        """Set ``clock.offset`` from the wall clocks of a quorum, and warn about clocks that differ.
+
+        Without a quorum of clocks, the offset stays as it is. ``is_complete`` is as in ``_decide``.
+        """
         offsets = {voter: self._offsets[voter] for voter in voters if voter in self._offsets}
         quorum = len(voters) // 2 + 1
         own_offset = self._offsets.get(self._node.member_id)
@@ -478,7 +482,11 @@ class Rollout:
         )
 
     def _warn_once(self, seconds: float, message: str, *, member: str, offset_seconds: float) -> None:
-        """Log once when a difference of clocks exceeds the tolerance."""
+        """Log once when a difference of clocks exceeds the tolerance.
+
+        The warning is logged again only after the difference, ``seconds``, has been within the tolerance.
+        ``member`` identifies the clock; "" stands for the replicated time.
+        """
         if seconds <= TOLERANCE_SECONDS:
             self._warnings.discard(member)
         elif member not in self._warnings:

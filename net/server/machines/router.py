@@ -154,6 +154,7 @@ class Router:
                         self._should_pause = False
                         await self._clock.sleep(_RETRY_SECONDS)
                     can_forward = bool(node.leader_id) and self._forwards < _FORWARDS_MAX
+                    # With a limit of 0 bytes, this only fails the expired requests.
                     batch = self._take(_FORWARD_BYTES if can_forward else 0)
                     if node.is_leader:
                         for waiting in batch:
@@ -192,13 +193,16 @@ class Router:
         outcomes: list[Response | RpcError] = [rpc_errors.STOPPED] * len(batch)
         try:
             payload = msgspec.msgpack.encode([waiting.request for waiting in batch])
-            data = await self._parts.peer_calls.forward(
+            encoded_responses = await self._parts.peer_calls.forward(
                 leader_id, _METHOD, payload, self._node.limits.request_timeout
             )
-            outcomes = [response or _rpc_error(error) for response, error in _decode_responses(data)]
+            outcomes = [
+                response or _rpc_error(error) for response, error in _decode_responses(encoded_responses)
+            ]
         except RpcError as error:
             outcomes = [error] * len(batch)
         except msgspec.MsgspecError:
+            # The leader may have run the requests, so their outcome is unknown.
             outcomes = [rpc_errors.TIMEOUT] * len(batch)
         finally:
             self._forwards -= 1

@@ -138,6 +138,7 @@ class AuthService:
         await caller.read_index()
         for _ in range(_ATTEMPTS):
             auth_revision = await self._verify_password(request, caller)
+            # etcd 3.4 rejects a login that carries an invalid token.
             if not self._behavior.ignores_unneeded_token:
                 await self._authenticator.authenticate(caller.call)
             self._tokens.require_signing()

@@ -194,8 +194,8 @@ class ClusterService:
             and learner_index < leader_index * READY_FRACTION
         ):
             raise rpc_errors.LEARNER_NOT_READY.with_traceback(None)
-        others = self._voters_except(member_id)  # the learner counts as one more started voter
-        if self._strict and not _is_quorum(1 + _count_started(others), 1 + len(others)):
+        other_voters = self._voters_except(member_id)  # the learner counts as one more started voter
+        if self._strict and not _is_quorum(1 + _count_started(other_voters), 1 + len(other_voters)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         applied = await wait_applied(partial(node.propose_change, MemberCommand.PROMOTE, payload))
         return applied.body
@@ -228,12 +228,13 @@ class ClusterService:
         leaving = members.get(member_id)
         if not self._strict or (leaving is not None and leaving.is_learner):
             return
-        others = self._voters_except(member_id)
-        if not _is_quorum(_count_started(others), len(others)):
+        remaining_voters = self._voters_except(member_id)
+        if not _is_quorum(_count_started(remaining_voters), len(remaining_voters)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         if member_id != self._node.member_id and self._node.connected_since(member_id) is None:
             return  # it is down, so the current quorum does not depend on it
         voters = members.voters()
+        # As in etcd, assume that the leaving member is one of the connected voters, and subtract it.
         if not _is_quorum(self._count_connected(voters) - 1, len(voters) - 1):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 

@@ -187,15 +187,17 @@ class LockQueue:
             if waiter.value is None:  # a new key must be cleaned up if the call was cancelled
                 await trio.lowlevel.checkpoint_if_cancelled()
             while True:
-                earlier = await self._predecessor(waiter)
+                predecessor = await self._predecessor(waiter)
                 is_queued = self._exists(waiter.key, waiter.revision)
-                if earlier is None or not is_queued:
+                if predecessor is None or not is_queued:
                     break
                 has_waited = True
-                if self._exists(earlier.key, earlier.create_revision):  # it may have left during the search
-                    await self._wait_for_change(earlier.key, waiter.key, client)
+                # The predecessor may have left during the search.
+                if self._exists(predecessor.key, predecessor.create_revision):
+                    await self._wait_for_change(predecessor.key, waiter.key, client)
             if is_queued and not has_waited:
                 return None
+            # The lease may have expired in the meantime, which only a linearizable read shows for certain.
             response: rpc.RangeResponse = await self.call(
                 "KV/Range", rpc.RangeRequest(key=waiter.key), client
             )

@@ -115,6 +115,7 @@ class Dispatcher:
         except Exception as error:
             self._responses.fail(call, error)
         finally:
+            # Write a large response before its reservation ends, so that its bytes always count.
             if caller.reservation.size > SMALL_BYTES:
                 self._reads.flush()  # the transport takes over the memory
             if caller.reservation.size:
@@ -227,7 +228,11 @@ class Dispatcher:
 
     @contextmanager
     def _counted(self, rule: Rule, call: UnaryCall) -> Iterator[None]:
-        """Count a call for the duration of the block. Raises ``RpcError`` if its client exceeds a limit."""
+        """Count a call for the duration of the block. Raises ``RpcError`` if its client exceeds a limit.
+
+        The limits are ``Rule.calls_max`` for the calls of its method, and ``REQUEST_BYTES_MAX`` for the large
+        requests of all methods.
+        """
         client = call.client
         calls = self._calls[rule.path]
         counted_bytes = len(call.message) if len(call.message) > _SMALL_BYTES else 0

@@ -171,6 +171,7 @@ class KvService:
         if isinstance(checked, _CheckedTxn):
             self._run_txn(call, checked)
         else:  # more steps remain
+            # The job starts again from the request's bytes, so that no parsed transaction waits in the queue.
             self._require_user(call)
             self._read_scheduler.enqueue(call, self._parse_and_check_txn(call), partial(self._run_txn, call))
 
@@ -199,7 +200,10 @@ class KvService:
         )
 
     def _run_txn(self, call: UnaryCall, txn: _CheckedTxn) -> None:
-        """Propose a valid transaction, or serve it locally if it is read-only."""
+        """Propose a valid transaction, or serve it locally if it is read-only.
+
+        If it needs a permission check, the read scheduler runs that first, and then calls this method again.
+        """
         if txn.needs_permission_check:
             machine = self._node.machine
             steps = require_txn(machine.auth, self._authenticator.identify(call), txn.request, machine.lessor)

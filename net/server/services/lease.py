@@ -121,6 +121,7 @@ class LeaseService:
                     yield
                 page = leases_to_check[start : start + PAGE_KEYS]
                 keys = list(chain.from_iterable(lease.keys for lease in page))
+                # Entries are applied between the steps, so the auth revision may have changed.
                 user = self._authenticator.renew(caller.user, caller.call)
                 yield from require_keys(auth, user, keys, READ)
             parts = yield from _encode_leases(ids)
@@ -153,8 +154,8 @@ class LeaseService:
             return Reply(revision, parts)
 
         # The keys are read here, so that a call holds none of them while it waits for its client.
-        without_keys = rpc.LeaseTimeToLiveRequest(ID=request.ID).SerializeToString()
-        leader_response = await self._leader.wait("lease/time-to-live", without_keys, caller.call)
+        request_without_keys = rpc.LeaseTimeToLiveRequest(ID=request.ID).SerializeToString()
+        leader_response = await self._leader.wait("lease/time-to-live", request_without_keys, caller.call)
         if request.keys:
             await caller.read_index()
             return await caller.read(add_keys)

@@ -66,6 +66,7 @@ class MachineEventService:
         if request.wait_ms and not request.only_last and not self._has_events(request.machine, request.after):
             with self._clock.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
                 await self._wait(_Cursor(request.machine, request.after))
+        # The response would have no event, and the client would repeat the request in a busy loop.
         if not request.only_last and _is_converting(self._node.machine, request.machine, request.after):
             await self._clock.sleep(_CONVERSION_SECONDS)
         return await caller.read(partial(_read_events, request))

@@ -156,7 +156,10 @@ class Renewals:
             )
 
     def _authorize(self, progress: _Progress, positions: list[int], user: Identity) -> Steps[None]:
-        """Check each lease, and queue the permitted ones at the end of each step."""
+        """Check each lease, and queue the permitted ones at the end of each step.
+
+        The first denial also fails all later ``positions``, because the stream ends at its first error.
+        """
         permitted: list[int] = []
         checked_in_step = 0  # leases and keys
         for index, position in enumerate(positions):

@@ -130,6 +130,7 @@ class MachineService:
         # One group beyond the limit suffices to reject the batch.
         messages = rpc.CallManyRequest.FromString(call.message).calls[: CALLS_MAX + 1]
         groups = [_calls(message, message.arguments[:]) for message in messages]
+        # An empty group counts as one call, so that the limit also bounds the number of groups.
         count = sum([len(calls.arguments) or 1 for calls in groups])
         if not 0 < count <= CALLS_MAX:
             raise RpcRejected(

@@ -182,6 +182,7 @@ class WatchService:
         stream = _Stream(self, call)
         if call.metadata.get("hasleader") == "true":
             self._need_leader[stream] = None
+            # The dispatcher admits such a stream only while there is a leader.
             self._leaderless_checks = 0
         self._streams[stream] = None
         try:
@@ -307,6 +308,7 @@ class _Stream:
         except RpcError as error:
             return _as_reason(error)
         auth = self._service.member.machine.auth
+        # As in ``_create``, an empty key stands for the smallest key.
         key = request.key or b"\0"
         rejection = check_keys(auth, self._identity, key, end_to_check(key, request.range_end), READ)
         return _as_reason(rejection) if rejection is not None else ""
@@ -494,6 +496,8 @@ class _Stream:
 
         A lagging watcher must read its events from the history. If that takes more than one step, its
         responses are the last ones in the result.
+
+        A watcher that has lost its permission, or whose events were compacted, is cancelled instead.
         """
         messages: list[bytes] = []
         size = 0
@@ -503,7 +507,7 @@ class _Stream:
         encoder = self._service.encoder
         has_auth = self._service.authenticator.permissions_version != 0
         # The watchers of a stream often get the same events, so the latest encoding is kept for the next one.
-        encoded_input = None
+        last_encoded = None
         header = b""
         encoded_events: list[bytes] = []
         for _ in range(_RESPONSES_PER_YIELD):
@@ -514,8 +518,8 @@ class _Stream:
                 continue
 
             if watcher.lagging:
-                history = partial(self._read_history, watcher, watcher.next_revision, limit - size)
-                steps = restarting(lambda: self._service.member.machine, history)
+                read_history = partial(self._read_history, watcher, watcher.next_revision, limit - size)
+                steps = restarting(lambda: self._service.member.machine, read_history)
                 result = run_first_step(steps)  # the responses, or the generator if more steps remain
                 started = budget.charge(started)
                 if not isinstance(result, list):
@@ -534,11 +538,11 @@ class _Stream:
                 self._postpone(watcher)
                 break
             prev_kv_from = watcher.prev_kv_from(store)
-            if (events, prev_kv_from) != encoded_input:
+            if (events, prev_kv_from) != last_encoded:
                 # Encode the events now, because compacted values may be evicted later.
                 header = self._writer.header(revision)
                 encoded_events = encoder.encode(events, store, prev_kv_from)
-                encoded_input = (events, prev_kv_from)
+                last_encoded = (events, prev_kv_from)
             for response in self._responses(watcher, encoded_events, revision, header):
                 messages.append(response)
                 size += len(response)
@@ -565,6 +569,7 @@ class _Stream:
 
         If that revision exceeds ``RESPONSE_BYTES_MAX``, cancel the watch instead.
         """
+        # ``Watcher.take`` makes a synced watcher lag if its next revision is very large.
         if watcher.lagging:
             self._hub.remove_watcher(watcher)
         if watcher.needed_bytes <= RESPONSE_BYTES_MAX:
@@ -579,6 +584,7 @@ class _Stream:
         self._drop(watcher.id)
         self._compacted[watcher.id] = None
         response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=store.compacted)
+        # As in etcd, the header of this response has no revision.
         self._queue_control(0, response)
 
     def _read_history(
@@ -591,6 +597,7 @@ class _Stream:
         if not self._is_active(watcher):
             return []
         store = machine.store
+        # After a restart of these steps, this rewinds the watcher to the events that were not sent.
         watcher.read_from(first_revision)
         if watcher.is_compacted(store):
             self._cancel_compacted(watcher, store)

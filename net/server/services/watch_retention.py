@@ -90,6 +90,7 @@ class WatchRetention:
             compacted = store.compacted
             await self._wait_for_streams(store, range(pinned_revision, compacted + 1))
             if self._is_pinned(store):  # a snapshot may have replaced the store
+                # This releases the pin, unless a further compaction has been applied during the wait.
                 self._move_pin(store, compacted)
 
     async def _wait_for_streams(self, store: Store, revisions: range) -> None:

@@ -255,8 +255,10 @@ class Watcher:
         if fitting < len(wanted):
             resume_revision = wanted[fitting].record.mod_revision
             wanted = wanted[:fitting]
+        # The watch may start at a revision that the store has not reached.
         self.next_revision = max(resume_revision, self.next_revision)
         self.lagging = resume_revision <= store.revision
+        # While the watcher lags, the header names the last revision that it has read, not the store's.
         header_revision = resume_revision - 1 if self.lagging else store.revision
         return wanted, header_revision
 
@@ -268,6 +270,7 @@ class Watcher:
         pending = self._pending
         if not pending:
             return [], store.revision
+        # Fast path: the whole queue is known to fit, so no event must be measured.
         if self._pending_bytes <= limit and not self._is_size_unknown:
             batch = pending
             self._pending = []
@@ -278,9 +281,11 @@ class Watcher:
             if fitting == 0:
                 if self.needed_bytes > _MEASURED_BYTES:  # too large to measure and encode in one step
                     self.fall_behind(0)
+                # If the watch is cancelled for the size of this revision, the reason names ``next_revision``.
                 self.next_revision = pending[0].record.mod_revision
                 return [], store.revision
             batch = pending[:fitting]
+            # Count the remaining events again, because the one with an unknown size may have been taken.
             self._pending = pending[fitting:]
             self._pending_bytes = 0
             self._is_size_unknown = False

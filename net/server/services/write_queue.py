@@ -6,6 +6,9 @@ limit, further writes wait here, where they exist once, and connections take tur
 
 A waiting write has not been proposed, so its errors are definite.
 
+The writes of other members also fill the backlog, and could starve those that wait here. Each backend commit
+therefore guarantees the waiting writes a number of bytes, which only this member's own proposals can block.
+
 Two kinds of small requests can write much. A put with ``ignore_value`` counts as large until it is applied,
 and then with the value that it has copied. The commands of state machines wait in the leader's own queue.
 """
@@ -69,7 +72,7 @@ class WriteQueue:
         # The waiting writes and the bytes of their requests, by connection.
         self._writes: FairQueue[_Write] = FairQueue()
         self._queued_bytes = Shares()
-        # What is left of the bytes that the last commit has guaranteed.
+        # The bytes that waiting writes may still propose, however much is unsaved. Each commit refills them.
         self._guaranteed_bytes = 0
         # What the proposals in flight may copy, in addition to their own size.
         self._reserved_bytes = 0
@@ -95,6 +98,8 @@ class WriteQueue:
         """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it.
 
         This measures the backlog, and sets ``credit`` for the next writes.
+
+        A write does not overtake waiting ones, unless it is tiny.
         """
         backlog = self._backlog()
         if backlog < BACKLOG_BYTES and not self._writes:
@@ -184,7 +189,11 @@ class WriteQueue:
         return self._backlog() < BACKLOG_BYTES
 
     def _propose_some(self) -> bool:
-        """Propose up to ``_WRITES_PER_STEP`` writes, round-robin. Return whether more may be ready."""
+        """Propose up to ``_WRITES_PER_STEP`` writes, round-robin. Return whether more may be ready.
+
+        False means that the queue is empty or the backlog has no room. A write whose client has given up is
+        dropped.
+        """
         for _ in range(_WRITES_PER_STEP):
             if not (self._writes and self._has_room()):
                 return False
@@ -192,6 +201,7 @@ class WriteQueue:
             self._queued_bytes.add(call.client, -len(call.message))
             if not call.responded:
                 self._guaranteed_bytes -= len(call.message)
+                # This calls ``propose(call, deadline)``, and fails the call if that raises.
                 self._responses.resume(call, propose, (deadline,), error=None)
         return True
 

@@ -139,6 +139,7 @@ class Access:
         Raises:
             V2Error: the node already exists, was deleted, or was modified concurrently.
         """
+        # The first change creates the directories of users and roles, and the flag.
         if ENABLED not in self.tree.nodes:
             for directory in SETUP:
                 await self._create_if_missing(request, directory, is_dir=True)

@@ -135,6 +135,8 @@ class AuthHandler:
     async def _changed_user(self, requested: User, user: User | None) -> User:
         """Return the user to store for a PUT. ``user`` is the existing one, or None.
 
+        A request for an existing user without ``roles`` is an update. Any other request is a creation.
+
         Raises:
             PermissionDenied: The request is neither a valid update nor a valid creation.
         """

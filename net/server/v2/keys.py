@@ -118,6 +118,7 @@ class KeysHandler:
             is_allowed = await self._access.permission(request, path_as_given, recursive=parsed.recursive)
             if not is_allowed():
                 raise _NO_CREDENTIALS.with_traceback(None)
+            # As in etcd, ``quorum=true`` makes the request a plain read even with ``wait=true``.
             if method == "GET" and isinstance(parsed, Read) and parsed.wait and not parsed.quorum:
                 return self._wait(parsed, is_allowed)
             if isinstance(parsed, Read):
@@ -141,6 +142,7 @@ class KeysHandler:
             else:
                 result = self._read_local(read) if is_allowed() else _error_result(_NO_CREDENTIALS)
             response = self._response(result)
+            # The estimate ends with this block. The body counts until the connection has sent it.
             response.reservation = Reservation(account, 0)
             response.reservation.resize(len(response.body))
         return response
@@ -265,6 +267,7 @@ class KeysHandler:
 
         def write(body: bytes) -> bool:
             """Serve one write. Return False to leave it to the task, because it needs auth or is unusual."""
+            # As in Go, the body of a DELETE is ignored.
             if method == "DELETE":
                 body = b""
             if self._access.auth_enabled:
@@ -312,6 +315,7 @@ class KeysHandler:
         send = http.defer_body(
             self._header_lines(self._node.machine.v2.index), partial(self.watchers.unregister, watcher)
         )
+        # ``register`` may have found the event in the history already.
         if watcher.bodies:
             send(watcher.take())
         else:
@@ -399,6 +403,8 @@ class KeysHandler:
         """Return the response to a read from this member's state. That of a file may come from a cache."""
         store = self._node.machine.v2
         node, body = self._files.get(read.path, _NO_FILE)
+        # A write replaces the node, which invalidates the cached body. While a large directory is being
+        # removed, its files are still in ``nodes``, so the cache cannot be used.
         is_cached = node is store.tree.nodes.get(read.path) and not store.tree.detached
         if not is_cached:
             try:

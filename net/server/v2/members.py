@@ -106,6 +106,7 @@ class MembersHandler:
             member_id = int(name, 16)
         except ValueError:
             member_id = -1
+        # ``int`` also accepts a minus sign and surrounding whitespace.
         if not 0 <= member_id < 1 << 64 or name.strip() != name:
             raise _HttpError(404, f"No such member: {name}")
         if request.method == "PUT":

@@ -120,7 +120,7 @@ def parse_simple_write(method: str, path: str, body: bytes, now: int) -> Write |
 
 
 def _parse(method: str, path: str, form: Form) -> tuple[Read, int, bool]:
-    """Parse the parameters common to all methods, plus ``prevIndex`` and ``dir``."""
+    """Validate the parameters common to all methods. Return a ``Read``, ``prevIndex`` and ``dir``."""
     if path.count("/") > DEPTH_MAX:
         raise V2Error(Reason.INVALID_FORM, f"a key has at most {DEPTH_MAX} levels")
     prev_index = _number(form, "prevIndex", Reason.INDEX_NAN)

@@ -130,6 +130,7 @@ class Watchers:
             for event in self._store().events_from(from_index):
                 if watcher.matches(event):
                     watcher.enqueue(event)
+                    # The history has its only event, so the watcher need not be registered.
                     if once:
                         return watcher
         self._by_path.setdefault(path, {})[watcher] = None
