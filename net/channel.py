@@ -52,9 +52,10 @@ class Channel:
         return self._pending_bytes
 
     def send(self, data: bytes) -> bool:
-        """Accept all of ``data`` without blocking, or return False if the buffer is full.
+        """Accept all of ``data`` without blocking, or accept none of it and return False.
 
-        Connection errors are left for the reader and writer tasks to detect.
+        False means that the buffer is full or the connection has failed. Handling such a failure is left to
+        the reader and writer tasks.
         """
         if self._sending or self._pending:  # earlier data must go first
             if self._pending_bytes + len(data) > self._pending_max:
@@ -67,6 +68,7 @@ class Channel:
             self.accepted_bytes += sent_bytes
             if sent_bytes == len(data):
                 return True
+            # A part may have been sent already, so the rest is buffered regardless of the limit.
             data = data[sent_bytes:]
         self.accepted_bytes += len(data)
         self._pending.append(data)

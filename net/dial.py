@@ -81,6 +81,7 @@ class Dialer:
         if address.path:
             transport = await world.net.connect_unix(address.path)
         else:
+            # Only TLS is tunneled. For a plaintext request, ``http_request`` dials the proxy itself.
             target = read_url(self._proxy) if self._proxy and address.secure else address
             transport = await world.net.connect(
                 target.host, target.port, first_address=first_address, timeout=timeout

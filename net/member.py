@@ -447,7 +447,10 @@ class _Member:
     # Peers.
 
     def _admit(self, sender: int, urls: tuple[str, ...]) -> HelloReject | None:
-        """Check an inbound peer handshake. Return None to accept it, or else the rejection."""
+        """Check an inbound peer handshake. Return None to accept it, or else the rejection.
+
+        This also records ``urls``, which the sender advertises, so that this member can dial it.
+        """
         if sender in self.node.machine.members.removed:
             # The flag makes the sender exit. Set it only if a voter will know of the removal after a crash.
             is_final = not self.node.is_learner and self._committer.meta.index >= self.node.members_index
@@ -463,7 +466,11 @@ class _Member:
         return HelloReject(f"member {sender:x} is not part of this cluster")
 
     def _update_peers(self) -> None:
-        """Update the peer connections after a membership change."""
+        """Update the peer connections after a membership change.
+
+        The peers are the members in the applied state. Until that state contains this member, they also
+        include the members that existed when it joined. Removed members are disconnected.
+        """
         members = self.node.machine.members
         if members.get(self.node.member_id) is not None:
             self._initial_peer_urls = {}  # the log now covers every member that existed when we joined
@@ -571,11 +578,14 @@ class _Member:
             )  # fmt: skip
 
     async def _transfer_leadership(self) -> None:
-        """If this member is the leader, transfer leadership to another voter before stopping."""
+        """If this member is the leader, transfer leadership to another voter before stopping.
+
+        This waits up to one peer timeout until another member leads. The shutdown continues in either case.
+        """
         node = self.node
         clock = self._world.clock
-        others = [member for member in node.machine.members.voters() if member.id != node.member_id]
-        if not node.is_leader or not others or node.removed.is_set():
+        other_voters = [member for member in node.machine.members.voters() if member.id != node.member_id]
+        if not node.is_leader or not other_voters or node.removed.is_set():
             return
         node.transfer_leadership(0)  # to the most up-to-date voter
         with clock.timeout(self._config.peer_timeout):

@@ -12,6 +12,8 @@ one. The request then counts until its response exists, so a member that falls b
   cannot add up their delays.
 
 While an upload waits for a pool, the connections that hold memory of it and have stopped sending are closed.
+A client has stopped if its progress, the bytes that it sends, is below ``PROGRESS_BYTES`` in
+``STALL_SECONDS``.
 A request that has arrived counts for ``HOLD_SECONDS`` at most; the limits of its service bound it after that.
 """
 
@@ -101,6 +103,7 @@ class _Pool:
 
     def request(self, upload: Upload) -> None:
         """Grant what a numbered upload wants, now or later."""
+        # An upload that the free bytes of its connection cover takes nothing from the pool.
         if self.is_exempt(upload) or not upload.account._cost(upload):
             upload.account._grant(upload)
         else:
@@ -223,6 +226,7 @@ class RequestAccount:
             return
         upload.wanted = total
         self._memory.waiting += 1
+        # An upload gets its number once its connection has room for it. Until then, it cannot ask the pool.
         if upload.number:
             upload.pool.request(upload)
         else:
@@ -306,6 +310,7 @@ class RequestAccount:
         """Pass uploads to their pools for as long as the connection's limit allows."""
         while self._queue:
             upload = next(iter(self._queue))
+            # The first upload always continues, even if it exceeds the limit by itself.
             if self._announced_bytes and self._announced_bytes + upload.size > CONNECTION_BYTES:
                 return
             del self._queue[upload]
@@ -319,12 +324,13 @@ class RequestAccount:
 
         Counting, unlike a clock, does not blame a pause of the member on clients.
         """
-        expected = [upload for upload in self._uploads if upload.is_expected]
-        if self.progress >= PROGRESS_BYTES or not expected:
+        awaited_uploads = [upload for upload in self._uploads if upload.is_expected]
+        if self.progress >= PROGRESS_BYTES or not awaited_uploads:
             self.progress = 0
             self._idle_checks = 0
         self._idle_checks += 1
-        if self._idle_checks > CHECKS + 1 and any(upload.pool.is_short for upload in expected):
+        # The check that has reset the count is included in it, so 1 is added to the allowed idle checks.
+        if self._idle_checks > CHECKS + 1 and any(upload.pool.is_short for upload in awaited_uploads):
             self.close()
             self.disconnect()
         for upload in list(self._uploads):

@@ -115,6 +115,7 @@ class ResponseMemory:
             if callback is None:
                 continue
             waiter = self._waiters[callback]
+            # While no account is exempt, any size is admitted: ``_admit`` makes the invited account exempt.
             if self._exempt is None or self._fits(waiter.account, waiter.size):
                 del self._waiters[callback]
                 self._invited = waiter.account
@@ -139,7 +140,11 @@ class ResponseMemory:
                 callback()
 
     async def _close_stalled(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Count each client's checks without progress. While a producer waits, evict the stalled ones."""
+        """Count each client's checks without progress, until cancelled.
+
+        While a producer waits, each check also makes room: it evicts the stalled clients, and moves the bytes
+        of the others that are reading to the limit for slow bytes.
+        """
         while True:
             if not any(account.unread for account in self.holders):
                 await self._has_unread.park()
@@ -156,12 +161,12 @@ class ResponseMemory:
     def _set_slow_aside(self) -> None:
         """Take the bytes of clients that are reading out of the member's limits, the largest first."""
         readers = [account for account in self.holders if account.is_reading and account.unread]
-        largest = max((account.slow for account in self.holders), default=0)
+        most_slow_bytes = max((account.slow for account in self.holders), default=0)
         for account in sorted(readers, key=lambda account: -account.held):
             slow_bytes_after = self.total - self.counted + account.counted
             # The account with the most slow bytes does not count against their limit.
-            if slow_bytes_after - max(largest, account.held) <= SLOW_BYTES:
-                largest = max(largest, account.held)
+            if slow_bytes_after - max(most_slow_bytes, account.held) <= SLOW_BYTES:
+                most_slow_bytes = max(most_slow_bytes, account.held)
                 self.counted -= account.counted
                 account.slow = account.held
                 self._on_release(account)
@@ -181,7 +186,11 @@ class ResponseMemory:
         return self.counted - exempt_bytes + size <= MEMBER_BYTES
 
     def _admit(self, account: Account, size: int) -> bool:
-        """Return whether the account may take ``size`` more bytes, and make it exempt if necessary."""
+        """Return whether the account may take ``size`` more bytes, and make it exempt if necessary.
+
+        Only one account is exempt at a time. While producers wait, only the one that ``_wake_one`` has
+        invited may become exempt, so that new producers cannot overtake them.
+        """
         if self._fits(account, size):
             return True
         if self._exempt is not None or (self._waiters and account is not self._invited):
@@ -220,6 +229,7 @@ class ResponseMemory:
     def _enforce_maximum(self) -> None:
         """Evict accounts until all but the largest are within ``MEMBER_BYTES_MAX`` together."""
         exempt = self._exempt
+        # A shortcut that avoids the search: the largest account holds at least as much as the exempt one.
         if exempt is not None and self.counted - exempt.counted <= MEMBER_BYTES_MAX:
             return
         largest = max(self.holders, key=lambda account: account.counted)
@@ -279,9 +289,12 @@ class Account:
         self._progress += sent
         if self._progress >= PROGRESS_BYTES or not size:
             # The client has made progress. That cancels its idle checks, and a reader keeps a surplus.
+            # The kernel accepts the first bytes even if the client reads nothing. Only bytes that are sent
+            # after a check has found the client behind show that it reads.
             if self.idle_checks > 0 and sent > 0:
                 self.is_reading = True
             if self.is_reading:
+                # Each ``PROGRESS_BYTES`` earn ``CHECKS`` checks. A negative ``idle_checks`` is the surplus.
                 earned_checks = self._progress * CHECKS // PROGRESS_BYTES
                 surplus = max(0, earned_checks - min(self.idle_checks, CHECKS))
                 self.idle_checks = -min(surplus, _CREDIT_CHECKS)
@@ -294,6 +307,7 @@ class Account:
             self._memory._has_unread.unpark()
         change = size - self.unread
         self.unread = size
+        # ``add`` counts the whole change for the streams, so take out the part of the unary calls.
         self.streamed -= unary - self._unary
         self._unary = unary
         self.add(change, is_stream=True)
@@ -321,6 +335,7 @@ class Account:
             callback()
             return
         memory = self._memory
+        # Drop the callbacks that have been woken or have given up, so that the list does not grow.
         self.waiters = [waiter for waiter in self.waiters if waiter in memory._waiters]
         self.waiters.append(callback)
         memory._waiters[callback] = _Waiter(self, size, is_stream)
@@ -348,7 +363,10 @@ class Account:
         return Reservation(self, size, is_stream=True)
 
     def _try_reserve(self, size: int) -> bool:
-        """Reserve a stream's bytes if the limits allow it now, and return whether they did."""
+        """Reserve a stream's bytes if the limits allow it now, and return whether they did.
+
+        A small response needs room only in its connection, and never waits for the member's limit.
+        """
         if self.streamed >= CONNECTION_BYTES or self.is_closed:
             return False
         if size > SMALL_BYTES:
@@ -357,7 +375,10 @@ class Account:
         return True
 
     async def _wait(self, size: int) -> None:
-        """Wait until the connection's limit, or else the member's, may admit ``size`` bytes."""
+        """Wait until the connection's limit, or else the member's, may admit ``size`` bytes.
+
+        For a closed account, no wake-up is registered, so the task waits until it is cancelled.
+        """
         room = trio.Event()
         if self.streamed >= CONNECTION_BYTES:
             self._room = room

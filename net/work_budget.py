@@ -82,7 +82,12 @@ class WorkBudget:
         self.charge(self.now() - seconds)
 
     async def wait(self) -> None:
-        """Return when the caller may run a step. This is a checkpoint only if the caller has to wait."""
+        """Return when the caller may run a step. This is a checkpoint only if the caller has to wait.
+
+        A shared budget has no owner, so the waiting tasks renew it, once per iteration of the event loop. A
+        task that has waited may then run steps for ``_TURN`` of the budget. While others wait, any task
+        without such a turn must join the line, even if the budget is not spent.
+        """
         are_others_waiting = self._competitors.value < _COMPETITORS_MAX
         if self.is_spent or (are_others_waiting and not self._has_turn()):
             async with self._competitors:
