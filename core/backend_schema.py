@@ -107,7 +107,7 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
 def load_machine(rows: Rows) -> LoadedState:
     """Build the state machine from its rows.
 
-    Values stay on disk; the caller must connect ``store.resident`` to the backend.
+    Values stay on disk; the caller must connect ``store.value_cache`` to the backend.
 
     Raises:
         Corruption: A row is malformed.
@@ -129,14 +129,15 @@ def load_machine(rows: Rows) -> LoadedState:
 
     def records() -> Iterator[Record]:
         """Yield the stored records in order, and register their chunks on the way."""
-        for key, index in rows.scan(INDEX_BUCKET):
-            chunk, sizes = decode_index_with_sizes(index)
+        for key, index_row in rows.scan(INDEX_BUCKET):
+            chunk, sizes = decode_index_with_sizes(index_row)
             dropped = dropped_by_chunk.get(key, ())
             chunks.add(position_of_key(key), sizes, dropped)
             if dropped:
                 chunk = [record for record in chunk if position_of(record) not in dropped]
             share_revisions(chunk)
             yield from chunk
+            # Records are ordered by age, so the first shows whether the compaction has reached the chunk.
             if chunk and chunk[0].mod_revision <= meta.compacted:
                 compacted_chunks.append(chunk)
 

@@ -61,7 +61,7 @@ class Group(MutableMapping[bytes, bytes]):
         other._count = self._count
         other.size = self.size
         other._owned = set()
-        self._owned = set()
+        self._owned = set()  # this group now shares all of its nodes too
         return other
 
     __copy__ = copy
@@ -155,6 +155,7 @@ class Group(MutableMapping[bytes, bytes]):
         """Write a row. Python calls this faster than ``group[key] = value``."""
         path: list[tuple[_Branch, int]] = []
         leaf = self._root
+        # As a shortcut, a root that is an unshared leaf is written directly.
         if type(leaf) is _Branch or id(leaf) not in self._owned:
             leaf = self._writable_leaf(key, path)
         old = leaf.get(key)
@@ -185,6 +186,7 @@ class Group(MutableMapping[bytes, bytes]):
             if len(children) <= NODE_MAX:
                 return
             half = len(children) // 2
+            # The bound between the two halves moves up to the parent.
             bound = bounds[half - 1]
             right = self._own(_Branch(bounds[half:], children[half:]))
             del bounds[half - 1 :]
@@ -206,6 +208,7 @@ class Group(MutableMapping[bytes, bytes]):
                 removed = branch.children.pop(index)
                 self._owned.discard(id(removed))
                 if branch.children:
+                    # Remove the bound below that child. The first child has only one above it.
                     del branch.bounds[max(index - 1, 0)]
                     break
             while type(self._root) is _Branch and not self._root.bounds:  # the root has a single child

@@ -191,6 +191,7 @@ class Machine:
         """Serve a read-only transaction incrementally, like ``range_in_pages``."""
         store = self.store
         counters = self.counters
+        # The ranges of the transaction may read any revision that is not compacted yet.
         pinned = store.compacted
         store.pin(pinned)
         try:
@@ -291,11 +292,12 @@ class Machine:
     ) -> Steps[ApplyResult]:
         """Run the remaining steps of an expensive entry. The entry counts as applied after the last one."""
         error: RpcError | None = None
-        parts: list[bytes] | References = []
+        response: list[bytes] | References = []
         delta: Delta = ()
+        # The backend may commit between two steps, and must not get the rows of a partly applied entry.
         self._staged = {}
         try:
-            parts, delta = yield from steps
+            response, delta = yield from steps
         except RpcError as rejected:
             error = rejected.with_traceback(None)
         except DecodeError:
@@ -304,10 +306,11 @@ class Machine:
         self._staged = None
         self.applied_index = entry.index
         self.applied_term = entry.term
-        if isinstance(parts, References):
-            return ApplyResult(member, sequence, self.store.revision, events=delta, references=parts)
-        body = parts.pop() if len(parts) == 1 else b""  # a single part is returned as the plain body
-        return ApplyResult(member, sequence, self.store.revision, body, error, delta, tuple(parts))
+        if isinstance(response, References):
+            return ApplyResult(member, sequence, self.store.revision, events=delta, references=response)
+        # A single part is returned as the plain body.
+        body = response.pop() if len(response) == 1 else b""
+        return ApplyResult(member, sequence, self.store.revision, body, error, delta, tuple(response))
 
     def _authorize(self, kind: int, payload: bytes) -> Handled:
         """Unwrap the command and execute it. Raises ``RpcError`` if the user lacks permission."""
@@ -318,7 +321,7 @@ class Machine:
                 raise rpc_errors.unknown_request("nested user envelope")
         if self.auth.enabled:
             remaining = run_first_step(authorize_command(self.auth, self.lessor, identity, kind, payload))
-            if remaining is not None:
+            if remaining is not None:  # the check has steps left; None means that it has passed
                 return self._execute_after(remaining, kind, payload)
         return self._execute(kind, payload)
 

@@ -137,9 +137,11 @@ class MachineRows:
             raise STALE_WRITES.with_traceback(None)
         if writes.fences and not all(fence.holds(latest) for fence in writes.fences):
             raise STALE_WRITES.with_traceback(None)
+        # Store the position in a row, from which ``load`` restores ``last`` after a restart.
         writes.groups[_LAST] = GroupWrites(put={b"": msgspec.msgpack.encode(writes.position)})
         steps = self._apply(writes)
-        # In steps, the rows of the entry are recorded after the deletions of ``clear``, which they override.
+        # Even a small entry needs steps if it clears a group. Only in steps does the machine withhold the
+        # entry's rows until the end, so that they follow the deletions and override them.
         if len(payload) > _ONE_STEP_BYTES or any(group.clear for group in writes.groups.values()):
             return steps
         finish(steps)

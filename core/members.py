@@ -187,12 +187,12 @@ class Members:
         if request.ID in self._members:
             raise rpc_errors.MEMBER_EXISTS.with_traceback(None)
         self._check_urls_unused(request.peerURLs, except_of=0)
-        learners = sum(member.is_learner for member in self._members.values())
-        if request.isLearner and learners >= _max_learners(payload):
+        learner_count = sum(member.is_learner for member in self._members.values())
+        if request.isLearner and learner_count >= _max_learners(payload):
             raise rpc_errors.TOO_MANY_LEARNERS.with_traceback(None)
         self._set(request.ID, _view_of(request))
-        shown = rpc.Member(ID=request.ID, peerURLs=request.peerURLs, isLearner=request.isLearner)
-        return rpc.MemberAddResponse(member=shown, members=self._messages()).SerializeToString(), ()
+        reported_member = rpc.Member(ID=request.ID, peerURLs=request.peerURLs, isLearner=request.isLearner)
+        return rpc.MemberAddResponse(member=reported_member, members=self._messages()).SerializeToString(), ()
 
     def _remove(self, payload: bytes) -> tuple[bytes, Delta]:
         member_id = rpc.MemberRemoveRequest.FromString(payload).ID
@@ -319,6 +319,7 @@ def initial_voters(entries: Iterable[Entry]) -> tuple[int, ...]:
         if entry.index != index or entry.term != _BOOTSTRAP_TERM or entry.kind != EntryKind.CONF_CHANGE:
             break
         change = decode_conf_change(entry.data)
+        # A bootstrap entry adds a member, and has neither a proposer nor a sequence number.
         if change.context[: _HEADER.size] != _HEADER.pack(MemberCommand.ADD, 0, 0):
             break
         voters += [added.node_id for added in change.changes]

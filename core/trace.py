@@ -226,7 +226,11 @@ class TraceEncoder:
         return _frame(record)
 
     def update(self, time_ns: int, conditions: Conditions) -> bytes:
-        """Encode a note without text if the conditions have changed. Otherwise return no bytes."""
+        """Encode a note without text if the conditions have changed. Otherwise return no bytes.
+
+        The kind of the note is "crash" if a further node is down, "fault" if a further link is cut or node is
+        paused, and "heal" for any other change.
+        """
         old = self.conditions
         if conditions == old:
             return b""
@@ -318,16 +322,18 @@ def merge(traces: Iterable[Trace]) -> Trace:
         return trace_list[0]
     members: dict[int, str] = {}
     for trace in trace_list:
+        # A name replaces an earlier one, but an empty name does not.
         members.update((node, name) for node, name in trace.header.members if name or node not in members)
-    end = max((record.time_ns for trace in trace_list for record in trace.records), default=0)
+    end_ns = max((record.time_ns for trace in trace_list for record in trace.records), default=0)
     keyed: list[tuple[int, int, int, Record]] = []  # time, position of the trace, position in the trace
     for position, trace in enumerate(trace_list):
-        latest = 0
+        latest_ns = 0
         for number, record in enumerate(trace.records):
-            latest = max(latest, record.time_ns)  # keeps the file's order if its clock goes back
-            keyed.append((latest, position, number, record))
+            latest_ns = max(latest_ns, record.time_ns)  # keeps the file's order if its clock goes back
+            keyed.append((latest_ns, position, number, record))
         keyed += [
-            (latest, position, len(trace.records), note) for note in _crash_note_if_silent(trace, latest, end)
+            (latest_ns, position, len(trace.records), note)
+            for note in _crash_note_if_silent(trace, latest_ns, end_ns)
         ]
     keyed.sort(key=lambda row: row[:3])
     header = msgspec.structs.replace(trace_list[0].header, members=tuple(sorted(members.items())))

@@ -36,7 +36,7 @@ def check_keys(
     """Check READ or WRITE access to a range. Errors: USER_EMPTY, AUTH_OLD_REVISION, PERMISSION_DENIED."""
     if not auth.enabled:
         return None
-    if not identity.revision:
+    if not identity.revision:  # an anonymous caller
         return rpc_errors.USER_EMPTY
     if identity.revision < auth.revision:
         return rpc_errors.AUTH_OLD_REVISION
@@ -149,7 +149,7 @@ def _check_txn(
 
 
 def end_to_check(key: bytes, range_end: bytes) -> bytes:
-    """Return the range end to authorize: none if the range ends at or before its start.
+    """Return the range end to authorize: b"" (only ``key``) if the range ends at or before its start.
 
     etcd requires access to the start key of such a range. Applying an entry does not, and cannot without a
     new apply version, so a member makes this check before it serves or proposes the request.
@@ -159,17 +159,17 @@ def end_to_check(key: bytes, range_end: bytes) -> bytes:
 
 
 def narrow_empty_ranges(request: rpc.TxnRequest, pace: Pace) -> Steps[bool]:
-    """Apply ``end_to_check`` to every range of a transaction, and return whether that changed it."""
+    """Apply ``end_to_check`` to every range of a transaction in place. Return whether any has changed."""
     changed = False
-    parts: list[Any] = [request]
-    while parts:
-        part = parts.pop()
+    unvisited: list[Any] = [request]
+    while unvisited:
+        part = unvisited.pop()
         if isinstance(part, rpc.TxnRequest):
-            parts += [*part.compare[:], *part.success[:], *part.failure[:]]
+            unvisited += [*part.compare[:], *part.success[:], *part.failure[:]]
         elif isinstance(part, rpc.RequestOp):
             kind = part.WhichOneof("request")
             if kind is not None and kind != "request_put":  # a put has no range
-                parts.append(getattr(part, kind))
+                unvisited.append(getattr(part, kind))
         elif end_to_check(part.key, part.range_end) != part.range_end:  # a comparison, range or deletion
             part.range_end = b""
             changed = True

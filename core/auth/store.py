@@ -259,18 +259,18 @@ class AuthStore:
     def grant_permission(self, name: str, permission: Permission) -> None:
         """Grant a permission, replacing an existing one for the same range."""
         role = self.role(name)
-        others = _other_permissions(role, permission.key, permission.range_end)
-        permissions = tuple(sorted((*others, permission), key=lambda grant: grant.key))
+        kept_permissions = _other_permissions(role, permission.key, permission.range_end)
+        permissions = tuple(sorted((*kept_permissions, permission), key=lambda grant: grant.key))
         self._put_role(Role(name, permissions))
         self._increment_revision()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
         """Revoke a permission. The range must match a granted one exactly."""
         role = self.role(name)
-        others = _other_permissions(role, key, range_end)
-        if len(others) == len(role.permissions):
+        kept_permissions = _other_permissions(role, key, range_end)
+        if len(kept_permissions) == len(role.permissions):
             raise rpc_errors.PERMISSION_NOT_GRANTED.with_traceback(None)
-        self._put_role(Role(name, others))
+        self._put_role(Role(name, kept_permissions))
         self._increment_revision()
 
     # ---- token events and persistence

@@ -114,9 +114,9 @@ class StoredState:
     def __init__(self, rows: Rows, meta: Meta, keys: Entries) -> None:
         """Load the small components from ``rows``, whose meta row is ``meta``."""
         machine = Machine()
-        large = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
+        unloaded_buckets = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
         for bucket, load in machine.loaders().items():
-            if bucket not in large:
+            if bucket not in unloaded_buckets:
                 for key, value in rows.scan(bucket):
                     load(key, value)
         has_machines = any(rows.scan(MACHINE_BUCKET))
@@ -203,7 +203,9 @@ class StoredKeys(BatchedEntries):
             for number, record in enumerate(chunk):
                 if position_of(record) in gone:
                     kinds[number] = _SKIPPED
-        # After a later compaction, the store may lack a record that this commit needs. Extras are harmless.
+        # Also skip the compacted records that the backend does not list yet. The store identifies them,
+        # unless it has compacted again: then it may lack records that this commit needs. In that case the
+        # obsolete records stay in the snapshot, which is harmless.
         compacted = self._compacted
         holds = self._holds
         if holds is not None and self._compacted_now() == compacted:
@@ -226,9 +228,10 @@ class StoredKeys(BatchedEntries):
 
 def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
     """Return the entries of a chunk, given the kind of each of its records."""
-    revisions, subs, stored = chunk
+    revisions, subs, stored_values = chunk
     keys = encode_revisions(revisions, subs)
-    values = list(stored)
+    values = list(stored_values)
+    # A put is stored as etcd stores it. Only the tombstones must be encoded again.
     number = kinds.find(_TOMBSTONE)
     while number >= 0:
         try:

@@ -174,17 +174,24 @@ def _member_json(member: MemberView) -> bytes:
 
 
 def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
-    """Return the v2 store after adding the members, one change each."""
-    nodes = {}
+    """Return the v2 store after adding the members, one change each.
+
+    etcd's tree has the members under ``/0``, the keys under ``/1``, and users and roles under ``/2``.
+    """
+    member_nodes = {}
     for index, member in enumerate(members, 1):
         path = f"/0/members/{member.id:x}"
         leaf = _node(f"{path}/raftAttributes", index, None, _attributes(member))
-        nodes[f"{member.id:x}"] = _node(path, index, {"raftAttributes": leaf})
-    members_dir = _node("/0/members", 1, nodes)
-    parts = {"0": _node("/0", 0, {"members": members_dir}), "1": _subtree(v2.tree, "/", "/1")}
+        member_nodes[f"{member.id:x}"] = _node(path, index, {"raftAttributes": leaf})
+    members_dir = _node("/0/members", 1, member_nodes)
+    top_level = {"0": _node("/0", 0, {"members": members_dir}), "1": _subtree(v2.tree, "/", "/1")}
     if "/2" in v2.secrets.nodes:
-        parts["2"] = _subtree(v2.secrets, "/2", "")
-    return {"Root": _node("/", 0, parts), "CurrentIndex": max(len(members), v2.index), "CurrentVersion": 2}
+        top_level["2"] = _subtree(v2.secrets, "/2", "")
+    return {
+        "Root": _node("/", 0, top_level),
+        "CurrentIndex": max(len(members), v2.index),
+        "CurrentVersion": 2,
+    }
 
 
 def _subtree(tree: Tree, top: str, prefix: str) -> dict[str, Any]:

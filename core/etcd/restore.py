@@ -80,6 +80,7 @@ class RestoreJob:
             key = chunk_key(position_of(chunk[0]))
             yield INDEX_BUCKET, key, encode_index(chunk)
             yield DATA_BUCKET, key, encode_data(chunk)
+        # The compaction may have removed the newest record, if that was a deletion.
         self.revision = max(self.revision, self._compacted)
         base = self.base
         meta = Meta(base.index, base.term, self.revision, self._compacted, base, base.index, base.term)

@@ -243,13 +243,13 @@ def read_versions(bucket_names: Collection[bytes]) -> int:
     """Check the file's format version and return its apply version; ``INITIAL`` for a file of etcd.
 
     Raises:
-        UnsupportedFormat: the file has another format version.
+        UnsupportedFormat: the file has another format version, or has user state machines but no version.
         DamagedDatabase: the name of the ``VERSIONS`` bucket is malformed.
     """
     name = next((name for name in bucket_names if name.startswith(VERSIONS)), None)
     if name is None:
-        if MACHINES in bucket_names:  # not a file of etcd, and the layout of these rows is unknown
-            check_format(None, "the snapshot")
+        if MACHINES in bucket_names:  # Tercet wrote this file, but the layout of these rows is unknown
+            check_format(None, "the snapshot")  # always raises
         return INITIAL
     match = _VERSIONS.match(name)
     if match is not None:  # check the format first, because another one may have other fields

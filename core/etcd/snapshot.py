@@ -248,7 +248,8 @@ def snapshot_revision(read: Read, size: int) -> int:
 class DatabaseHash:
     """Computes the result of etcd's ``Hash`` RPC for these buckets.
 
-    It is the CRC-32C over the bucket names and all entries, except the applied index and Tercet's versions.
+    It is the CRC-32C over the bucket names and all entries, except the applied index, its term, the storage
+    version and Tercet's versions.
     """
 
     def __init__(self, buckets: Sequence[tuple[bytes, Entries]]) -> None:

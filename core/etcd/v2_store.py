@@ -68,8 +68,9 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
             continue
         for node in _subtree_nodes(top, prefix_length):
             tree.load(node)
-            tree.touched[node.key] = None
+            tree.touched[node.key] = None  # no backend has the node yet
     store.count(etcd_store.CurrentIndex)
+    # etcd's event history is not converted, so a watch can start only after this index.
     store.known_from = etcd_store.CurrentIndex + 1
     return snapshot.metadata.index, store
 

@@ -150,6 +150,7 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
                     break
                 raise Corruption(f"etcd's log {name} is damaged at offset {offset}")
             if record.type == _CRC:
+                # ``checksum`` is still 0 in the oldest segment, whose predecessor may have been deleted.
                 if checksum and record.crc != checksum:
                     raise Corruption(f"etcd's log {name} does not continue the previous segment")
             else:
@@ -216,15 +217,15 @@ def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> lis
         if change.type == _REMOVE:
             members.pop(member_id, None)
             continue
-        context = msgspec.json.decode(change.context, type=_ChangedMember)
-        if member_id in members and context.promoted:  # a promotion carries no other attributes
+        changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
+        if member_id in members and changed_member.promoted:  # a promotion carries no other attributes
             members[member_id] = msgspec.structs.replace(members[member_id], is_learner=False)
         elif member_id in members and change.type == _UPDATE:
             members[member_id] = msgspec.structs.replace(
-                members[member_id], peer_urls=_view(context).peer_urls
+                members[member_id], peer_urls=_view(changed_member).peer_urls
             )
         else:
-            members[member_id] = _view(context)
+            members[member_id] = _view(changed_member)
     return [members[member_id] for member_id in sorted(members)]
 
 
@@ -240,19 +241,19 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
     Raises:
         Corruption: the history has a gap, and a newer file is unreadable.
     """
-    index = 0
+    file_index = 0
     store = V2Store()
     damage: Corruption | None = None
     for data in files:
         try:
-            index, store = read_store(data)
+            file_index, store = read_store(data)
         except Corruption as problem:  # truncated by a crash; fall back to the previous one, like etcd
             damage = problem
             continue
-        if index <= applied:
+        if file_index <= applied:
             break
-    for number in range(index + 1, applied + 1):
-        entry = log.entries.get(number)
+    for index in range(file_index + 1, applied + 1):
+        entry = log.entries.get(index)
         if entry is None:
             if damage is not None:
                 raise damage
@@ -282,7 +283,7 @@ def newest_version(log: EtcdLog) -> tuple[int, int]:
 
 
 def padded_to(log: EtcdLog, index: int) -> EtcdLog:
-    """Return the log, padded with empty entries up to ``index`` if it is shorter."""
+    """Return the log, padded with empty, committed entries up to ``index`` if it is shorter."""
     last = max((0, *log.entries, *log.snapshots))
     term = log.hard_state.current_term
     if last >= index:
@@ -329,13 +330,13 @@ def _convert_conf_change(entry: stored.RaftEntry) -> Entry:
         command = MemberCommand.REMOVE
         payload = rpc.MemberRemoveRequest(ID=change.member_id)
         return _conf_change(entry, command, payload.SerializeToString())
-    context = msgspec.json.decode(change.context, type=_ChangedMember)
-    view = _view(context)
+    changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
+    view = _view(changed_member)
     if change.type == _UPDATE:
         update = rpc.MemberUpdateRequest(ID=view.id, peerURLs=view.peer_urls)
         data = encode_command(Command.MEMBER_UPDATE, 0, 0, update.SerializeToString())
         return Entry(entry.term, entry.index, data)
-    if context.promoted:
+    if changed_member.promoted:
         promotion = rpc.MemberPromoteRequest(ID=view.id)
         return _conf_change(entry, MemberCommand.PROMOTE, promotion.SerializeToString())
     return _conf_change(entry, MemberCommand.ADD, view.message().SerializeToString())

@@ -98,6 +98,7 @@ class ChangeLog:
                     keys = tuple(sorted({key for entry in entries for key in entry}))
                     self._blocks[last, size] = Block(last, keys)
                     return self._blocks[last, size], changes
+                # The block has too many changes. Remember that, and try the next smaller size.
                 self._blocks[last, size] = None
             block = self._blocks[last, size]
             if block is not None:

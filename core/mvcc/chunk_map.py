@@ -167,8 +167,8 @@ class ChunkMap:
                 if info.gone:
                     self._repack(first)
                 if previous is not None:
-                    other = self._chunks[previous]
-                    if fits_in_chunk(info.count + other.count, info.size + other.size):
+                    previous_info = self._chunks[previous]
+                    if fits_in_chunk(info.count + previous_info.count, info.size + previous_info.size):
                         self._repack(previous)
                         self._repack(first)
                 previous = first

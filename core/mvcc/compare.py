@@ -95,19 +95,19 @@ def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:
 
 def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
     """Return whether a comparison holds for every key in its range. An empty one is like a missing key."""
-    wanted = _number(compare, compare.target)
+    expected = _number(compare, compare.target)
     is_empty = True
     end = range_end_of(compare.key, compare.range_end)
-    for position, page in enumerate(select_in_pages(view, compare.key, end, view.revision)):
-        if position:  # one page per step
+    for page_number, page in enumerate(select_in_pages(view, compare.key, end, view.revision)):
+        if page_number:  # one page per step
             yield
         is_empty = is_empty and not page
         if compare.target != _VALUE:
-            if not all(_compare(compare, _number(record, compare.target), wanted) for record in page):
+            if not all(_compare(compare, _number(record, compare.target), expected) for record in page):
                 return False
             continue
-        for number, (_, values) in enumerate(encoded_values_in_pages(view, page)):
-            if number:
+        for value_page_number, (_, values) in enumerate(encoded_values_in_pages(view, page)):
+            if value_page_number:
                 yield
             if not all(_compare(compare, value_of(encoded), compare.value) for encoded in values):
                 return False

@@ -101,22 +101,23 @@ def evaluate_txn(
         RpcError: An operation is invalid (KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED, FUTURE_REVISION), or
             REQUEST_TOO_LARGE (see ``KEPT_BYTES_MAX``). The transaction has no effect.
     """
-    before = counters.operations
+    operations_before = counters.operations
     txn = WriteTxn(store)
     pace = Pace()
     execution = _Execution(txn, counters, pace)
     try:
         branch = yield from select_branch(txn, request, counters, pace)
+        # The records whose values the puts with ``ignore_value`` will copy.
         kept: list[Record] = []
         yield from _check_operations(branch, txn, leases, counters, pace, kept)
         if len(kept) > 1:  # a single value may exceed the limit
             yield from _check_kept_bytes(txn, kept, pace)
         if writes:  # the comparisons count as a unit of work of their own
-            counters.end(before)
-            before = counters.operations
+            counters.end(operations_before)
+            operations_before = counters.operations
         yield from execution.run(branch)
     finally:
-        counters.end(before)
+        counters.end(operations_before)
     delta = yield from txn.close()
     return References(branch, txn.base_revision, execution.oldest_revision, delta, execution.deleted_counts)
 
@@ -204,10 +205,10 @@ class _Execution:
         txn = self._txn
         counters = self._counters
         for operation in branch.operations:
-            keys = 1
-            size = 0
+            visited_keys = 1
+            written_bytes = 0
             if type(operation) is Put:
-                size = _put(txn, operation, counters)
+                written_bytes = _put(txn, operation, counters)
             elif type(operation) is rpc.RangeRequest:  # it is read only when the response is encoded
                 counters.ranges += 1
                 if 0 < operation.revision < self.oldest_revision:
@@ -216,10 +217,10 @@ class _Execution:
                 deleted_count = yield from _delete(txn, operation, counters)
                 self.deleted_counts.append(deleted_count)
                 if operation.range_end:
-                    keys += span_of(txn, operation)
+                    visited_keys += span_of(txn, operation)
             elif type(operation) is Branch:
                 yield from self.run(operation)
-            if self._pace.add(keys, size):
+            if self._pace.add(visited_keys, written_bytes):
                 yield
 
 

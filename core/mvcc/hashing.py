@@ -52,14 +52,15 @@ def hash_in_pages(store: Store, revision: int) -> Steps[int]:
     compacted = store.compacted
     store.pin(compacted)
     try:
-        runs: list[list[Record]] = []
-        stored = yield from _extend_from_chunks(store, checksum, compacted, revision)
-        if stored is not None:
-            checksum = stored
+        # Hash the records up to the compaction from the chunks if possible. Otherwise find them by key.
+        kept_pages: list[list[Record]] = []
+        checksum_from_chunks = yield from _extend_from_chunks(store, checksum, compacted, revision)
+        if checksum_from_chunks is not None:
+            checksum = checksum_from_chunks
         elif compacted > 1:
-            runs = yield from _kept_by_compaction(store, compacted, revision)
-        later = store.changes(max(compacted, 1) + 1, revision)  # revision 1 is the empty store
-        records = chain(merge(*runs, key=_by_position), later)
+            kept_pages = yield from _kept_by_compaction(store, compacted, revision)
+        later_records = store.changes(max(compacted, 1) + 1, revision)  # revision 1 is the empty store
+        records = chain(merge(*kept_pages, key=_by_position), later_records)
         while page := list(islice(records, PAGE_KEYS)):
             checksum = yield from _extend(store, checksum, page)
             if len(page) == PAGE_KEYS:
@@ -75,6 +76,7 @@ def _extend_from_chunks(store: Store, checksum: int, compacted: int, revision: i
     Return None if the caller must find them by key instead: the disk does not reflect the compaction, or no
     key exists at ``revision``.
     """
+    # The scan is lazy, so it skips the positions that the first loop below adds to this set.
     omitted: set[RecordPosition] = set()
     scan = store.value_cache.scan
     chunks = scan(compacted, omitted) if scan is not None and compacted > 1 else None
@@ -105,7 +107,11 @@ def _extend_from_chunks(store: Store, checksum: int, compacted: int, revision: i
 
 
 def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[list[list[Record]]]:
-    """Return the hashed records up to the compaction, at most one per key, as pages sorted by age."""
+    """Return the hashed records up to the compaction, at most one per key, as pages sorted by age.
+
+    Of the records that were current at ``compacted``, these are the ones that are still current at
+    ``revision``. If no key exists at that revision, they are all of them, as in etcd.
+    """
     all_pages: list[list[Record]] = []
     unchanged_pages: list[list[Record]] = []  # only the records that are still current at ``revision``
     has_live_key = False  # at ``revision``

@@ -81,7 +81,7 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
     if 0 < request.revision < view.revision or not view.settled:
         return True  # counting may visit many keys or changes
     if request.count_only:
-        return False
+        return False  # the index counts the current keys without visiting them
     # A small limit keeps the read short, unless sorting or filtering must visit the whole range first.
     has_small_limit = 0 < request.limit <= threshold
     return bool(request.sort_order) or has_bounds(request) or not has_small_limit
@@ -93,20 +93,21 @@ def select_in_pages(
     """Like ``Store.select``, but by page. Pin ``revision`` if the store can change between pages.
 
     Args:
-        enough: The number of records that the caller probably needs; 0 for all.
+        enough: The number of records that the caller probably needs; 0 for all. It only shortens the first
+            page: the caller decides when to stop.
     """
-    size = min(PAGE_KEYS, enough + FIRST_BATCH) if enough else PAGE_KEYS
+    page_size = min(PAGE_KEYS, enough + FIRST_BATCH) if enough else PAGE_KEYS
     while True:
         if revision == view.revision and view.settled:  # skip the deleted keys without visiting them
-            records = view.select(start, end, revision, size)
+            records = view.select(start, end, revision, page_size)
             keys = [record.key for record in records]
         else:
-            keys = view.keys_from(start, end, size)
+            keys = view.keys_from(start, end, page_size)
             records = view.of_keys(keys, revision)
         yield records
-        if len(keys) < size:
+        if len(keys) < page_size:
             return
-        size = PAGE_KEYS
+        page_size = PAGE_KEYS
         start = keys[-1] + b"\0"
 
 
@@ -119,21 +120,21 @@ def encoded_values_in_pages(
     """
     remaining_records = iter(records)
     batch_size = FIRST_BATCH
-    budget = PAGE_BYTES
+    bytes_left = PAGE_BYTES
     page_records: list[Record] = []
     values: list[bytes] = []
     while batch := list(islice(remaining_records, batch_size)):
         batch_values = view.data_of_all(batch)
-        size = sum(map(len, batch_values))
+        batch_bytes = sum(map(len, batch_values))
         page_records += batch
         values += batch_values
-        budget -= size
-        if budget <= 0 or len(page_records) >= PAGE_KEYS:
+        bytes_left -= batch_bytes
+        if bytes_left <= 0 or len(page_records) >= PAGE_KEYS:
             yield page_records, values
             page_records = []
             values = []
-            budget = PAGE_BYTES
-        batch_size = min(next_batch(len(batch), size, budget), PAGE_KEYS - len(page_records))
+            bytes_left = PAGE_BYTES
+        batch_size = min(next_batch(len(batch), batch_bytes, bytes_left), PAGE_KEYS - len(page_records))
     if page_records:
         yield page_records, values
 
@@ -281,19 +282,20 @@ class _RangeRead:
         request = self._request
         descending = request.sort_order == rpc.RangeRequest.DESCEND
         runs: list[list[Record]] = []
-        total = 0
+        collected_count = 0
         for number, page in enumerate(self._pages()):
             if number:
                 yield
             records = page
             if self._limit_first:  # as in etcd, sort only the first records, up to one beyond the limit
-                records = page[: max(0, self._limit + 1 - total)]
-            total += len(records)
-            key = yield from self._sort_key(records)
-            runs.append(sorted(records, key=key, reverse=descending))
-        merged = merge(*runs, key=key, reverse=descending)
+                records = page[: max(0, self._limit + 1 - collected_count)]
+            collected_count += len(records)
+            sort_key = yield from self._sort_key(records)
+            runs.append(sorted(records, key=sort_key, reverse=descending))
+        # There is always at least one page, and the key function of the last one works for all of them.
+        merged = merge(*runs, key=sort_key, reverse=descending)
         yield from self._emit(islice(merged, self._limit) if self._limit else merged)
-        return bool(self._limit) and total > self._limit
+        return bool(self._limit) and collected_count > self._limit
 
     def _sort_key(self, records: list[Record]) -> Steps[Callable[[Record], Any]]:
         """Return the sort key function. When sorting by value, first read the values of ``records``."""

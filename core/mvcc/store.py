@@ -232,8 +232,8 @@ class Store:
         )
         if total is None:
             if previous_page is not None and keys_since_previous < keys_in_range:
-                passed = yield from self._count_from_keys(previous_page.start, start, revision)
-                total = previous_page.keys - passed
+                count_since_previous = yield from self._count_from_keys(previous_page.start, start, revision)
+                total = previous_page.keys - count_since_previous
             else:
                 total = yield from self._count_from_keys(start, end, revision)
         self._counts.add(RangeCount(revision, start, end, total), previous_page)
@@ -266,17 +266,17 @@ class Store:
         if self.advancing or newest - revision > limit:
             return None
         total = self._keys.live_count(start, end)
-        seen = 0
-        for changed in range(revision + 1, newest + 1):
-            keys = self._changes.keys_at(changed)
-            if seen + len(keys) > limit:
+        visited_changes = 0
+        for later_revision in range(revision + 1, newest + 1):
+            keys = self._changes.keys_at(later_revision)
+            if visited_changes + len(keys) > limit:
                 return None
             for sub, key in enumerate(keys):
                 if start <= key and (end is None or key < end):
                     history = self._histories[key]
-                    total -= keys_added(event_at(history, index_of_record(history, changed, sub)))
-                seen += 1
-                if seen % PAGE_KEYS == 0:
+                    total -= keys_added(event_at(history, index_of_record(history, later_revision, sub)))
+                visited_changes += 1
+                if visited_changes % PAGE_KEYS == 0:
                     yield
         return total
 
@@ -392,13 +392,16 @@ class Store:
             return self._events_of_keys((start,), revision, self.revision, limit)
         changes = self._changes
         revision = max(revision, changes.first)
-        span = self.span(start, end)
-        if span <= PAGE_KEYS and changes.has_more_changes(revision, span * _CHANGES_PER_KEY):
+        keys_in_range = self.span(start, end)
+        if keys_in_range <= PAGE_KEYS and changes.has_more_changes(
+            revision, keys_in_range * _CHANGES_PER_KEY
+        ):
             return self._events_of_keys(self._keys.known(start, end), revision, self.revision, limit)
 
         events: list[Event] = []
         work = 0  # compared with ``limit``
         scan_until = 0  # the last revision of a block in which too many keys match
+        # The first iteration always runs, so that the caller makes progress even with a limit of 0.
         while revision <= self.revision and (work < limit or not work):
             block, sorted_changes = changes.block_at(revision) if revision > scan_until else (None, 0)
             if block is not None:
@@ -417,7 +420,7 @@ class Store:
             # Scan one revision: by the keys of the range if those are far fewer than its changes.
             keys = changes.keys_at(revision)
             work += len(keys)
-            if len(keys) > max(PAGE_KEYS, span * _CHANGES_PER_KEY):
+            if len(keys) > max(PAGE_KEYS, keys_in_range * _CHANGES_PER_KEY):
                 events += yield from self._events_of_range(revision, start, end)
             else:
                 next_sub = 0  # not the position: see ``ChangeLog.keys_at``
@@ -497,6 +500,7 @@ class Store:
         """
         records: list[Record] = []
         keys: list[bytes] = []
+        # If the keys ascend, as in the deletion of a range, ``sorted_keys_changed`` need not sort them.
         is_sorted = True
         self.advancing = True
         for first in range(0, len(delta), PAGE_KEYS):
@@ -504,8 +508,8 @@ class Store:
             self._add_records(page)
             records += page
             keys += [record.key for record in page]
-            newest = keys[-len(page) - 1 :]  # with the last key of the previous page
-            is_sorted = is_sorted and newest == sorted(newest)
+            latest_keys = keys[-len(page) - 1 :]  # with the last key of the previous page
+            is_sorted = is_sorted and latest_keys == sorted(latest_keys)
             yield
         changed = tuple(keys)
         yield from clear_in_pages(keys)
@@ -557,24 +561,28 @@ class Store:
             True if nothing is left to drop; further calls are harmless. False while a pin blocks it.
         """
         changes = self._changes
+        # Trim the keys of each revision up to the horizon: the compaction, or an older revision that a read
+        # has pinned.
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
+        # With another horizon, the keys that are already finished may have further obsolete records.
         if horizon != self._purge_horizon:
             self._purge_horizon = horizon
             self._purged_keys = 0
         work = 0
-        index = self._purged_keys
+        key_position = self._purged_keys
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
-            while index < len(keys) and work < limit:
-                page = keys[index : index + limit - work]
+            while key_position < len(keys) and work < limit:
+                page = keys[key_position : key_position + limit - work]
                 finished_keys, dropped_count = self._trim(page, horizon, limit - work)
-                index += finished_keys
+                key_position += finished_keys
                 work += max(finished_keys, dropped_count)
-            if index < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
+            # Stop at the limit, or at the horizon, whose changes stay because a watch may start there.
+            if key_position < len(keys) or changes.first == horizon:
                 break
             changes.forget(changes.first)
-            index = 0
-        self._purged_keys = index
+            key_position = 0
+        self._purged_keys = key_position
         if work >= limit:
             return False
         changes.reclaim()
@@ -590,7 +598,8 @@ class Store:
         histories = self._histories
         dropped = self.dropped
         dropped_before = len(dropped)
-        # One pass of lookups lets the processor overlap their cache misses. Most keys need nothing more.
+        # Most keys have a single, live record, and so nothing to drop. Finding the others in one pass lets
+        # the processor overlap the cache misses of the lookups.
         candidates = [
             number
             for number, history in enumerate(list(map(histories.get, keys)))

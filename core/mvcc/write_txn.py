@@ -40,8 +40,9 @@ class WriteTxn:
         self.compacted = store.compacted
         self._events: list[Event] = []
         self._changed: dict[bytes, Record] = {}
-        # The created keys, which only a range sorts. Some may also be in the store's index, as deleted keys,
-        # but compaction can remove them from there between two steps.
+        # The keys that this transaction has created. A put appends to the list, and the next range moves the
+        # list into the sorted one, so a transaction without ranges never sorts. A recreated key is included
+        # although the store's index lists it as deleted: a compaction may remove it there between two steps.
         self._unsorted_new_keys: list[bytes] = []
         self._sorted_new_keys: SortedList[bytes] | None = None
 
@@ -167,6 +168,7 @@ class WriteTxn:
         if not self._events:
             return self.store.of_keys(keys, revision)
         if revision < self.revision:
+            # ``keys`` may include those that this transaction has created, which the store does not know.
             return self.store.of_keys(filter(self.store.has_history, keys), revision)
         changed = self._changed
         at = self.store.at
@@ -196,7 +198,7 @@ class WriteTxn:
         revision = self._base + 1
         sub = len(self._events)
         if previous is None:
-            if key not in self._changed:
+            if key not in self._changed:  # otherwise this transaction has deleted it, so it is indexed
                 self._unsorted_new_keys.append(key)
             record = make_record(key, revision, revision, sub, 1, value, lease)
         else:

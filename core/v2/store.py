@@ -113,7 +113,7 @@ class V2Store:
         if is_recursive_deletion and tree.has_more_than(request.path, PAGE_KEYS, recursive=True):
             self._defer_removals()
         try:
-            if request.path == "/" and request.method != "POST":
+            if request.path == "/" and request.method != "POST":  # a POST only creates a key below it
                 raise V2Error(Reason.ROOT_READ_ONLY, "/")
             event = rule(tree, request, self.index + 1)
         except V2Error as error:
@@ -123,6 +123,7 @@ class V2Store:
             raise
         self.counters[f"{counter}Success"] += 1
         self.last_event = event
+        # A change of users or roles takes an index too, but no watcher may see it.
         if request.secret:
             self.index = event.node.modified
             self.auth_changes += 1
@@ -139,10 +140,10 @@ class V2Store:
         tree = self.tree
         if any(tree.children.get(path) for path, _ in expiry.nodes):
             self._defer_removals()
-        for path, end in expiry.nodes:
+        for path, expires_at in expiry.nodes:
             # A node inside a directory that has just expired is already removed with it.
-            if tree.expirations.get(path) == end and not path.startswith(tree.detached):
-                now = max(expiry.now, end)
+            if tree.expirations.get(path) == expires_at and not path.startswith(tree.detached):
+                now = max(expiry.now, expires_at)
                 self._record_event(remove(tree, tree.nodes[path], now, self.index + 1, "expire"))
                 self.counters["expireCount"] += 1
         return self._purge() if tree.defers_removal else None

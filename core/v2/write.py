@@ -24,14 +24,14 @@ Rule: TypeAlias = Callable[[Tree, Write, int], Event]
 
 def rule_for(request: Write) -> tuple[str, Rule]:
     """Return the request's counter name in ``/v2/stats/store`` and its rule."""
-    compares = bool(request.prev_index or request.prev_value)
+    has_condition = bool(request.prev_index or request.prev_value)
     if request.method == "POST":
         return _ADD
     if request.method == "DELETE":
-        return _DELETE_COMPARED if compares else _DELETE
+        return _DELETE_COMPARED if has_condition else _DELETE
     if request.prev_exist is False:
         return _CREATE
-    if compares:
+    if has_condition:
         return _SWAP
     return _UPDATE if request.prev_exist else _SET
 

@@ -116,7 +116,8 @@ class Recovery:
             self._merge(name, record_start, record)
             if self._window_bytes is not None and self._size_bytes > 2 * self._window_bytes:
                 yield self._omit_oldest(self._window_bytes)
-        # A segment is deleted only after a later one has a record, which repeats the hard state.
+        # The header continues earlier records, but no segment has any. That is a loss, because a segment is
+        # deleted only after a later one has a record, which repeats the hard state.
         if last and not self.records and header.previous_crc:
             raise corrupt(name, 0, "it is empty, and the segment with the term and the vote is missing")
         self.tail = Tail(name, header, position, torn, data[record_start : position.offset])
@@ -170,15 +171,15 @@ class Recovery:
         self.highest[-1] = max(self.highest[-1], record.entries[-1].index)
         first = record.entries[0].index
         # The record must start after the snapshot, and leave no gap after the known entries.
-        lowest = 1 if self.base is None else self.base[0] + 1
+        first_min = 1 if self.base is None else self.base[0] + 1
         if entries:
-            highest = entries[-1].index + 1
+            first_max = entries[-1].index + 1
         elif self.base is None:
-            highest = first  # its predecessors may have been in deleted segments
+            first_max = first  # its predecessors may have been in deleted segments
         else:
-            highest = lowest
-        if not lowest <= first <= highest:
-            raise corrupt(name, offset, f"entry {first} does not follow entry {highest - 1}")
+            first_max = first_min
+        if not first_min <= first <= first_max:
+            raise corrupt(name, offset, f"entry {first} does not follow entry {first_max - 1}")
         if self.omitted and first < entries[0].index:
             raise corrupt(name, offset, f"entry {first} replaces a committed entry")
         if entries:  # entries before ``first`` may have been in a deleted segment
@@ -243,9 +244,11 @@ def _classify_end(name: str, data: bytes, position: Position, *, last: bool) -> 
         raise corrupt(name, offset, "invalid record in a segment that is not the last")
     sector_end = offset - offset % SECTOR + SECTOR
     if not any(data[offset:sector_end]):
-        later = _valid_record_after(data, sector_end, end, position.seed)
-        if later is not None:
-            raise corrupt(name, offset, f"a record is missing, but a valid one follows at offset {later}")
+        next_record_offset = _valid_record_after(data, sector_end, end, position.seed)
+        if next_record_offset is not None:
+            raise corrupt(
+                name, offset, f"a record is missing, but a valid one follows at offset {next_record_offset}"
+            )
         return Torn(offset, end)
     frame = frame_at(data, offset)
     if frame is None:

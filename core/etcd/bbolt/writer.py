@@ -144,6 +144,7 @@ class BucketWriter:
             raise ValueError(f"keys must ascend, {key!r} came after {self._last!r}")
         self._last = key
         size = ELEMENT_BYTES + len(key) + len(value)
+        # A leaf takes two elements even if they overflow it.
         if self._size + size > PAGE_BYTES and len(self._elements) > 1:
             self._flush_leaf()
         self._flags = flags
@@ -189,6 +190,7 @@ class BucketWriter:
             return self._database.append_page(LEAF, self._elements, self._size, self._flags)
         self._flush_leaf()
         for height, level in enumerate(self._levels):  # the list grows during the iteration
+            # The top level has a single child, which is therefore the root.
             if height == len(self._levels) - 1 and len(level.elements) == 1:
                 return level.last_child
             self._flush_level(height)
@@ -207,6 +209,7 @@ class BucketWriter:
         if height == len(self._levels):
             self._levels.append(_Level())
         level = self._levels[height]
+        # A branch takes two children even if they overflow it, so each level is smaller than the one below.
         if level.size + ELEMENT_BYTES + len(key) > PAGE_BYTES and len(level.elements) > 1:
             self._flush_level(height)
         level.add(key, number)

@@ -204,6 +204,7 @@ class ServerConnection(Sender):
             stop = start + length
             if stop > end:  # the frame is incomplete
                 break
+            # Two fast paths for unary requests come first. The general handlers accept their frames too.
             if kind == FrameType.HEADERS and flags == Flag.END_HEADERS and self._may_open(stream_id):
                 position = self._on_plain_headers(stream_id, data, start, stop)
                 continue
@@ -632,6 +633,7 @@ class ServerConnection(Sender):
             gets_full_window = stream.received * 2 >= self._initial_receive_window
         else:
             unread = 0
+            # With admission, only ``allow`` takes a unary request beyond the initial window.
             gets_full_window = not self.needs_admission
         window = self.limits.stream_window if gets_full_window else self._initial_receive_window
         increment = window - stream.recv_window - unread
@@ -649,6 +651,7 @@ class ServerConnection(Sender):
             return
         if total >= stream.reader.expected:  # the whole message, whose last frame may be padded
             total = stream.reader.expected + _PADDING_BYTES
+        # Subtract the bytes that have arrived, and those that the client may send already.
         increment = total - stream.reader.pending - stream.recv_window
         if increment > 0:
             stream.recv_window += increment

@@ -356,6 +356,7 @@ class Sender:
     def _enqueue(self, stream: Outgoing, *data: bytes) -> None:
         """Queue DATA, and send what the windows allow. Abort the connection if its queue is too large."""
         size = sum(map(len, data))
+        # The first test is a shortcut, because the second visits all streams.
         if self.queued_bytes > self.limits.max_queued_bytes and self._exceeds_queue_limit():
             self._abort(ErrorCode.ENHANCE_YOUR_CALM, "too much response data blocked by flow control")
             return
