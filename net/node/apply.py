@@ -112,6 +112,9 @@ class Applier:
         """Apply queued entries until the budget is spent, and return how many have finished.
 
         A proposal completes as soon as its entry is applied. Subscribers receive all events at the end.
+
+        Each entry is charged to the budget and reported to the observer separately, except consecutive small
+        puts, which ``_end_puts`` handles together.
         """
         entries_max = self._chunk_entries_max()
         # The loop runs for every write, so it uses local names.
@@ -127,8 +130,10 @@ class Applier:
         untimed_puts = 0
         last_put: Entry | None = None
 
+        # Free a part of the events of an earlier, large chunk.
         del self._published[-_FREED_EVENTS:]
         budget.renew()
+        # The v2 store's queue drops events when it is full, so the chunk ends while half of it is free.
         while applied_count < entries_max and not budget.is_spent and len(v2_events) < UNPUBLISHED_MAX // 2:
             if counters.unsaved_kept_bytes and not self._may_continue():
                 break

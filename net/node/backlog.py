@@ -96,6 +96,7 @@ class Backlog:
             kept_bytes: The unsaved values that puts with ``ignore_value`` have copied. No entry holds them.
         """
         size = self.size_bytes + kept_bytes
+        # A full backlog stays full until it has shrunk to half of the limit.
         limit = UNSAVED_BYTES_MAX // 2 if self.is_full else UNSAVED_BYTES_MAX
         # Durable entries that are not committed do not count, because no backend commit can remove them.
         self.is_full = size >= limit and size - self._uncommitted_bytes(state) >= limit
@@ -132,8 +133,8 @@ def _has_successor(state: RaftState) -> bool:
     """Return whether this member leads another voter that accepts entries."""
     if state.leadership is None:
         return False
-    others = set(state.configuration.voters) - {state.config.node_id}
-    return any(peer.node_id in others and not peer.is_paused for peer in state.leadership.progress)
+    other_voters = set(state.configuration.voters) - {state.config.node_id}
+    return any(peer.node_id in other_voters and not peer.is_paused for peer in state.leadership.progress)
 
 
 def mark_paused(messages: Iterable[Message]) -> list[Message]:

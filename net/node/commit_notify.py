@@ -36,6 +36,7 @@ class CommitNotifier:
         outgoing: list[Message] = []
         for message in messages:
             # A commit notification is a quiet heartbeat, one to which the follower does not respond.
+            # With ``lost``, it also reports that the follower has lost an entry, which no append would do.
             if type(message) is HeartbeatRequest and message.quiet and not message.lost:
                 if not held:
                     self._iterations = 0

@@ -343,6 +343,8 @@ class Node:
             if error:
                 done(error)
                 return
+        # One comparison covers the usual case: the limit is ``_REJECT_ALL`` on a member that has stopped, is
+        # a learner, or has too many entries to apply.
         is_allowed = size <= self._proposal_limit or self._is_exempt_from_gap(size, client)
         if not (is_allowed and pending.sizes.admits(client, self.limits.waiting_bytes, size)):
             done(self._rejection(size))
@@ -360,10 +362,12 @@ class Node:
     def _is_exempt_from_gap(self, size: int, client: object) -> bool:
         """Return whether to admit a proposal although too many entries are not applied.
 
-        A client that has no other proposal in progress has not caused the backlog.
+        A client that has no other proposal in progress has not caused the backlog, so it may have one until
+        twice ``Limits.apply_gap`` entries are not applied.
         """
         if client is None or client in self._pending.sizes:
             return False
+        # ``_proposal_limit`` rejects a proposal for these reasons too, and no client is exempt from them.
         if self._stopped or self.is_learner or size > self.limits.max_request_bytes:
             return False
         return self._state.commit_index <= self._applier.applied_index + 2 * self.limits.apply_gap
@@ -521,6 +525,7 @@ class Node:
         if record_step is not None:  # a trace starts with the initial state
             record_step(None, raft.NO_EFFECTS, self._state)
         self._on_members_changed()
+        # The first step hands out the committed entries of the recovered log, which starts their replay.
         self._step(Tick())
         try:
             async with trio.open_nursery() as nursery:
@@ -575,6 +580,7 @@ class Node:
         # member's promise, which the ticks below would cut short.
         if state.lease_guard and self.machine.members.removed:
             return False
+        # These ticks cover the promise not to vote, and the longest randomized election timeout.
         for _ in range(state.lease_guard + 2 * state.config.election_ticks):
             self._step(Tick())
             if self._state.role != Role.FOLLOWER:
@@ -649,6 +655,8 @@ class Node:
 
     def _receive_without_room(self, message: Message) -> None:
         """Pass a peer's message to the core, unless it would extend the backlog, which has no room."""
+        # Only a full backlog rejects entries. One that merely has no room may need a further entry to commit
+        # those that it holds.
         if type(message) is AppendRequest and self.backlog.is_full and message.entries:
             return  # as if it were lost: the leader sends the entries again
         if type(message) is ProposeRequest and self.role == Role.LEADER:
@@ -893,17 +901,17 @@ class Node:
         now = self._world.clock.monotonic()
         self._now = now
         self._default_deadline = now + self.limits.request_timeout
-        error: RpcError = rpc_errors.TIMEOUT
+        timeout_error: RpcError = rpc_errors.TIMEOUT
         if self._pending or self._reads.pending_count:
-            error = self._timeout_error(began=now - self.limits.request_timeout)
+            timeout_error = self._timeout_error(began=now - self.limits.request_timeout)
         proposals = self._proposals
         if proposals.entries and not self._may_propose():
             # No log has these, so their error is definite, unlike that of the other proposals.
             self.failed_proposals += self._pending.expire(
                 now, rpc_errors.NOT_PROPOSED, among=proposals.sequences()
             )
-        self.failed_proposals += self._pending.expire(now, error)
-        self._reads.sweep(now, error)
+        self.failed_proposals += self._pending.expire(now, timeout_error)
+        self._reads.sweep(now, timeout_error)
         self._warnings.check_reads(self._reads, self.leader_id)
         proposals.sweep(now)
 

@@ -162,9 +162,13 @@ class DiskMonitor:
         return f"disk stalled: WAL write pending for {self.stalled_seconds:.0f}s"
 
     def tick(self) -> bool:
-        """Advance one tick. Return True if the disk is stalled and a leader should step down."""
+        """Advance one tick. Return True if the disk is stalled and a leader should step down.
+
+        During one stall, that happens together with each warning: at the limit, and each time the duration
+        doubles.
+        """
         write = self._persister.writing
-        if write is None or write is not self._write:
+        if write is None or write is not self._write:  # no write has been pending since the last tick
             self._write = write
             self.stalled_seconds = 0.0
             self._next_warning_seconds = self._stall_seconds

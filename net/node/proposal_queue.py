@@ -179,7 +179,10 @@ class ForwardedProposals:
         return bool(self.proposals or self.changes)
 
     def keep(self, proposals: Iterable[bytes], changes: Iterable[ConfChange], now: float) -> None:
-        """Store the proposals that came from other members. ``now`` is in monotonic seconds."""
+        """Store the proposals that came from other members. ``now`` is in monotonic seconds.
+
+        Those beyond the limits are dropped. All stored proposals expire together with the oldest one.
+        """
         if not self:
             self._expires_at = now + self._retention_seconds
         for data in proposals:

@@ -112,7 +112,10 @@ class ReadIndexQueue:
                     self._confirmed.append((state.read_index, self._requested.pop(context)))
 
     def release(self, applied_index: int) -> bool:
-        """Complete the confirmed reads whose index is applied. Return whether there were any."""
+        """Complete the confirmed reads whose index is applied. Return whether there were any.
+
+        The confirmed calls of ``enqueue_confirmation`` complete too, whatever has been applied.
+        """
         if not self._confirmed:
             return False
         if self._unconfirmed:
