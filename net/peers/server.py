@@ -162,7 +162,7 @@ class PeerServer:
         if not prefix.startswith(MAGIC):
             await self._serve_http(connection, prefix)
             return
-        if not frames:
+        if not frames:  # the connection has ended before its hello
             return
         hello = await self._admit(connection, frames)
         if hello is None:
@@ -240,7 +240,7 @@ class PeerServer:
                 nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
                 nursery.start_soon(self._close_when_idle, activity, nursery.cancel_scope)
                 calls = _Calls(self._call_handler, channel, nursery)
-                counted_bytes = decoder.fed_bytes
+                counted_bytes = decoder.fed_bytes  # the handshake is not counted as traffic
 
                 def on_data(data: bytes) -> bool:
                     """Dispatch the frames that ``data`` completes. Return False at EOF."""
@@ -275,7 +275,10 @@ class PeerServer:
             self.received.record(self._world.clock.monotonic(), size)
 
     def _mark_active(self, sender: int, connection: Connection) -> None:
-        """Mark the connection as active. A handshake alone does not count, because it can be replayed."""
+        """Mark the connection as active, and close the sender's least recently active one if it has too many.
+
+        A handshake alone does not count as activity, because it can be replayed.
+        """
         active = self._accepted.setdefault(sender, [])
         if not active or active[-1] is not connection:
             if connection in active:

@@ -221,7 +221,7 @@ class SnapshotReceiver:
                 return frames
 
     async def _begin(self, sender: int, connection: Connection, offer: SnapshotOffer) -> _Partial | None:
-        """Start or resume the offered transfer. Return None if the offer is declined."""
+        """Start or resume the offered transfer. Return None if the offer gets an immediate result instead."""
         request = offer.request
         if request.sender != sender or request.to != self._member_id:
             raise PeerProtocolError("snapshot sender or receiver does not match the connection")
@@ -229,14 +229,14 @@ class SnapshotReceiver:
         # Resume without waiting for a commit in progress, or the sender would time out.
         if current is None or current.complete or current.offer != offer:
             async with self._busy:
-                result = self._check_offer(offer)
-                if result is None:
+                immediate_result = self._check_offer(offer)
+                if immediate_result is None:
                     current = await self._stage(offer)
-            if result is not None:
-                await connection.send_all(encode(result))
+            if immediate_result is not None:
+                await connection.send_all(encode(immediate_result))
                 return None
         assert current is not None
-        if current.connection is not None:
+        if current.connection is not None:  # the sender has reconnected
             current.connection.close()
         current.connection = connection
         return current
@@ -286,7 +286,7 @@ class SnapshotReceiver:
         """Commit the pending rows, shielded from cancellation so that they survive a disconnect."""
         with trio.CancelScope(shield=True):
             async with self._busy:
-                if partial is self._partial:
+                if partial is self._partial:  # otherwise another snapshot has replaced it meanwhile
                     clock = self._world.clock
                     started = clock.monotonic()
                     try:

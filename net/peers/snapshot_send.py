@@ -140,7 +140,7 @@ class SnapshotSender:
             while result is AttemptResult.INTERRUPTED:
                 async with self._limit:  # released between attempts, so that other transfers can run
                     if transfer is None:
-                        started = clock.monotonic()
+                        started = clock.monotonic()  # the duration excludes the first wait for the limit
                         transfer = self._begin(request)
                     result = await transfer.attempt()
                 if result is AttemptResult.INTERRUPTED:
@@ -265,7 +265,8 @@ class _Transfer:
             raise failure or ConnectionAbortedError("snapshot was not sent")
         if not result.reason:
             return True
-        if not self._has_sent_all:  # a later offer may be accepted
+        # The receiver has declined the offer, not the data. This error makes ``attempt`` offer it again.
+        if not self._has_sent_all:
             raise PeerProtocolError(result.reason)
         self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=result.reason)
         return False
@@ -311,7 +312,7 @@ class _Transfer:
 
     async def _receive_acks(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
         """Process acknowledgments and return the result. Raises if the receiver is idle or stalled."""
-        acked = -1
+        acked = -1  # so that the first acknowledgment counts as progress, even of 0 chunks
         progressed_at = self._clock.monotonic()
         while self._clock.monotonic() - progressed_at < PROGRESS_SECONDS:
             frame = await self._receive_frame(connection, decoder)
@@ -322,7 +323,7 @@ class _Transfer:
                 progressed_at = self._clock.monotonic()
             if self._has_first_ack:
                 self._acknowledge(acked)
-            else:
+            else:  # the response to the offer, which says where to continue
                 self._resume(acked)
                 self._has_first_ack = True
             self._ack_received.set()
@@ -331,6 +332,7 @@ class _Transfer:
 
     def _resume(self, acked: int) -> None:
         """Resume after ``acked`` chunks, or restart if the receiver has lost its data."""
+        # Resuming is possible only if each chunk that the receiver lacks is in the window or not read yet.
         if self._next - len(self._window) <= acked <= self._next:
             self._acknowledge(acked)
         elif acked == 0:
@@ -347,7 +349,11 @@ class _Transfer:
     async def _receive_frame(
         self, connection: Connection, decoder: FrameDecoder
     ) -> SnapshotAck | SnapshotResult:
-        """Return the receiver's newest frame. Raises on EOF or idle timeout."""
+        """Return the receiver's newest frame. Raises on EOF or idle timeout.
+
+        Earlier frames of the same read are skipped, because acknowledgments are cumulative and a result is
+        last.
+        """
         frames = []
         with self._clock.timeout(IDLE_TIMEOUTS * self._peer_timeout):
             frames = await read_frames(connection, decoder)

@@ -138,11 +138,11 @@ class Peer:
 
     def mark_reached(self) -> None:
         """Record that the last URL worked, so that it is tried first next time."""
-        self._attempt -= 1
+        self._attempt -= 1  # undo the increment of ``next_url``
         urls = self._all_urls()
         # The peer is back at one of its own URLs, so stop trying those of the other members.
         if self.other_urls and urls[self._attempt % len(urls)] in self.urls:
-            self._attempt %= len(urls)
+            self._attempt %= len(urls)  # so that it selects the same URL in the shorter list
             self.other_urls = ()
 
     def channel_for(self, *, is_bulk: bool) -> Channel | None:
@@ -347,10 +347,10 @@ class Peers:
             pending = self._send_call(peer, method, payload)
             # If the caller gives up, the call keeps its slot, because the peer is still running it.
             await pending.finished.wait()
-        if pending is None:
+        if pending is None:  # the time ran out in the queue
             raise rpc_errors.NOT_PROPOSED.with_traceback(None)
         response = pending.response
-        if response is None:
+        if response is None:  # the time ran out, or the connection was lost
             raise rpc_errors.TIMEOUT.with_traceback(None)
         if response.code:
             error_class = RpcRejected if response.definite else RpcUnknown
@@ -421,7 +421,7 @@ class Peers:
                 with opening.attempt() as attempt:
                     await self._dial(peer, url, lap, opening)
                     peer.mark_reached()
-                if attempt.cancelled_caught:
+                if attempt.cancelled_caught:  # by a ping from the peer
                     continue  # the peer is running, so there is no reason to back off
                 peer.was_listening = True
                 return
