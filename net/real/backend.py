@@ -115,6 +115,7 @@ def map_bytes(path: str, quota_bytes: int = 0, expected_bytes: int = 0) -> int:
         )
         raise OSError(errno.ENOMEM, problem, path)
     # Take more if there is room, because a leader with a larger quota can fill this member's backend too.
+    # Two maps of this size take at most half of the address space that the heap leaves.
     affordable = min(_MAP_BYTES, (limit - _HEAP_BYTES) // 4)
     size_mib = max(needed, affordable) >> 20
     return size_mib << 20
@@ -153,7 +154,11 @@ class _Environment:
             os.truncate(self.path, needed)
 
     def value(self, key: bytes, stored: memoryview) -> memoryview:
-        """Return the value of a stored row. Raise ``Corruption`` if its checksum does not match."""
+        """Return the value of a stored row, after verifying its checksum.
+
+        A mismatch raises ``Corruption``. With ``on_damage``, it is reported instead, and the value is
+        returned.
+        """
         try:
             return verify_checksum(key, stored)
         except ChecksumError:
@@ -508,6 +513,7 @@ class RealBackend:
                 os.replace(f"{copy.path}-lock", f"{path}-lock")  # open views keep the old lock file
                 portable.sync_file(directory)
             except OSError as error:
+                # The old file is gone. Unlike an ``OSError``, this stops the member.
                 raise Corruption(f"cannot complete the replacement of {path}: {error.strerror}") from error
         copy.path = path
 

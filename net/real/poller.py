@@ -92,7 +92,10 @@ class Poller:
                 self.serve()
 
     def serve(self) -> None:
-        """Serve readable sockets for ``YIELD_SECONDS`` at most. The rest come first in the next call."""
+        """Serve readable sockets for ``YIELD_SECONDS`` at most. The rest come first in the next call.
+
+        Until ``LINGER_SECONDS`` have passed, it polls again whenever it has served all that were readable.
+        """
         started = time.monotonic()
         elapsed = 0.0
         served = 0

@@ -216,6 +216,8 @@ class ThreadedUserCode:
         self._watchdog.enter()
         worker = self._start(run, None)
         try:
+            # A short job ends within this wait. A longer one is told to end after its current call, and is
+            # watched while other tasks run. If that call exceeds its limit, a new worker finishes the job.
             if not run.finished.acquire(timeout=BLOCK_SECONDS):
                 close()
                 while worker is not None:
@@ -255,7 +257,7 @@ class ThreadedUserCode:
                 cpu_now = 0.0 if call is None else worker.cpu_seconds()
             except OSError:  # the process was paused, and the worker has ended its job and exited since
                 continue
-            if call is None or call is not watched_call:
+            if call is None or call is not watched_call:  # the limits apply to each call separately
                 watched_call = call
                 cpu_at_start = cpu_now
                 wall_seconds = 0.0
@@ -300,6 +302,7 @@ class ThreadedUserCode:
             try:
                 worker.start()
             except RuntimeError as problem:
+                # Drive the job to its end here, and fail each of its calls without running it.
                 with suppress(StopIteration):
                     while True:
                         run.job.send(outcome)
@@ -316,7 +319,11 @@ class ThreadedUserCode:
         return attempt.isalnum() and os.path.exists(self._directory / attempt)
 
     def begin(self, call: UserCall) -> Interrupted | None:
-        """Prepare for a call, in the worker. Return why it must not run; None if it may."""
+        """Prepare for a call, in the worker. Return why it must not run; None if it may.
+
+        A call is rejected if too many abandoned calls of its method still run. A counted attempt gets its
+        file, and is rejected if that cannot be created.
+        """
         for name, worker in self.abandoned.copy():
             if not worker.is_alive():
                 with suppress(ValueError):  # another worker has just removed it

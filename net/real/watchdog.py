@@ -89,17 +89,18 @@ class Watchdog:
     def _beat(self, timer: _Timer) -> None:
         """Postpone the timer at each beat, in a thread. Delete it after a whole beat without a job."""
         beat_at = time.monotonic()
-        extra_beats = 0
+        beats_after_pause = 0
         while True:
             time.sleep(_BEAT_SECONDS)
             previous_beat_at = beat_at
             beat_at = time.monotonic()
             timer.set(self._seconds)
             if time.monotonic() - previous_beat_at >= self._seconds / 2:
-                # After a pause, the thread that starts the alarm may run later than this one.
-                extra_beats = round(CONFIRM_SECONDS / _BEAT_SECONDS)
-            if extra_beats:
-                extra_beats -= 1
+                # After a pause, the timer's thread may start the alarm later than this beat. Keep beating
+                # even without a job, so that a later beat cancels that alarm.
+                beats_after_pause = round(CONFIRM_SECONDS / _BEAT_SECONDS)
+            if beats_after_pause:
+                beats_after_pause -= 1
                 continue
             with self._lock:
                 # Cleared before the test, so that a job which starts now either is seen or arms a new timer.
