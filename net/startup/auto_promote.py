@@ -165,7 +165,7 @@ class AutoPromoter:
     ) -> dict[int, _Connections | None]:
         """Return the connections by voter, with None for a voter that is down, or raise ``_Unhealthy``."""
         connections: dict[int, _Connections | None] = {}
-        unconnected = []
+        unconnected_voters = []
         for voter in voters:
             to_voter = self._node.connected_since(voter)
             from_voter = None
@@ -174,17 +174,17 @@ class AutoPromoter:
             is_reached_by_voters = any(voter in status.connected_since for status in statuses.values())
             if to_voter is not None and from_voter is not None:
                 connections[voter] = _Connections(to_voter, from_voter)
-            elif to_voter is not None or is_reached_by_voters:
-                unconnected.append(voter)
+            elif to_voter is not None or is_reached_by_voters:  # it is live, but not fully connected
+                unconnected_voters.append(voter)
             else:
                 connections[voter] = None
-        if len(statuses) <= len(voters) // 2:
+        if len(statuses) <= len(voters) // 2:  # no quorum has responded
             # The voters that seem to be down may be a quorum on the other side of a partition.
-            unconnected = [voter for voter in voters if connections.get(voter) is None]
-        if unconnected:
+            unconnected_voters = [voter for voter in voters if connections.get(voter) is None]
+        if unconnected_voters:
             raise _Unhealthy(
                 f"no connection in both directions, or no response within {self._election_timeout:g}s, with "
-                f"these voters: {self._names(unconnected)}; check the network and their peer URLs"
+                f"these voters: {self._names(unconnected_voters)}; check the network and their peer URLs"
             )
         return connections
 

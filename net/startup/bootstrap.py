@@ -203,9 +203,9 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: in
 
 async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     """Fetch this member's identity from the running cluster. Raises ``BootstrapError``."""
-    others = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
+    other_members = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
-    peer_urls = sorted(url for urls in others.values() for url in urls)
+    peer_urls = sorted(url for urls in other_members.values() for url in urls)
     response = await fetch_members(world, dialer, peer_urls, max(FETCH_SECONDS, config.request_timeout))
     if response is None:
         raise BootstrapError(_NO_PEER_RESPONDED)
@@ -215,7 +215,8 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
             f"cannot join through {http_url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
             "'etcdctl member remove'"
         )
-    cluster, rows = response
+    remote_cluster_id, rows = response
+    # Dial the URLs as the cluster lists them. The resolved ones below serve only for the comparison.
     urls_by_id = {row.id: tuple(row.peerURLs) for row in rows}
     rows, urls_by_name = await _normalize_urls(world, rows, config)
     rows_by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
@@ -226,10 +227,10 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     mismatch = _difference(rows, list(urls_by_name.values()))
     if mismatch:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
-        cluster_text = f"{{ClusterID:{cluster:x} Members:[{members}] RemovedMemberIDs:[]}}"
+        cluster_text = f"{{ClusterID:{remote_cluster_id:x} Members:[{members}] RemovedMemberIDs:[]}}"
         raise BootstrapError(f"error validating peerURLs {cluster_text}: {mismatch}")
     return BootstrapResult(
-        Identity(cluster, rows_by_urls[urls_by_name[config.name]].id),
+        Identity(remote_cluster_id, rows_by_urls[urls_by_name[config.name]].id),
         peer_urls=urls_by_id,
         names=tuple(sorted((rows_by_urls[urls].id, name) for name, urls in urls_by_name.items())),
     )
@@ -238,7 +239,11 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
 async def _normalize_urls(
     world: World, rows: list[MemberRow], config: MemberConfig
 ) -> tuple[list[MemberRow], dict[str, tuple[str, ...]]]:
-    """Return the remote and the local members, with host names resolved if their URLs differ as text."""
+    """Return the remote and the local members, with host names resolved if their URLs differ as text.
+
+    The first result has the rows of the running cluster, and the second the sorted URLs of
+    ``--initial-cluster`` by name. Lists of different lengths cannot match, so they are not resolved.
+    """
     local = {name: tuple(sorted(urls)) for name, urls in config.initial_cluster.items()}
     remote = [tuple(sorted(row.peerURLs)) for row in rows]
     if len(remote) == len(local) and sorted(remote) != sorted(local.values()):

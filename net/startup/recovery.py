@@ -258,12 +258,14 @@ async def match_log(storage: Storage, recovered: Recovered, meta: Meta) -> Initi
     hard_state = recovered.hard_state
     entries = recovered.entries
     if is_obsolete(recovered, meta):
+        # Keep the old log's term and vote. A vote is valid only in its term, so a later term starts without
+        # one.
         term = max(hard_state.current_term, meta.term)
         voted_for = hard_state.voted_for if term == hard_state.current_term else 0
         hard_state = HardState(term, voted_for, meta.index)
         entries = ()
         await storage.restart_at(meta.index, meta.term, hard_state)
-    if entries:
+    if entries:  # the WAL deletes only whole segments, so it may still have truncated entries
         truncated_count = max(0, meta.base_index + 1 - entries[0].index)
         entries = entries[truncated_count:]
     starts_at_base = bool(entries) and entries[0].index == meta.base_index + 1

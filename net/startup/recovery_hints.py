@@ -100,10 +100,11 @@ def recovery_steps(
         return _missing_data_steps(problem, disk, config, launch)
     if not isinstance(problem, Corruption):
         return ""
-    state = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
-    members = state.members if state is not None else ()
+    summary = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
+    members = summary.members if summary is not None else ()
     local = next((member for member in members if member.name == config.name), None)
-    others = [member for member in members if member is not local]
+    other_members = [member for member in members if member is not local]
+    # The database does not list the members, so only the flags show that there are others.
     if not members and len(config.initial_cluster) > 1:
         return (
             "The other members have all the data. Remove this member and add it again (member remove, "
@@ -111,9 +112,10 @@ def recovery_steps(
             "the initial-cluster that member add prints and with initial-cluster-state existing.\n"
             f"{_NEEDS_QUORUM}"
         )
-    if local is None or not _voters(others):
-        return _restore_steps(disk, config, state, command, command("tercet", *arguments))
-    return _replacement_steps(disk, config, local, others, launch)
+    # The database lists no other voter from which this member could replicate, or not this member itself.
+    if local is None or not _voters(other_members):
+        return _restore_steps(disk, config, summary, command, command("tercet", *arguments))
+    return _replacement_steps(disk, config, local, other_members, launch)
 
 
 def _voters(members: Sequence[MemberView]) -> list[MemberView]:
@@ -123,11 +125,11 @@ def _voters(members: Sequence[MemberView]) -> list[MemberView]:
 def _missing_data_steps(problem: AlreadyStarted, disk: Disk, config: MemberConfig, launch: _Launch) -> str:
     """Return the steps for a member that has started before but whose data is missing."""
     [local] = [member for member in problem.members if member.id == problem.own_id]
-    others = [member for member in problem.members if member is not local]
+    other_members = [member for member in problem.members if member is not local]
     elsewhere = f"If the member's data is not in {config.data_dir}, point --data-dir to it."
-    if not _voters(others):
+    if not _voters(other_members):
         return elsewhere
-    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, local, others, launch)}"
+    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, local, other_members, launch)}"
 
 
 def _replacement_steps(
@@ -135,6 +137,7 @@ def _replacement_steps(
 ) -> str:
     """Return the steps to replace this member with one that replicates from the others."""
     voters = _voters(others)
+    # Of two voters, the remaining one cannot commit the removal of this member.
     is_quorum_lost = len(voters) == 1 and not local.is_learner
     # The recovery removes all other members, including learners.
     steps = _replace_commands(

@@ -133,6 +133,7 @@ async def _check_flags(world: World, config: MemberConfig) -> None:
     if await same_urls(world, initial_urls, advertised):
         _check_duplicate_urls(config)
         return
+    # The two lists differ. Name a URL that only one of them has.
     for url in sorted(advertised):
         if url not in initial_urls:
             listed = ",".join(f"{config.name}={initial_url}" for initial_url in initial_urls)

@@ -72,6 +72,7 @@ def import_file(source: str) -> ModuleType:
 
 def _import_from_package(file: Path, levels: int) -> ModuleType:
     """Import a file whose relative imports go up by ``levels`` directories, counting its own."""
+    # Find the top-level package: the highest directory that the imports reach, or a package around it.
     package = file.parents[min(levels, len(file.parents)) - 1]
     while package != package.parent and (package.parent / "__init__.py").exists():
         package = package.parent

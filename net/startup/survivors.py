@@ -112,6 +112,7 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
         identity.member_id, hard_state, entries, applied, config.own_peer_urls
     )
     exclusion = read_exclusion(world, data_dir)
+    # A record of missing data no longer applies, because the WAL is back.
     is_excluded = exclusion is not None and exclusion.cause != Cause.MISSING_DATA
     return Survivor(
         data_dir=data_dir,

@@ -47,6 +47,7 @@ async def resolve_urls(world: World, urls: Iterable[str], others: Collection[str
     resolved = []
     for url in urls:
         address = read_url(url)
+        # A URL with a path is that of a Unix socket, which has no host.
         if not (url in others or address.path or address.host == "localhost"):
             host = _canonical_ip(address.host)
             if not host:
