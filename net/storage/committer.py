@@ -197,7 +197,11 @@ class Committer:
             await self._world.clock.sleep(_POLL_SECONDS)
 
     def has_stored_compaction(self, revision: int) -> bool:
-        """Return whether the last commit omits or marks all records that this compaction has dropped."""
+        """Return whether the last commit omits or marks all records that this compaction has dropped.
+
+        It is False while the lock is held, because a commit takes its dirty chunks before it has written
+        them.
+        """
         return self._chunks.purged == revision and not self._chunks.has_dirty and not self._busy.locked()
 
     def view_for_peer(self, member_id: int) -> tuple[SnapshotMeta, BackendView]:
@@ -320,6 +324,9 @@ class Committer:
         Commits continue between the steps of a copy. Like ``commit``, this must not be cancelled. Repacking
         extends the file by at most a few times ``_REPACK_BYTES_MIN``, unless a view is open.
 
+        It copies the backend once to free the unused pages. If chunks then waste space, it repacks them and
+        copies again.
+
         Args:
             spare_bytes: See ``Backend.defragment``.
 
@@ -341,7 +348,10 @@ class Committer:
         chunks = self._chunks
 
         def is_cleaning() -> bool:
-            """Ignore later compactions and installed snapshots, which could prolong the wait forever."""
+            """Return whether the backend does not yet reflect the compaction that has just finished.
+
+            Later compactions and installed snapshots are ignored, or the wait might never end.
+            """
             if self._chunks is not chunks:
                 return False
             return chunks.purged < purged or (chunks.purged == purged and chunks.has_dirty)
@@ -497,6 +507,7 @@ class Committer:
         if row is None:
             raise Corruption("the received snapshot has no meta row")
         meta = decode_meta(row)
+        # The new log starts after the snapshot. After a crash, ``installed`` marks the old log as obsolete.
         meta = msgspec.structs.replace(meta, base_index=meta.index, base_term=meta.term, installed=True)
         await received.commit([(META_BUCKET, META_KEY, encode_meta(meta))])
         with trio.CancelScope(shield=True), gc_paused():  # the thread is using the backend
@@ -537,7 +548,7 @@ class Committer:
             bool(store.dropped)
             or self._chunks.has_dirty
             or self._chunks.purged != store.purged
-            or self.meta.installed
+            or self.meta.installed  # the next commit clears this flag
         )
 
     async def _commit(self, node: Node) -> None:
@@ -571,6 +582,7 @@ class Committer:
         self._saved_wal_bytes = wal_bytes
         machine.counters.unsaved_kept_bytes -= kept_bytes
         records = chunk_commit.records
+        # The values of the new records are on disk now, so the cache may evict them.
         for start in range(0, len(records), _SETTLE_BATCH):
             if start > 0:
                 await trio.lowlevel.checkpoint()
@@ -618,6 +630,7 @@ class Committer:
             entries_min = limits.catchup_entries
         if base_index < meta.base_index + entries_min or base_index <= state.log.base_index:
             return current_base
+        # The base moves, so forget the commits that began before it.
         while self._progress and self._progress[0].applied_index < base_index:
             self._progress.popleft()
         return base_index, state.log.term_at(base_index)
@@ -630,6 +643,7 @@ class Committer:
             # displace them.
             base_index = max(base_index, self._loaded_index)
         tail_bytes_max = TAIL_BYTES * self._log_scale()
+        # Shorten the tail, one commit at a time, until it is within the limit in bytes.
         for mark in self._progress:
             if self._storage.written_bytes - mark.written_bytes <= tail_bytes_max:
                 break
@@ -637,7 +651,13 @@ class Committer:
         return base_index
 
     def _retain_for_followers(self, state: RaftState, tail_index: int) -> int:
-        """Return ``tail_index``, or a lower log base if a follower needs one and the log has room for it."""
+        """Return ``tail_index``, or a lower log base if a follower needs one and the log has room for it.
+
+        For a follower that receives or loads a snapshot, the log may grow to ``SNAPSHOT_RETENTION_BYTES``.
+        The time for loading is extended only while the log is within that limit times ``_log_scale``, and the
+        disk is not full. For a follower that has paused, those two conditions apply to the retention itself,
+        with ``PAUSE_RETENTION_BYTES`` as the limit.
+        """
         meta = self.meta
         log_bytes = self._log_bytes()
         scale = self._log_scale()
@@ -646,15 +666,15 @@ class Committer:
 
         if log_bytes <= SNAPSHOT_RETENTION_BYTES * scale and not is_disk_full:
             self._retention.extend_for_responsive(state)
-        after_snapshot = self._retention.needed_from(state, meta.base_index, tail_index)
-        if after_snapshot is not None and log_bytes <= SNAPSHOT_RETENTION_BYTES:
-            base_index = min(base_index, after_snapshot)
+        base_for_snapshots = self._retention.needed_from(state, meta.base_index, tail_index)
+        if base_for_snapshots is not None and log_bytes <= SNAPSHOT_RETENTION_BYTES:
+            base_index = min(base_index, base_for_snapshots)
 
-        after_pause = self._retention.needed_after_pause(state, meta.base_index, tail_index)
+        base_for_paused = self._retention.needed_after_pause(state, meta.base_index, tail_index)
         overhead_bytes = (meta.index - meta.base_index) * ENTRY_OVERHEAD_BYTES
         has_room = log_bytes + overhead_bytes <= PAUSE_RETENTION_BYTES * scale
-        if after_pause is not None and has_room and not is_disk_full:
-            base_index = min(base_index, after_pause)
+        if base_for_paused is not None and has_room and not is_disk_full:
+            base_index = min(base_index, base_for_paused)
         return base_index
 
     def _log_bytes(self) -> int:
@@ -860,22 +880,24 @@ class LogRetention:
     def needed_from(self, state: RaftState, base_index: int, tail_index: int) -> int | None:
         """Return the index after which snapshots need the log, or None if unneeded or not the leader.
 
+        This also stops tracking the snapshots that have expired or no longer need the log.
+
         Args:
             base_index: The log starts after it; followers that need older entries will get another snapshot.
             tail_index: The log is retained after it in any case.
         """
-        matched = _match_indexes(state)
+        match_indexes = _match_indexes(state)
         now = self._clock.monotonic()
         needed: dict[_TrackedView, int] = {}
         for tracked in self._tracked:
-            if tracked.until < now or tracked.member_id not in matched:
+            if tracked.until < now or tracked.member_id not in match_indexes:
                 continue
-            match_index = matched[tracked.member_id]
+            match_index = match_indexes[tracked.member_id]
             # A follower that has just loaded its snapshot still lacks all that was written meanwhile.
             has_caught_up = match_index > max(tracked.index, tail_index)
-            index = max(tracked.index, match_index)
-            if index >= base_index and not has_caught_up:
-                needed[tracked] = index
+            needed_after = max(tracked.index, match_index)
+            if needed_after >= base_index and not has_caught_up:
+                needed[tracked] = needed_after
         self._tracked = list(needed)
         return min(needed.values(), default=None)
 
@@ -885,7 +907,7 @@ class LogRetention:
             self._paused.update(peer.node_id for peer in state.leadership.progress if peer.is_paused)
 
     def needed_after_pause(self, state: RaftState, base_index: int, tail_index: int) -> int | None:
-        """Like ``needed_from``, for the followers that have paused."""
+        """Like ``needed_from``, for the followers that have paused. Forget those that need no extra log."""
         needed = {
             member_id: match_index
             for member_id, match_index in _match_indexes(state).items()

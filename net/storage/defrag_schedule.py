@@ -64,7 +64,7 @@ class DefragSchedule:
         if not self._is_worthwhile() or self.is_paused():
             return False
         # An open snapshot would keep the replaced file on disk, so the copy would only take more space.
-        if self._committer.backend.readers() > 1:
+        if self._committer.backend.readers() > 1:  # the backend itself is always one
             return False
         # A defragmentation would finish the compaction without the pauses that protect other requests.
         return not self._committer.is_compacting()

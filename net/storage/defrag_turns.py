@@ -137,7 +137,8 @@ class DefragTurns:
 
     async def _serve_state(self, payload: bytes) -> bytes:
         """Return this member's state. ``payload`` is the leader's commit index."""
-        # A member that still lags after its pause does so for another reason, which may last forever.
+        # After its defragmentation, a member counts as busy until it has caught up, but only during its
+        # pause. If it still lags then, it does so for another reason, which may last forever.
         is_recovering = self._schedule.is_paused() and not self._is_busy
         commit_index = int.from_bytes(payload, "big")
         if is_recovering and not await self._catches_up(commit_index):

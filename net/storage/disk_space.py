@@ -96,7 +96,7 @@ class SpaceMonitor:
     async def measure(self) -> None:
         """Measure both disks. After an error, keep the previous result; a write will report a failed disk."""
         had_temporary_files = bool(self.temporary_files)
-        file_bytes, _ = self._sizes()  # a commit during the measurement then makes the result too low
+        file_bytes, _ = self._sizes()  # read first, so that a concurrent commit can only lower the result
         try:
             backend_space = await self._world.disk.space(self._backend_directory)
             wal_space = await self._world.disk.space(self._wal_directory)
@@ -106,7 +106,8 @@ class SpaceMonitor:
         self.wal_space = wal_space
         spaces = [space for space in (backend_space, wal_space) if space is not None]
         if had_temporary_files or self.temporary_files:
-            # They may use most of the reserve, but the log still grows while they exist.
+            # Their space returns, so ``_available_bytes`` keeps its value. They may use 75% of the reserve,
+            # but not all of it, because the log still grows while they exist.
             rooms = [space.free_bytes - _reserve(space) // 4 for space in spaces]
         else:
             rooms = [] if wal_space is None else [wal_space.free_bytes - _reserve(wal_space)]
@@ -131,6 +132,7 @@ class SpaceMonitor:
         if room <= 0:  # the operator of a full member needs a backup before the cleanup
             return self.free_bytes() >= _reserve(self.backend_space) // 2
         file_bytes, used_bytes = self._sizes()
+        # Views may keep at most as many unused bytes in the file as it has room left to grow.
         return file_bytes - used_bytes <= room
 
     async def require(self, size: int) -> None:

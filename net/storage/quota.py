@@ -108,7 +108,9 @@ class Quota:
         """Return the bytes that may still be admitted; infinity without a quota. See also ``count``."""
         if self.limit < 0:
             return inf
-        # Also far below the limit: an import requests the space for a whole file before it deletes anything.
+        # Far below the limit, the size at the last refresh suffices. The result must still be finite there,
+        # because the import of a state machine requests the space for its whole file before it deletes
+        # anything.
         size = self._counted_bytes() if self.near_limit else self._size
         return self.limit - size - self._admitted_bytes
 
@@ -123,6 +125,7 @@ class Quota:
             return False
         cost = _RECORD_COST + 2 * size  # the node and its event
         _, committed_bytes = self._database_size()
+        # The share is that of the quota, or of the size that the file can still reach if that is lower.
         limit = committed_bytes + self._file_room()
         if self.limit >= 0:
             limit = min(limit, self.limit)

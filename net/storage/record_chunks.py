@@ -281,6 +281,7 @@ class ChunkCommit:
 
     def _remove(self, first: RecordPosition, live: Chunk) -> None:
         """Delete a chunk, and pack its ``live`` records with those of its predecessors that are deleted."""
+        # Start a new run unless the previous chunk is deleted too. A new chunk must not span one that stays.
         if self._run_end is None or self._chunks.chunk_of(first - 1) != self._run_end:
             self._runs.append([])
         self._run_end = first

@@ -48,7 +48,10 @@ class OpenViews:
         self._limits: dict[_RevocableView, float] = {}  # the file size up to which the quota allows a view
 
     def track(self, view: BackendView) -> BackendView:
-        """Take ownership of a new view. Reads of the result raise ``ViewRevoked`` once it is revoked."""
+        """Take ownership of a new view. Reads of the result raise ``ViewRevoked`` once it is revoked.
+
+        ``enforce`` may revoke it once the file exceeds the view's limit, which is at least the current size.
+        """
         size, in_use = self._sizes()
         tracked = _RevocableView(view, size, self._forget)
         if self._quota < 0:
@@ -66,6 +69,7 @@ class OpenViews:
             return
         size, in_use = self._sizes()
         if not self._disk_has_room():
+            # Only a view that was opened when the file was smaller can have extended it.
             extending_views = [view for view in self._limits if size > view.file_bytes]
             for view in extending_views:
                 view.revoke()

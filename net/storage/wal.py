@@ -372,7 +372,8 @@ class Storage:
     ) -> tuple[DiskFile, int, bytes, Position]:
         """Return the file, the write offset, the zero-padded record and the position after it.
 
-        A position beyond ``_zeroed_to`` means that the record does not fit: rotate and encode again.
+        If the record fits in the segment, this advances ``_zeroed_to`` at least to its end. A position beyond
+        ``_zeroed_to`` therefore means that it does not fit: rotate and encode again.
         """
         file = self._file
         header = self._header
