@@ -323,7 +323,7 @@ class _Transfer:
                 progressed_at = self._clock.monotonic()
             if self._has_first_ack:
                 self._acknowledge(acked)
-            else:  # the response to the offer, which says where to continue
+            else:  # the response to the offer, which reports where to continue
                 self._resume(acked)
                 self._has_first_ack = True
             self._ack_received.set()

@@ -347,10 +347,10 @@ class Peers:
             pending = self._send_call(peer, method, payload)
             # If the caller gives up, the call keeps its slot, because the peer is still running it.
             await pending.finished.wait()
-        if pending is None:  # the time ran out in the queue
+        if pending is None:  # the call timed out in the queue
             raise rpc_errors.NOT_PROPOSED.with_traceback(None)
         response = pending.response
-        if response is None:  # the time ran out, or the connection was lost
+        if response is None:  # the call timed out, or the connection was lost
             raise rpc_errors.TIMEOUT.with_traceback(None)
         if response.code:
             error_class = RpcRejected if response.definite else RpcUnknown

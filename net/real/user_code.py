@@ -216,8 +216,8 @@ class ThreadedUserCode:
         self._watchdog.enter()
         worker = self._start(run, None)
         try:
-            # A short job ends within this wait. A longer one is told to end after its current call, and is
-            # watched while other tasks run. If that call exceeds its limit, a new worker finishes the job.
+            # A short job ends within this wait. ``close`` makes a longer one end after its current call,
+            # while other tasks run. If that call exceeds its limit, a new worker finishes the job.
             if not run.finished.acquire(timeout=BLOCK_SECONDS):
                 close()
                 while worker is not None:
