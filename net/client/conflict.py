@@ -38,6 +38,8 @@ async def write_if(
 ) -> int:
     """Apply ``operations`` if all conditions are true. Return the revision, or 0 if a condition is false.
 
+    With ``held``, the write also requires that lock. With ``idempotent``, an unknown outcome is retried.
+
     Raises:
         Conflict: ``held`` is no longer held. Nothing was written.
         Rejected: The conditions or operations exceed ``--max-txn-ops``.
@@ -54,6 +56,7 @@ async def write_if(
         if not idempotent or seconds_left <= 0:
             raise
         # The first attempt may have been applied before the lock was lost, so only a success is definite.
+        # After any other result, the first attempt's ``OutcomeUnknown`` is raised again.
         with suppress(Rejected):
             result = await write(timeout=seconds_left, idempotent=True)
             if result.succeeded:

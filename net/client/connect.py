@@ -122,8 +122,8 @@ def _tls(
         key_file=key or environment.get("ETCDCTL_KEY", ""),
         insecure_skip_verify=skip_verify,
     )
-    plaintext = _boolean_variable(environment, "ETCDCTL_INSECURE_TRANSPORT", default=True)
-    return None if plaintext and tls == ClientTls() else tls
+    allows_plaintext = _boolean_variable(environment, "ETCDCTL_INSECURE_TRANSPORT", default=True)
+    return None if allows_plaintext and tls == ClientTls() else tls
 
 
 def _boolean_variable(environment: Mapping[str, str], name: str, *, default: bool) -> bool:

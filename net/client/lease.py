@@ -74,7 +74,7 @@ class Lease:
         self.ttl = ttl
         self._clock = clock
         self._alive = alive
-        self._ended = False
+        self._ended = False  # the body of its scope has ended
 
     def __repr__(self) -> str:
         return f"<lease {self.id:x}, {self.remaining:.1f} of {self.ttl} s left>"
@@ -99,36 +99,42 @@ class Lease:
 
 @asynccontextmanager
 async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
-    """Grant a lease and keep it alive while the body runs; see ``Client.lease``."""
+    """Grant a lease and keep it alive while the body runs; see ``Client.lease``.
+
+    A loss cancels the body and raises ``LeaseLost``. Any other exit revokes the lease.
+    """
     check_ttl(ttl)
     clock = client.world.clock
     await client.wait_for_application()
     requested_at = clock.monotonic()
     granted = await _grant(client, ttl)
     alive_until = trusted_until(requested_at, granted.ttl)
-    if (
-        alive_until <= clock.monotonic()
-    ):  # the grant may have waited for a slow lookup before it was even sent
+    if alive_until <= clock.monotonic():
+        # The grant took so long that the lease may have expired. But it may have waited for a slow lookup
+        # before it was even sent, so try a renewal. If that fails too, ``KeepAlive`` reports the loss.
         with suppress(TercetError), clock.timeout(granted.ttl):
             requested_at = clock.monotonic()
             renewed_ttl = await client.lease_keep_alive_once(granted.id)
             alive_until = trusted_until(requested_at, renewed_ttl)
-    body = trio.CancelScope()
+    body_scope = trio.CancelScope()
     latency = clock.monotonic() - requested_at
-    alive = KeepAlive(client, granted.id, alive_until=alive_until, latency=latency, on_lost=body.cancel)
-    lease = Lease(granted.id, granted.ttl, clock, alive)
+    keep_alive = KeepAlive(
+        client, granted.id, alive_until=alive_until, latency=latency, on_lost=body_scope.cancel
+    )
+    lease = Lease(granted.id, granted.ttl, clock, keep_alive)
     revocation: _Revocation | None = None  # a lost lease is not revoked
-    with body:
+    with body_scope:
         try:
-            async with alive:
+            async with keep_alive:
                 yield lease
         finally:
             lease._ended = True
-            if not alive.lost.is_set():
+            if not keep_alive.lost.is_set():
                 revocation = await _revoke(client, granted.id)
+        # Only a normal exit gets here, so the second attempt delays no exception or cancellation.
         if revocation is _Revocation.TIMED_OUT and client.request_timeout > REVOKE_SECONDS:
-            await _revoke_again(client, granted.id, alive.alive_until)
-    if alive.lost.is_set() or revocation is _Revocation.NOT_FOUND:
+            await _revoke_again(client, granted.id, keep_alive.alive_until)
+    if keep_alive.lost.is_set() or revocation is _Revocation.NOT_FOUND:
         raise LeaseLost(
             f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
         )
@@ -163,6 +169,8 @@ async def hold_by_lease(
         except (OutcomeUnknown, Unreachable, RpcRejected) as error:
             # "Not found" means that the lease was revoked, so a new lease may succeed.
             is_final = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND
+            # Retry only before the body has started. If not even the first grant has succeeded, report that
+            # like any failed request.
             was_never_granted = lease is None
             if is_final or was_acquired or was_never_granted or clock.monotonic() >= until:
                 raise

@@ -69,7 +69,11 @@ class Observer(Generic[View]):
             return await self._next_state()
 
     async def _next_state(self) -> View:
-        """Wait for a change and load the state, until that is a new one. Retry transient errors."""
+        """Wait for a change and load the state, until that is a new one. Retry transient errors.
+
+        ``_read_at`` records the progress, so a call that follows a cancelled one continues with the same wait
+        or read.
+        """
         while True:
             try:
                 if self._read_at is not None:

@@ -275,7 +275,8 @@ class Subscription(Generic[E]):
         gap.
         """
         after = self._after
-        # Half of the timeout. Fixed: the server's limit of a long poll, which the caller repeats.
+        # Wait for half of the timeout, but at most 10 s.
+        # Fixed: the server's limit of a long poll, which the caller repeats.
         wait_ms = min(int(self._client.request_timeout * 500), 10_000)
         request = rpc.EventsRequest(
             machine=self._machine, after=after or 0, only_last=after is None, wait_ms=wait_ms
@@ -283,6 +284,7 @@ class Subscription(Generic[E]):
         response = await self._client.call(EVENTS, request, rpc.EventsResponse.FromString, idempotent=True)
         if after is None:
             after = response.last
+        # The next event, ``after + 1``, must be retained, or be the next one to be emitted.
         if not response.first - 1 <= after <= response.last:
             raise EventsLost(self._machine, after, response.first, response.last)
         for number, event in enumerate(response.events, after + 1):
@@ -416,6 +418,7 @@ class NamedSubscription(Subscription[E]):
         self._acknowledged = await self._send(rpc.SubscriptionRequest.ACKNOWLEDGE, number)
 
     async def _fetch(self) -> None:
+        """Acknowledge the skipped events if all delivered ones are acknowledged, and then fetch more."""
         # Events of other classes are never delivered, and would otherwise count as a backlog forever.
         if self._delivered <= self._acknowledged < (self._after or 0):
             self._acknowledged = await self._send(rpc.SubscriptionRequest.ACKNOWLEDGE, self._after)
@@ -430,7 +433,12 @@ class NamedSubscription(Subscription[E]):
         return self._held
 
     async def _send(self, action: rpc.SubscriptionRequest.Action.ValueType, position: int | None) -> int:
-        """Change the subscription, and return its stored position."""
+        """Change the subscription, and return its stored position.
+
+        Transient errors are retried until the lock is lost, which raises ``LeaseLost``. Raise ``Conflict`` if
+        the cluster reports that this consumer has lost its turn. The ``position`` None stands for the start
+        of the retained events.
+        """
         held = self._require_turn()
         read = rpc.SubscriptionResponse.FromString
         request = rpc.SubscriptionRequest(

@@ -99,6 +99,7 @@ class Transaction:
             self._writes[start] = Delete(start)
             return
         stored_prefix: bytes = encode(prefix)
+        # The deletion replaces this attempt's earlier writes and deleted prefixes that it covers.
         self._writes = {
             name: write for name, write in self._writes.items() if not name.startswith(stored_prefix)
         }
@@ -124,7 +125,7 @@ class Transaction:
                 start = put.key + b"\0"
             yield Delete(start, end)
         for key, write in self._writes.items():
-            if isinstance(write, Put) or not self._has_deleted_prefix(key):
+            if isinstance(write, Put) or not self._has_deleted_prefix(key):  # else a range above deletes it
                 yield write
 
     async def _read(self, start: bytes, end: bytes) -> GetResult:
@@ -133,7 +134,9 @@ class Transaction:
             revision = self._revision
             result = await self._client.get(start, range_end=end, revision=revision)
             self._revision = self._revision or result.header.revision
-            if revision or result.header.revision == self._revision:  # else a concurrent first read won
+            # If two first reads run concurrently, the earlier response sets the revision. The other read is
+            # repeated unless it has seen the same one.
+            if revision or result.header.revision == self._revision:
                 self._reads[start, end] = result
         return self._reads[start, end]
 
@@ -160,7 +163,7 @@ class Transaction:
         """Return the conditions that no key in the range was created, modified or deleted since the read."""
         start, end = span
         per_key = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in read.kvs]
-        if not end:
+        if not end:  # a single key; if it was missing, it must still be
             return per_key or [Compare.mod_revision(start, "=", 0)]
         return [*per_key, Compare.mod_revision(start, "<", self._revision + 1, end)]
 

@@ -59,7 +59,7 @@ class WatchStream(Generic[AnyStr]):
         Raises:
             Compacted: Undelivered revisions were compacted. List the keys and watch from that revision.
             ClusterMismatch: The endpoints now belong to another cluster, which only a new client follows.
-            ClusterRestored: The cluster was restored or replaced. Recover in the same way.
+            ClusterRestored: The cluster was restored or replaced. Recover as from ``Compacted``.
             WatchCancelled: The server ended the watch, for example because the user lost read permission.
         """
         await self.__aenter__()

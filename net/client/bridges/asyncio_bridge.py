@@ -121,6 +121,7 @@ class _Slots:
 
     def _deliver(self) -> None:
         """On asyncio: resolve the slots that Trio has woken."""
+        # Reset the flag first, so that a slot which Trio wakes after the loop below gets a new delivery.
         self._is_delivery_due = False
         while self._woken:
             _resolve(self._woken.popleft(), True)
@@ -137,6 +138,7 @@ class _Slots:
         self._timer_at = -inf
         now = max(time, self._loop.time())  # a timer can fire early by the resolution of the clock
         next_expiry = inf
+        # Iterate over a copy, because the garbage collector may call ``close`` meanwhile.
         for slot, expiry in self._expiries.copy().items():
             if expiry <= now:
                 _resolve(slot, False)
@@ -179,15 +181,17 @@ class _BridgeThread(TrioThread):
             slot = slots.open(deadline.interval, is_cancellable=deferred is None)
             wake = partial(slots.wake, slot)
             try:
+                # Register before the check, so that a change on Trio in between is not missed.
                 source.waiters[wake] = None
                 if condition():
+                    # Resolve the slot in the next loop iteration, so that this task still yields once.
                     loop.call_soon(_resolve, slot, False)
                 woken = await slot
             except asyncio.CancelledError as cancellation:
                 if deferred is None:
                     raise
                 deferred.append(cancellation)
-                woken = slot.result()
+                woken = slot.result()  # an uncancellable slot raises only once it has its result
             finally:
                 slots.close(slot)
                 source.waiters.pop(wake, None)
@@ -239,10 +243,14 @@ class _BridgeThread(TrioThread):
                 self.join()
 
     async def call_back(self, function: Callable[..., Coroutine[Any, Any, Any]], *arguments: Any) -> Any:
-        """Await an asyncio function from Trio. Forward a cancellation, and wait up to ``timeout``."""
+        """On Trio: run an asyncio function in a new task on the caller's loop, and return its result.
+
+        A cancellation on Trio cancels that task, and is raised once the task has ended, or after ``timeout``.
+        If the caller's loop no longer runs, it is raised without a wait.
+        """
         loop = _CALLER_LOOP.get()
         ended = trio.Event()
-        tasks: list[asyncio.Task[Any]] = []
+        tasks: list[asyncio.Task[Any]] = []  # the only task, once ``begin`` has run on asyncio
 
         async def call() -> Any:
             return await function(*arguments)
@@ -385,11 +393,12 @@ class _Scope(HeldScope):
         self.waiters[partial(_on_asyncio, self._loop, self._cancel_body_if_lost)] = None
         self.start()
         await self.thread.wait_for(self, lambda: self.entered or self.is_done())
-        if self.lost or self._is_closed_by_client:  # before this task could run
+        if self.lost or self._is_closed_by_client:
+            # That has happened before this task could resume, so exit the scope without starting the body.
             self.request_exit(ClientClosed())
             await self.thread.wait_for(self, self.is_done)
         if self.is_done():
-            self.result()
+            self.result()  # raises the error that has ended the scope
         self._in_body = True
         self.thread.bodies.setdefault(self._owner, []).append(self)
         return self.value
@@ -423,9 +432,11 @@ class _Scope(HeldScope):
             return
         self._is_closed_by_client = True
         if self.entered and self._can_body_run():
+            # As after a loss, the owner's loop cancels the body, whose end then exits the scope.
             self.lost = True
             self.notify()
         else:
+            # No body is running, so exit the scope without waiting for one.
             self.cancel()
 
     async def wait_released(self) -> None:
@@ -452,24 +463,29 @@ class _Scope(HeldScope):
             self._cancellation.start()
 
     async def leave(self, error: BaseException | None) -> None:
-        """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error."""
+        """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error.
+
+        If this returns, the ``async with`` statement passes on the body's ``error``. If the body and the
+        scope both have an error, ``_takes_precedence`` chooses between them.
+        """
         self._is_leaving = True
         self.end_body()
         self.request_exit(error)
         if error is not None and (self.thread.guard.forked or asyncio._get_running_loop() is None):
             return  # the parent process holds the scope, or the garbage collector closes the body
         self.thread.guard.check()
-        keeps_error = error is not None and self._takes_precedence(error)
+        keeps_body_error = error is not None and self._takes_precedence(error)
         try:
             # A cancelled AnyIO scope would replace the body's error with a cancellation, and then catch that.
             with nullcontext() if error is None else shield_from_anyio():
                 await self.thread.wait_for(self, self.is_done)
-            if not keeps_error:
+            if not keeps_body_error:
                 self.result()
         except BodyFailed:
-            pass
+            pass  # it only stands for the body's ``error``, so the scope has no error of its own
         except (ClientClosed, Stalled):
-            if not keeps_error and (self._cancellation.has_cancelled or error is None):
+            # These errors replace the error of a body only if the bridge has cancelled that body.
+            if not keeps_body_error and (self._cancellation.has_cancelled or error is None):
                 raise
         if self._cancellation.has_cancelled and isinstance(error, asyncio.CancelledError):
             await asyncio.sleep(0)  # an AnyIO scope catches only a cancellation that it has raised itself
@@ -477,6 +493,7 @@ class _Scope(HeldScope):
     def _takes_precedence(self, error: BaseException) -> bool:
         """Return whether the body's ``error`` is passed on even if the scope has an error too."""
         if isinstance(error, asyncio.CancelledError):
+            # The scope's error may replace only a cancellation that this scope alone has caused.
             return asyncio.current_task() is not self._owner or self._cancellation.has_other_cause(error)
         # A call of the body can fail for the same reason as the scope, whose error names that reason.
         return self.lost and not is_client_error(error)

@@ -36,6 +36,10 @@ class RepeatedCancellation:
     Create it where the code to be cancelled begins: only AnyIO shields that the task enters later protect it.
     All its cancellations together add 1 to the task's count of requests, until ``stop``.
 
+    It works in bursts. Every ``PAUSE_SECONDS``, a burst cancels the task at up to ``CANCELLATIONS_PER_BURST``
+    consecutive suspensions. It also starts a cancellation like this one for each child, which is a task that
+    this task waits for.
+
     Attributes:
         has_cancelled: The task was cancelled at least once.
     """
@@ -44,7 +48,8 @@ class RepeatedCancellation:
         """Record the task's present AnyIO scopes and cancellation requests, which belong to other code."""
         self.has_cancelled = False
         self._task = task
-        self._outer_scopes = _anyio_scopes(task)
+        self._outer_scopes = _anyio_scopes(task)  # their shields do not protect the task
+        #: The task's count of cancellation requests now, and just before this object first cancels it.
         self._count_at_creation = task.cancelling()
         self._count_before_cancelling = self._count_at_creation
         self._message = f"cancelled by Tercet ({id(self):x})"
@@ -88,16 +93,16 @@ class RepeatedCancellation:
         """After ``stop``: return whether other code has also cancelled the task, and expects ``error``."""
         count = self._task.cancelling()
         if count <= self._count_at_creation:
-            return False
+            return False  # ``stop`` has withdrawn this object's request, and no other one was added
         if not self.has_cancelled or count > self._count_before_cancelling:
-            return True
+            return True  # the other request is the only one, or came after this object's first
         # The other request came first, and may be obsolete: before Python 3.13, a ``TaskGroup`` whose child
         # fails leaves its request in the count. A request that is still in effect has raised an error too.
-        link: BaseException | None = error
-        while link is not None:
-            if isinstance(link, asyncio.CancelledError) and link.args != (self._message,):
+        chained_error: BaseException | None = error
+        while chained_error is not None:
+            if isinstance(chained_error, asyncio.CancelledError) and chained_error.args != (self._message,):
                 return True
-            link = link.__context__
+            chained_error = chained_error.__context__
         return False
 
     def _begin_burst(self) -> None:
@@ -122,8 +127,8 @@ class RepeatedCancellation:
         a body that waits in ``anyio.to_thread.run_sync`` would keep working without the lock.
         """
         inner_scopes = {scope for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes}
-        others = asyncio.all_tasks(self._task.get_loop()) - {self._task}
-        return _by_name([other for other in others if not inner_scopes.isdisjoint(_anyio_scopes(other))])
+        other_tasks = asyncio.all_tasks(self._task.get_loop()) - {self._task}
+        return _by_name([task for task in other_tasks if not inner_scopes.isdisjoint(_anyio_scopes(task))])
 
     def _for_child(self, child: asyncio.Task[Any]) -> RepeatedCancellation:
         """Return a cancellation that also respects the AnyIO shields that ``child`` has entered already."""
@@ -133,6 +138,7 @@ class RepeatedCancellation:
 
     def _after_pause(self) -> None:
         """Begin the next burst, even if the task has not run since its last cancellation."""
+        # Stop waiting for the future of the last burst. The new burst looks up what the task awaits now.
         if self._watched is not None and self._watched.remove_done_callback(self._after_step):
             self._is_step_awaited = False
         self._begin_burst()
@@ -144,7 +150,8 @@ class RepeatedCancellation:
             self._cancel()
         if self._is_step_awaited:
             return
-        # Either way, the task's own callback was added first, so ``_after_step`` runs right after it.
+        # The task is either scheduled to run, or awaits a future. In both cases, its own callback was added
+        # first, so ``_after_step`` runs right after it.
         self._is_step_awaited = True
         self._watched = _awaited_future(self._task)
         if self._watched is None:
@@ -163,12 +170,12 @@ class RepeatedCancellation:
         task = self._task
         if getattr(task, "_must_cancel", False):
             return  # a second request would replace the message by which AnyIO recognizes its own
-        is_counted = self.has_cancelled and task.cancelling() > self._count_at_creation
+        is_already_counted = self.has_cancelled and task.cancelling() > self._count_at_creation
         if not self.has_cancelled:
             self.has_cancelled = True
             self._count_before_cancelling = task.cancelling()
         task.cancel(self._message)
-        if is_counted:
+        if is_already_counted:
             task.uncancel()
 
 
@@ -185,7 +192,8 @@ def shield_from_anyio() -> Iterator[None]:
     try:
         yield
     finally:
-        # Otherwise the garbage collector closes the task of a closed loop, and AnyIO would raise.
+        # Exit the shield only in its own task. AnyIO would raise elsewhere, which is the case when the
+        # garbage collector closes the task of a closed loop.
         if asyncio._get_running_loop() is loop and asyncio.current_task(loop) is task:
             shield.__exit__(None, None, None)
 
@@ -213,7 +221,9 @@ def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
     future = _awaited_future(task)
     if future is None:
         return []
+    # The future of ``gather`` lists its tasks in ``_children``. Any other future may be a task itself.
     children = [child for child in getattr(future, "_children", [future]) if isinstance(child, asyncio.Task)]
+    # The future of ``wait_for`` or of a ``TaskGroup`` does not name its tasks, but their callbacks name it.
     for other in asyncio.all_tasks(task.get_loop()):
         callbacks = getattr(other, "_callbacks", None) or ()
         if any(_resolves(callback, future) for callback, _ in callbacks):

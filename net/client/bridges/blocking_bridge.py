@@ -109,7 +109,11 @@ class _Session(TrioThread):
     def start_and_wait(
         self, operation: Operation, ready: Callable[[], bool], wait: BlockingWait | None = None
     ) -> None:
-        """Start an operation and block until it is ``ready``. A lost scope of this thread cancels it."""
+        """Start an operation, and block until it is ``ready``.
+
+        If a scope whose body this thread runs is lost, before or during the wait, this raises the error of
+        that scope instead.
+        """
         self.check_may_block()
         scopes = self.local.scopes[:]
 
@@ -127,6 +131,7 @@ class _Session(TrioThread):
 
         raise_if_lost()
         wait = wait or BlockingWait(self)
+        # The scopes also wake this wait, so that it notices a loss.
         wait.run(operation, operation.start, ready_unless_lost if scopes else ready, *scopes)
 
     async def call_back(self, wait: BlockingWait, function: Callable[[], Any]) -> Any:
@@ -136,7 +141,7 @@ class _Session(TrioThread):
         results = list[outcome.Outcome[Any]]()
 
         def run() -> None:
-            results.extend(map(outcome.capture, pending[:]))
+            results.extend(map(outcome.capture, pending[:]))  # at most one function
             if self.guard.forked and results:  # the function forked: the child may be raising SystemExit
                 results[0].unwrap()
             self.on_trio(ended.set)
@@ -172,13 +177,14 @@ class Connector(Unpicklable):
         if session is None and not self._closed:
             check_interpreter()
             _reject_event_loop()
+            # Several threads may get here together. With ``setdefault``, they all use the same session.
             session = self._sessions.setdefault(pid, _Session(self._timeout, self._create(), self._sessions))
         if session is None or self._closed:
             raise ClientClosed
         if not session.ready:
             check_interpreter()
             _reject_event_loop()
-            session.__enter__()
+            session.__enter__()  # starts its thread if no other caller has, and waits until it is ready
         return session
 
     def close(self) -> None:
@@ -213,27 +219,31 @@ class _Scope(HeldScope):
         """Enter the scope or raise its error. It is listed in ``scopes`` while its body runs."""
         self.session.start_and_wait(self, self.is_decided)
         if self.is_done():
-            self.result()
+            self.result()  # raises the error that has ended the scope
         self._lists = [scopes, self.session.local.scopes]
         for open_scopes in self._lists:
             open_scopes.append(self)
         self.in_body = True
 
     def leave(self, error: BaseException | None) -> None:
-        """Exit after a body that raised ``error``, or None. Raise the scope's error only in that case."""
+        """Exit the scope after a body that raised ``error``, or None, and wait for that.
+
+        Raise an error of the scope only if the body has raised none. If this thread cannot wait, the exit
+        still happens on Trio.
+        """
         self._unlist()
         self.request_exit(error)
         try:
             if not self.is_done() or self.session.guard.forked:
                 self.session.check_may_block()
         except CannotWait:  # for example, the garbage collector closes a generator on the Trio thread
-            self.statement_end = None
+            self.statement_end = None  # so that the end of the statement does not cancel the exit
             if error is None:
                 raise
             return
         ignored = () if error is None else (ClientClosed, Stalled)  # they must not replace the body's error
         with suppress(*ignored):
-            BlockingWait(self.session).run(self, lambda: None, self.is_done)
+            BlockingWait(self.session).run(self, lambda: None, self.is_done)  # the operation runs already
         self.statement_end = None
         if error is None:
             self.result()
@@ -306,7 +316,12 @@ class BlockingProxy:
         return self._targets[session]
 
     def _wrap(self, session: _Session, value: Any, build: Callable[[_Session], Any] | None = None) -> Any:
-        """Return ``value``, or a proxy for it. ``build`` recreates it; None: it is bound to ``session``."""
+        """Return ``value``, or a proxy for it if it has async behavior.
+
+        ``build`` recreates the value for another session, such as that of a child process. Without it, the
+        proxy works only in ``session``, and raises ``CannotWait`` in any other. That always holds for an
+        iterator, whose position cannot be recreated.
+        """
         if not needs_proxy(value.__class__):
             return value
 
@@ -386,6 +401,7 @@ class BlockingProxy:
 
     def __enter__(self) -> Any:
         """Build the target anew and enter it on Trio. Return its value, or a proxy for that."""
+        # A ``with`` statement has just looked up ``__exit__``, which has left this record; see ``_Exit``.
         statement = self._statements.pop(threading.get_ident(), None)
         session = self._connector.session()
         target = self._build(session)

@@ -215,10 +215,15 @@ class TrioThread(Notifier, Unpicklable):
         self.on_trio(self._cancel)
         self.stopping = True
         if self._launched.acquire(blocking=False):
+            # The thread was never launched, and now never will be, so no loop could record the end.
             self._end(None)
 
     def stop(self) -> None:
-        """Cancel all tasks, and wait for the thread if it can. Only a second interrupt ends the wait."""
+        """Cancel all tasks, and wait for the thread's exit unless the caller cannot wait.
+
+        If an exception such as ``KeyboardInterrupt`` interrupts the wait, this waits again before it raises
+        that exception. A second one ends the wait.
+        """
         self.request_stop()
         try:
             self._wait_for_exit()
@@ -231,7 +236,8 @@ class TrioThread(Notifier, Unpicklable):
         with suppress(CannotWait, Stalled):
             self.check_alive()
             BlockingWait(self).until(lambda: self.ended, self)
-        # Also if the loop has ended before ``check_alive``. A finalizer can get here on the thread itself.
+        # ``check_alive`` raises if the loop has already ended, but its thread must then be joined too. A
+        # finalizer can get here on that thread, which cannot join itself.
         if self.ended and not sys.is_finalizing() and self._thread is not threading.current_thread():
             self.join()
 
@@ -247,12 +253,13 @@ class TrioThread(Notifier, Unpicklable):
         self._jobs.append(function)
         responses = self.responses
         sockets = self._sockets
+        # No wake-up is needed before the loop has started, or if one was sent since it last ran its jobs.
         if sockets is None or responses == self._woken_after:
             return
         try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
             sockets.writer.send(b"\0")
         except BlockingIOError:
-            pass
+            pass  # the socket is full of unread wake-ups
         self._woken_after = responses  # only now, because a signal handler may prevent the send
 
     def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
@@ -305,7 +312,7 @@ class TrioThread(Notifier, Unpicklable):
             if self.ready:
                 raise
             self._end(error)
-        self._end(None)
+        self._end(None)  # does nothing if the error above has been recorded
 
     async def _accept_operations(self) -> None:
         """Announce that the loop is ready, and keep the nursery open until it is cancelled."""
@@ -322,6 +329,7 @@ class TrioThread(Notifier, Unpicklable):
     async def _serve_jobs(self, wakeups: socket.socket) -> None:
         """Run the functions of ``on_trio``. Those that arrive meanwhile wait for the next wake-up."""
         while True:
+            # Increment this before counting the jobs, so that a job which arrives later causes a new wake-up.
             self.responses += 1
             for _ in range(len(self._jobs)):
                 self._jobs.popleft()()
@@ -434,7 +442,11 @@ class Deadline:
         self.interval = min(self._limit / 4, CHECK_SECONDS_MAX)
 
     def check(self, condition: Callable[[], bool]) -> None:
-        """Ping the loop. Raise ``CannotWait`` or ``Stalled`` if ``condition`` is false and may remain so."""
+        """Ping the loop. Raise ``CannotWait`` or ``Stalled`` if ``condition`` is false and may remain so.
+
+        That is the case if the loop is gone, or has run no job for the client's timeout, but at least for
+        ``STALL_SECONDS_MIN``.
+        """
         thread = self._thread
         try:
             thread.check_alive()
@@ -442,7 +454,8 @@ class Deadline:
             if condition():  # the loop has ended normally since the waiter evaluated it
                 return
             raise
-        if thread.responses != self._responses:  # also to the ping of another wait
+        if thread.responses != self._responses:
+            # The loop has run jobs since the last check. They need not include the ping of this wait.
             self._responses = thread.responses
             self._silent_seconds = 0.0
             return
@@ -452,7 +465,7 @@ class Deadline:
                 f"the client's background thread has not responded for {self._silent_seconds:g} s: a callback"
                 " or a finalizer may be blocking it"
             )
-        thread.on_trio(_do_nothing)
+        thread.on_trio(_do_nothing)  # the ping: a loop that runs it increments ``responses``
 
 
 def _do_nothing() -> None:

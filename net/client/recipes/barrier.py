@@ -38,6 +38,7 @@ async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: 
         revision = await barrier.begin(handle.key)
         async with guard_key(client, owned_key(handle)):
             yield revision
+        # The other parties see from the deletion that this one has finished.
         await client.txn((), [Delete(handle.key)], idempotent=True)
         await barrier.leave(revision)
 
@@ -51,12 +52,16 @@ class _Barrier:
         self._span = prefix_span(prefix)
 
     async def begin(self, key: bytes) -> int:
-        """Wait until ``key`` is part of a round, and return the round's revision."""
+        """Wait until ``key`` is part of a round, and return the round's revision.
+
+        If enough parties are waiting, try to start a round with the oldest of them, which need not include
+        this party. Raise ``LeaseLost`` if ``key`` disappears.
+        """
         async for rows in Observer(self._client, self._span, self._load_parties, wait=True):
             own_row = next((row for row in rows if row.key == key), None)
             if own_row is None:
                 break
-            if own_row.version > 1:
+            if own_row.version > 1:  # some party has rewritten it to start a round
                 return own_row.mod_revision
             waiting = [row for row in rows if row.version == 1]
             if len(waiting) >= self._parties:

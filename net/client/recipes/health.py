@@ -134,7 +134,7 @@ class HealthMonitor:
         """Wait until the check is due, and run it. Set ``_problem`` to one line, or to "" if it passed."""
         await self._clock.sleep(max(0.0, self._due - self._clock.monotonic()))
         self._due = self._clock.monotonic() + self._interval
-        self._problem = f"no result within {self._timeout:g} s"
+        self._problem = f"no result within {self._timeout:g} s"  # remains if the check times out
         self._output.clear()
         with self._clock.timeout(self._timeout):
             try:
@@ -193,6 +193,7 @@ def _build_check(world: World, check: HealthCheck, on_output: Callable[[bytes], 
         tls = tls._replace(server_name=urlsplit(f"//{headers['host']}").hostname or "")
     if check.cacert or check.cert or check.key:
         try:
+            # Load the files now, so that a mistake is reported before the first check.
             ClientCredentials(world, tls).context()
         except (OSError, TlsError) as problem:
             raise ValueError(f"invalid TLS files of the check: {_describe(problem)}") from None
@@ -269,6 +270,7 @@ class _HttpCheck:
         self._on_output = on_output
         self._dialer = Dialer(world, tls)
         self._foreign_dialer = Dialer(world, ClientTls(ca_file=tls.ca_file))
+        #: The host names by which the service may refer to itself in a redirect.
         self._service_names = {
             url.hostname,
             tls.server_name.lower(),
@@ -305,7 +307,10 @@ class _HttpCheck:
         return destination._replace(netloc=address.authority)
 
     async def _get(self, url: SplitResult) -> str:
-        """Send one request. Return the location of a redirect, or "" after a 2xx status."""
+        """Send one request. Return the location of a redirect, or "" after a 2xx status.
+
+        Raise ``OSError`` for any other status. Only the checked host receives the configured headers.
+        """
         is_checked_host = url.hostname == self._url.hostname
         headers = {"host": url.netloc.rpartition("@")[2], "user-agent": _USER_AGENT, "accept": "*/*"}
         headers["connection"] = "close"

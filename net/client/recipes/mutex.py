@@ -188,6 +188,7 @@ class WaitQueue:
         if wait is None:
             await self._wait_until_acquired(held)
             return True
+        # This first read is outside the timeout, so that a ``wait`` of 0 still acquires a free lock.
         if await self._predecessor(held) is None:
             return True
         with self._client.world.clock.timeout(wait) as scope:
@@ -204,7 +205,7 @@ class WaitQueue:
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
                     await self._wait_for_release(predecessor)
             except (ClusterMismatch, LeaseLost):
-                raise
+                raise  # these are final, but are subclasses of the errors below
             except (Compacted, OutcomeUnknown, Unreachable):
                 await self._client.world.clock.sleep(RETRY_SECONDS)
 
@@ -223,12 +224,15 @@ class WaitQueue:
                         return
 
     async def _predecessor(self, held: LockHandle) -> _Predecessor | None:
-        """Return the contender ahead of ``held``, or None if ``held`` has acquired. Raises ``LeaseLost``."""
-        others, revision = await self._older_keys(held, limit=self._size)
-        contenders = [row for row in others if is_contender(self.prefix, row)]
-        if len(contenders) < len(others):  # unrelated keys share the prefix: read without a limit
-            others, revision = await self._older_keys(held, limit=0)
-            contenders = [row for row in others if is_contender(self.prefix, row)]
+        """Return the contender ahead of ``held``, or None if ``held`` has acquired. Raises ``LeaseLost``.
+
+        It has acquired if fewer than ``size`` contenders are older than it.
+        """
+        older_keys, revision = await self._older_keys(held, limit=self._size)
+        contenders = [row for row in older_keys if is_contender(self.prefix, row)]
+        if len(contenders) < len(older_keys):  # unrelated keys share the prefix: read without a limit
+            older_keys, revision = await self._older_keys(held, limit=0)
+            contenders = [row for row in older_keys if is_contender(self.prefix, row)]
         if len(contenders) < self._size:
             return None
         return _Predecessor(contenders[0].key, revision)
@@ -238,7 +242,7 @@ class WaitQueue:
 
         A ``limit`` of 0 means no limit. Raise ``LeaseLost`` if the key of ``held`` is gone.
         """
-        older = Get(
+        get_older = Get(
             self.prefix,
             prefix_end(self.prefix),
             limit=limit,
@@ -246,8 +250,10 @@ class WaitQueue:
             sort_target="create",
             max_create_revision=held.revision - 1,
         )
-        result = await self._client.txn((), [Get(held.key), older], idempotent=True)
-        own_key, others = (response for response in result.responses if isinstance(response, GetResult))
-        if not any(map(owned_key(held).matches, own_key.kvs)):
+        result = await self._client.txn((), [Get(held.key), get_older], idempotent=True)
+        own_result, older_result = (
+            response for response in result.responses if isinstance(response, GetResult)
+        )
+        if not any(map(owned_key(held).matches, own_result.kvs)):
             raise owned_key(held).lost()
-        return others.kvs, result.header.revision
+        return older_result.kvs, result.header.revision

@@ -135,8 +135,10 @@ class Queue(Generic[AnyStr]):
         claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
         taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}
         start, end = prefix_span(self._jobs)
+        # The claims cover at most ``len(taken)`` jobs, so one more includes the oldest unclaimed job, if any.
         jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(taken) + 1)
         numbers = (row.key[len(self._jobs) :] for row in jobs.kvs)
+        # The observer watches from the earlier of the two reads, so it misses no change between them.
         revision = claims.header.revision
         first_unclaimed = next((number for number in numbers if number not in taken), None)
         return _Backlog(first_unclaimed, revision), revision
@@ -154,6 +156,7 @@ class Queue(Generic[AnyStr]):
         if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
             unchanged = Compare.mod_revision(claim_key, "=", claims.kvs[0].mod_revision)
             await self._client.txn([unchanged], [Delete(claim_key)], idempotent=True)
+        # The lease decides, and not ``result.succeeded``: a retry finds the claim of its own first attempt.
         if not claims.kvs or claims.kvs[0].lease != lease.id:
             return None
         held = LockHandle(claim_key, claims.kvs[0].create_revision, lease)

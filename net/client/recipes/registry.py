@@ -189,7 +189,11 @@ class Registration:
                 self._report(f"deregistering: {problem}")
 
     async def _keep_registered(self) -> None:
-        """Write the entry, and write it again whenever it disappears, until cancelled."""
+        """Write the entry, and write it again whenever it disappears, until cancelled.
+
+        Until the first write has succeeded, an error is raised, unless there is a health check and the error
+        is transient.
+        """
         client = self._client
         reported: TercetError | None = None  # the last report of the current outage
         while True:
@@ -208,7 +212,8 @@ class Registration:
                 may_retry = self._monitor is not None and is_transient(error)
                 if not (may_retry or self._written.is_set()):
                     raise
-                # A restored cluster starts during an outage, and its error needs action.
+                # Report only the first error of an outage. The exception is a ``ClusterMismatch``: a restored
+                # cluster starts during an outage, and the user must act on that error.
                 is_replaced = isinstance(error, ClusterMismatch) and not isinstance(reported, ClusterMismatch)
                 if reported is None or is_replaced:
                     reported = error

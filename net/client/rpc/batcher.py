@@ -121,7 +121,10 @@ class _Batch:
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
 
     def leave(self, command: tuple[str, str], slot: int) -> None:
-        """Remove a cancelled call. If the request has not been sent yet, it omits the call."""
+        """Remove a cancelled call. If the request has not been sent yet, it omits the call.
+
+        If it has been sent, the last call that leaves cancels it.
+        """
         calls = self.calls[command]
         del calls[slot]
         if not calls:
@@ -131,19 +134,19 @@ class _Batch:
 
     def send(self, connection: _Connection) -> None:
         """Send the request, unless all its calls were cancelled."""
-        slots = [list(arguments_by_slot) for arguments_by_slot in self.calls.values()]  # per command
-        if not slots:
+        slots_by_command = [list(arguments_by_slot) for arguments_by_slot in self.calls.values()]
+        if not slots_by_command:
             self.end(None)
             return
         message: rpc.CallRequest | rpc.CallManyRequest
-        if len(slots) == len(slots[0]) == 1:  # a single call
+        if len(slots_by_command) == len(slots_by_command[0]) == 1:  # a single call
             [(machine, method)] = self.calls
             [arguments] = self.calls[machine, method].values()
             path = CALL
             message = rpc.CallRequest(
                 machine=machine, method=method, arguments=arguments, inline_failure=True
             )
-            self._session.identify(message.session, self.session_id, slots[0])
+            self._session.identify(message.session, self.session_id, slots_by_command[0])
         else:
             path = CALL_MANY
             message = rpc.CallManyRequest()
@@ -157,11 +160,15 @@ class _Batch:
         except TercetError as error:
             self.end(error)
             return
-        request.on_end = partial(self._on_response, request, slots)
+        request.on_end = partial(self._on_response, request, slots_by_command)
         request.send(message.SerializeToString(), end=True)
 
     def _on_response(self, request: _Call, slots: list[list[int]]) -> None:
-        """Handle the end of the request. Must not raise: it runs in the connection's shared reader."""
+        """Handle the end of the request. Must not raise: it runs in the connection's shared reader.
+
+        ``slots`` has the sequence numbers of the calls as they were sent, one list for each command. It
+        includes the calls that were cancelled since.
+        """
         self._request = request.on_end = None  # break the reference cycle
         error = request.error
         if error is None:
@@ -294,7 +301,10 @@ class CallBatcher:
         return batch.results[slot]
 
     def _raise_batch_error(self, batch: _Batch, error: TercetError) -> None:
-        """Raise the error of a whole batch, unless another call in the batch may have caused it."""
+        """Raise the error of a whole batch, unless another call in the batch may have caused it.
+
+        In that case, return, so that the caller sends its call individually.
+        """
         if not isinstance(error, RpcError):
             raise type(error)(*error.args)  # each caller gets its own exception object
         if batch.call_count == 1 or error.code not in _PER_CALL_CODES:
@@ -302,12 +312,12 @@ class CallBatcher:
 
     async def _wait_for_others(self) -> None:
         """Wait for the previous request, so that concurrent calls can join the batch."""
-        last = self._last_sent
-        if last is None or (last.has_ended and last.call_count == 1):
+        previous_batch = self._last_sent
+        if previous_batch is None or (previous_batch.has_ended and previous_batch.call_count == 1):
             return  # there are no concurrent callers
-        if not last.has_ended:
+        if not previous_batch.has_ended:
             with self._clock.timeout(WAIT_SECONDS):
-                await last.callers.sleep()
+                await previous_batch.callers.sleep()
         await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
 
     def _send(self, batch: _Batch) -> None:

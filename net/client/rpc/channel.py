@@ -209,6 +209,7 @@ class GrpcChannel(ABC):
                 raise rpc_error(Status.INTERNAL, "a unary call must return exactly one message")
             return response
         except trio.Cancelled:
+            # Within a ``LateResponse`` for this method, the call stays open for the caller's cleanup.
             late = _LATE_RESPONSE.get()
             if late is not None and late.path == path:
                 late.keep(call, response)

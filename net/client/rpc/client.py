@@ -246,14 +246,14 @@ class RpcClient(LeaseCalls):
             key, range_end, serializable, revision, limit, keys_only, count_only, sort_order, sort_target
         ).request()
         if self._has_range_stream and may_be_long(request):
-            read = rpc.RangeStreamResponse.FromString
+            parse = rpc.RangeStreamResponse.FromString
             try:
-                streamed = await self.call(RANGE_STREAM, request, read, timeout, idempotent=True)
+                streamed = await self.call(RANGE_STREAM, request, parse, timeout, idempotent=True)
                 return read_get(streamed.range_response)
             except RpcError as error:
                 if error.code != Code.UNIMPLEMENTED:
                     raise
-            self._has_range_stream = False
+            self._has_range_stream = False  # the member lacks it, so this and all later reads use Range
         response = await self.call(
             "/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString, timeout, idempotent=True
         )
@@ -436,7 +436,10 @@ class RpcClient(LeaseCalls):
         self._set_endpoints(urls)
 
     def _set_endpoints(self, urls: Sequence[str]) -> None:
-        """Replace the endpoints, without duplicates. The rotation continues at the same address."""
+        """Replace the endpoints, without duplicates. The rotation continues at the same address.
+
+        If that address is gone, it continues at the first endpoint.
+        """
         by_address: dict[Address, _Endpoint] = {}
         for url in urls:
             by_address.setdefault(_address_of(url), _Endpoint(url, read_url(url).authority))
@@ -444,10 +447,10 @@ class RpcClient(LeaseCalls):
         if endpoints == self._endpoints:
             return
         lap, index = divmod(self._rotation, len(self._endpoints))
-        current = _address_of(self.endpoints[index])
+        current_address = _address_of(self.endpoints[index])
         self._rotation = lap * len(endpoints)
-        if current in by_address:
-            self._rotation += list(by_address).index(current)
+        if current_address in by_address:
+            self._rotation += list(by_address).index(current_address)
         self._endpoints = endpoints
         self.world.probe.log("info", "updated the endpoints", endpoints=self.endpoints)
 
@@ -526,7 +529,11 @@ class RpcClient(LeaseCalls):
             raise
 
     async def _call(self, retry: RetryState, timeout: float | None) -> bytes:
-        """Retry until there is a response, a final error or a timeout."""
+        """Retry until there is a response, a final error or a timeout.
+
+        After a timeout, the client moves on to the next endpoint. It raises the error that ``retry`` has
+        recorded, or ``Unreachable`` if no attempt was made.
+        """
         connection: GrpcChannel | None = None
         response: bytes | None = None
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:
@@ -622,23 +629,29 @@ class RpcClient(LeaseCalls):
         if self._identity is None:
             return False
         urls = [url for url in self.endpoints if url not in self._identity.fallbacks]
-        others = [url for url in urls if isinstance(self._dial_errors.get(url), OtherCluster)]
-        return 2 * len(others) > len(urls)
+        urls_of_other_cluster = [url for url in urls if isinstance(self._dial_errors.get(url), OtherCluster)]
+        return 2 * len(urls_of_other_cluster) > len(urls)
 
     async def _dial_next(self) -> None:
-        """Start an attempt on the next endpoint, and wait until it is time for another one."""
+        """Start an attempt on the next endpoint, and wait until it is time for another one.
+
+        That is when this attempt has ended, any attempt has succeeded, or ``KeepaliveParams.dial`` has
+        passed. If there is still no connection, this pauses. It also calls ``on_unreachable`` once per
+        outage, when all endpoints have been tried.
+        """
         assert self._tasks is not None, "the client must be entered first"
         previous_connection = self._current
         position = self._rotation
         self._rotation += 1  # if the caller times out here, the next call starts elsewhere
         lap, index = divmod(position, len(self._endpoints))
         url, authority = self._endpoints[index]
+        # An error message shows this cause until the attempt has a result.
         self._dial_errors.setdefault(url, TimeoutError("no response"))
         ended = self._dial_ended = trio.Event()
         # The first attempt may be waiting for a host that is gone, so a second one runs next to it.
         key = _DialKey(url, is_second=_DialKey(url, is_second=False) in self._dials)
         if key in self._dials:
-            self._dials[key].cancel()
+            self._dials[key].cancel()  # both are running, so the new attempt replaces the second
         scope = self._dials[key] = trio.CancelScope()
         self._tasks.start_soon(self._run_dial, key, scope, authority, lap, position, ended)
         with self.world.clock.timeout(self._keepalive.dial):
@@ -661,7 +674,11 @@ class RpcClient(LeaseCalls):
         position: int,
         ended: trio.Event,
     ) -> None:
-        """Make one attempt of ``_dials``. ``position`` is the value of ``_rotation`` that selected it."""
+        """Make one attempt of ``_dials``. ``position`` is the value of ``_rotation`` that selected it.
+
+        A success becomes the current connection, and a failure is recorded in ``_dial_errors``. In any case,
+        ``ended`` is set.
+        """
         url = key.url
         try:
             with scope, self.world.clock.timeout(max(DIAL_SECONDS_MAX, self.request_timeout)):
@@ -674,7 +691,7 @@ class RpcClient(LeaseCalls):
             if not scope.cancel_called:
                 self._record_dial_error(url, error)
         finally:
-            if self._dials.get(key) is scope:
+            if self._dials.get(key) is scope:  # otherwise a newer attempt may have this key
                 del self._dials[key]
             ended.set()
 
@@ -686,7 +703,11 @@ class RpcClient(LeaseCalls):
         self._dial_errors[url] = error
 
     def _adopt(self, channel: GrpcChannel, url: str, position: int) -> None:
-        """Make a new connection the current one, and cancel the other attempts."""
+        """Make a new connection the current one, and cancel the other attempts.
+
+        ``position`` is the value of ``_rotation`` that selected ``url``. The rotation returns to that
+        endpoint, because later attempts have moved it on.
+        """
         urls = self.endpoints
         if urls[position % len(urls)] == url:
             self._rotation = position
@@ -701,7 +722,10 @@ class RpcClient(LeaseCalls):
         self._dial_ended.set()
 
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
-        """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address."""
+        """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address.
+
+        If ``ClusterIdentity`` needs a check, this makes it, and may raise ``OtherCluster``.
+        """
         channel = self._open_channel(await self._dialer.dial(url, first_address=lap), authority)
         assert self._tasks is not None, "the client must be entered first"
         self._tasks.start_soon(channel.run)
@@ -711,6 +735,7 @@ class RpcClient(LeaseCalls):
         if identity is None:
             return channel
         if not identity.needs_check(url):
+            # The client knows no cluster ID yet, so it takes that of the first response instead of querying.
             channel.on_cluster_id = partial(self._on_first_response, identity, channel, url)
             return channel
         try:

@@ -101,7 +101,11 @@ class CommandSender:
         timeout: float | None = None,
         idempotent: bool = False,
     ) -> str | rpc.CallFailure:
-        """Send one call, in a session unless ``session_id`` is 0. Return its JSON result or its failure."""
+        """Send one call, in a session unless ``session_id`` is 0. Return its JSON result or its failure.
+
+        With ``idempotent``, the request is marked as a retry, and is repeated after an unknown outcome until
+        the timeout. This also maintains ``_unanswered_methods``, whose calls are marked as retries too.
+        """
         machine_name, method_name = method
         request = rpc.CallRequest(
             machine=machine_name,
@@ -123,6 +127,8 @@ class CommandSender:
         except OutcomeUnknown:
             self._unanswered_methods.add(method)
             raise
+        # The cause UNEXPECTED includes a call that was interrupted or given up. After such a failure, the
+        # method may still be harmful, so its calls stay marked.
         if response.failure.cause != rpc.CallFailure.UNEXPECTED:
             self._unanswered_methods.discard(method)
         return response.failure if response.HasField("failure") else response.result
@@ -219,10 +225,10 @@ class CommandSender:
         its outcome is no longer stored.
         """
         if failure.cause == rpc.CallFailure.SESSION_EXPIRED:
-            if self._session.id == session_id:
+            if self._session.id == session_id:  # otherwise another call has dealt with the expiry
                 self._session.id = 0
             if unknown_outcome is None:
-                return False
+                return False  # no attempt has run the command
         elif failure.cause != rpc.CallFailure.RESULT_DROPPED:
             return True
         raise SessionExpired(
@@ -247,13 +253,14 @@ class CommandSender:
             unknown_outcome: The error of an earlier attempt that may have applied; None: there was none.
         """
         clock = self._client.world.clock
+        # A first attempt in a session gets only ``ATTEMPT_SHARE`` of the time, to leave some for a retry.
         reserves_retry = session_id != 0 and unknown_outcome is None
         while True:
             seconds_left = deadline - clock.monotonic()
             if unknown_outcome is not None:
                 if seconds_left <= 0:
                     raise unknown_outcome
-                self._unanswered_methods.add(command)
+                self._unanswered_methods.add(command)  # makes ``_attempt`` mark the request as a retry
             timeout = seconds_left * ATTEMPT_SHARE if reserves_retry else seconds_left
             try:
                 outcome = await self._attempt(command, arguments, options, session_id, sequence, timeout)
@@ -278,7 +285,8 @@ class CommandSender:
         request = rpc.CallRequest(machine=machine, method=method, idempotency_key=idempotency_key)
         read = rpc.OpenSessionResponse.FromString
         async with self._opening_session:
-            # Two attempts share the timeout. The first is longer than a member waits for announcements.
+            # The first attempt gets half of the remaining time, and the second all the rest. That half is
+            # longer than a member waits for a majority to announce the state machine's class.
             for share in (ATTEMPT_SHARE * 1.25, 1.0):
                 if self._session.id:  # another call has opened it
                     return

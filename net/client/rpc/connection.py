@@ -299,7 +299,8 @@ class GrpcConnection(GrpcChannel):
         if self._paths:
             self._paths.pop(call, None)
         request = self._probed.pop(call, None)
-        if request is not None and error is None:  # a member that is starting delays its SETTINGS
+        if request is not None and error is None:
+            # A member that is starting delays its SETTINGS, so a response may give a better estimate.
             self._round_trip = min(self._round_trip, self._received_at - request.started_at)
         call.finish(error)
         if not self.usable and not self._calls:
@@ -351,12 +352,15 @@ class GrpcConnection(GrpcChannel):
             oldest = next(iter(self._probed))
             silent_since = max(self._probed[oldest].started_at, self._received_at)
             await clock.sleep(max(0.0, silent_since + seconds - clock.monotonic()))
+            # If the call has ended or the server has sent anything meanwhile, no PING is needed yet.
             if oldest.ended or self._received_at > silent_since:
                 continue
             if await self._is_silent_after_ping(seconds):
                 for call, request in list(self._probed.items()):
                     self._reset(call, timeout_error(request.path))
-            else:  # a Go server closes the connection at the fourth early PING without a response in between
+            else:
+                # The server is only slow. Pause before the next PING, because a Go server closes the
+                # connection at the fourth early PING without a response in between.
                 await clock.sleep(seconds)
         self._is_probing = False
 

@@ -112,7 +112,7 @@ class ClientFraming:
         With ``end``, the frame that carries the last byte has END_STREAM set.
         """
         if stream_id not in self._stream_windows:
-            return len(data)
+            return len(data)  # the stream is closed, so the data is discarded
         # The server's SETTINGS can make the window of an open stream negative.
         allowed = max(0, min(len(data), self._send_window, self._stream_windows[stream_id]))
         if data and not allowed:
@@ -154,6 +154,8 @@ class ClientFraming:
             position = start + size
             self._handle_frame(kind, flags, stream_id & MAX_STREAM_ID, data[start:position], events)
         self._buffer = data[position:]
+        # Return the connection's credit in large steps, whether or not the data has been read. The window of
+        # each stream limits what a slow reader buffers.
         if self._received >= CONNECTION_WINDOW // 4:
             self._output.append(window_frame(0, self._received))
             self._received = 0
@@ -208,6 +210,7 @@ class ClientFraming:
     def _handle_data(self, flags: int, stream_id: int, payload: bytes, events: list[Event]) -> None:
         """Count a DATA frame against the receive windows, and report its data if the stream is open."""
         size = len(payload)
+        # The connection's window also counts padding, and the frames of streams that are closed.
         self._received += size
         if self._received > CONNECTION_WINDOW:
             raise FramingError("the server exceeded the connection's flow-control window")
@@ -223,7 +226,10 @@ class ClientFraming:
         self._received_by_stream[stream_id] = self._received_by_stream.get(stream_id, 0) + size
 
     def replenish_window(self, stream_id: int, unread: int) -> bool:
-        """Queue a WINDOW_UPDATE if the reader has consumed enough of the stream. Return whether it did."""
+        """Queue a WINDOW_UPDATE if the reader has consumed enough of the stream. Return whether it did.
+
+        ``unread`` is the number of received bytes that the reader has not consumed. They get no credit yet.
+        """
         consumed = self._received_by_stream.get(stream_id, 0) - unread
         if consumed < STREAM_WINDOW // 4:
             return False
@@ -250,7 +256,7 @@ class ClientFraming:
                 raise FramingError(str(error)) from error
             if self._decoder.changed or len(self._decoded_blocks) >= CACHED_BLOCKS:
                 self._decoded_blocks.clear()
-            if not self._decoder.changed:
+            if not self._decoder.changed:  # a block that changes the table must be decoded every time
                 self._decoded_blocks[block] = fields
         if stream_id in self._stream_windows:
             events.append(("headers", stream_id, fields))

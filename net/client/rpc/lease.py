@@ -226,12 +226,13 @@ class KeepAlive:
         """
         clock = self._client.world.clock
         seconds_left = self.alive_until - clock.monotonic()
-        # One slow response may be due to an election. Two show that the link is slow.
+        # Wait longer on a slow link. One slow response may be due to an election, so the faster of the last
+        # two counts.
         hedge_delay = max(_HEDGE_SECONDS_MIN, seconds_left / 4, 2 * min(self._latencies))
         self._ttl = 0.0  # until an attempt succeeds
         with clock.timeout(seconds_left):
             async with trio.open_nursery() as attempts:
-                while not attempts.cancel_scope.cancel_called:
+                while not attempts.cancel_scope.cancel_called:  # the first response cancels it
                     await self._client.wait_for_application()
                     try:
                         connection = await self._client.connection()
@@ -239,15 +240,18 @@ class KeepAlive:
                         continue
                     failed = trio.Event()
                     attempts.start_soon(self._attempt, seconds_left, failed, attempts.cancel_scope)
-                    with clock.timeout(hedge_delay) as late:
+                    with clock.timeout(hedge_delay) as hedge_timeout:
                         await failed.wait()
-                    if late.cancelled_caught:
+                    if hedge_timeout.cancelled_caught:
                         self._client.rotate_from(connection)
                     await clock.sleep(RETRY_SECONDS)
         return self._ttl > 0
 
     async def _attempt(self, timeout: float, failed: trio.Event, attempts: trio.CancelScope) -> None:
-        """Send one renewal. Record its response and cancel ``attempts``, or set ``failed``."""
+        """Send one renewal. Record its response and cancel ``attempts``, or set ``failed``.
+
+        A TTL of 0 in the response means that the lease is gone, which ``_renew`` then reports.
+        """
         clock = self._client.world.clock
         requested_at = clock.monotonic()
         try:

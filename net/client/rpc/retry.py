@@ -91,12 +91,14 @@ class RetryState:
             raise OutcomeUnknown(f"{self._unknown_write}; a retry was rejected: {rejection}") from rejection
 
     def decide(self, error: TercetError, has_token: bool, has_login: bool = False) -> RetryDecision:
-        """Decide how to react to ``error``.
+        """Decide how to react to the ``error`` of an attempt, and record it for the call's final error.
 
-        ``has_token``: the request carried a token. ``has_login``: the client has credentials.
+        Args:
+            has_token: The request carried a token.
+            has_login: The client has credentials.
         """
         if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
-            self._unknown_write = error
+            self._unknown_write = error  # for ``check_definite``
         if isinstance(error, NotProcessed):
             self.last = self._previous_error or error  # an earlier unknown outcome must not become definite
             return RetryDecision(switch_endpoint=True)
@@ -110,6 +112,7 @@ class RetryState:
                 self._stale_auth_retries += 1
                 return RetryDecision(log_in=True)
         self.last = error
+        # An error without a gRPC status is a timeout or a lost connection.
         is_member_unavailable = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
         if isinstance(error, RpcError) and error.message == NOT_SUPPORTED_FOR_LEARNER.message:
             self._learner_rejections += 1  # the request was not processed, and a voter can serve it

@@ -97,7 +97,7 @@ class Watch:
         self._status_call: Call | None = None  # for the member's version
         self._revision_call: Call | None = None  # a linearizable read, while the member seems to lag
         self._fragments: list[Event] = []
-        # The puts that the replay must contain; None: it is over.
+        # The delivered puts that a new stream has yet to repeat (check 3); None: that replay is over.
         self._unrepeated: set[KeyValue[bytes]] | None = None
         self._progress_at = inf  # on the monotonic clock
 
@@ -150,6 +150,8 @@ class Watch:
                 or response.cancel_reason.startswith(_UNAVAILABLE)
                 or (response.canceled and self._client.lacks_token(response.cancel_reason))
             ):
+                # The stream has ended, the member has no quorum, or the token must be renewed, which
+                # ``_open`` does.
                 await self._reconnect()
                 continue
             batch = self._read(response)
@@ -166,7 +168,11 @@ class Watch:
             self._call.send(request.SerializeToString())
 
     async def _next_message(self, call: Call) -> bytes | None:
-        """Return the stream's next message, or None at its end. Request progress while it is idle."""
+        """Return the stream's next message, or None at its end. Request progress while it is idle.
+
+        If ``_created`` has started a linearizable read, first wait for that, so that no message of a restored
+        cluster is delivered.
+        """
         if self._revision_call is not None:
             await self._check_revision(self._revision_call)
         clock = self._client.world.clock
@@ -188,7 +194,11 @@ class Watch:
         return orders_requested_progress(status.version)
 
     async def _reconnect(self) -> None:
-        """Close the stream and pause before reconnecting."""
+        """Close the stream and pause before reconnecting.
+
+        The next stream uses the next endpoint. Without ``resume``, raise ``ConnectionLost`` instead of
+        pausing.
+        """
         if self._call is not None:
             self.close_stream()
             self._client.rotate_from(self._connection)
@@ -198,7 +208,11 @@ class Watch:
         await self._client.world.clock.sleep(RETRY_SECONDS)
 
     async def _open(self) -> None:
-        """Create the watch on any endpoint that responds."""
+        """Create the watch on any endpoint that responds.
+
+        Transient errors are retried without a limit, unless ``resume`` is false. If the first response makes
+        the watch close its stream, this returns without one, and ``receive`` calls it again.
+        """
         if self._restored:
             raise ClusterRestored(self._restored)
         needs_new_token = False
@@ -242,7 +256,8 @@ class Watch:
         call.is_retryable = True
         self._call = call
         self._fragments.clear()
-        # Only puts: some releases of etcd drop a deletion at the compaction revision (etcd issue 19179).
+        # Expect only the puts again: some releases of etcd drop a deletion at the compaction revision (etcd
+        # issue 19179).
         self._unrepeated = {event.kv for event in self._last_events if event.kind == "put"}
         request = rpc.WatchCreateRequest(
             key=self._key,
@@ -253,6 +268,7 @@ class Watch:
         )
         call.send(rpc.WatchRequest(create_request=request).SerializeToString())
         if self._track_progress:
+            # Query the member's version. Without it, the watch requests no progress notifications.
             with suppress(NotProcessed):
                 self._status_call = self._start_unary("/etcdserverpb.Maintenance/Status", b"")
         message = None
@@ -268,7 +284,11 @@ class Watch:
         return call
 
     def _read(self, response: rpc.WatchResponse) -> WatchBatch | None:
-        """Process a response. Return its batch, or None if it contains nothing for the caller."""
+        """Process a response. Return its batch, or None if it contains nothing for the caller.
+
+        A new stream repeats the last delivered events (check 3). They are checked and left out. A batch
+        advances the resume revision.
+        """
         self._check_cluster(response.header.cluster_id)
         if response.canceled:
             if self._replay_from < response.compact_revision <= self.next_revision:
@@ -288,6 +308,7 @@ class Watch:
             return None
         received = self._fragments
         self._fragments = []
+        # The stream has sent all events up to this revision. A response without events reports progress.
         complete_through = received[-1].kv.mod_revision if received else revision
         self._check_replay(received, complete_through)
         events = tuple(event for event in received if event.kv.mod_revision >= self.next_revision)
@@ -301,7 +322,11 @@ class Watch:
         return WatchBatch(revision, events)
 
     def _created(self, revision: int) -> None:
-        """Handle the creation of the watch on a member that is at ``revision``."""
+        """Handle the creation of the watch on a member that is at ``revision``.
+
+        A watch without a start revision starts after it. If the member is below a revision that the watch has
+        seen, start check 2.
+        """
         if not self.next_revision:
             self.next_revision = self._replay_from = revision + 1
         if self._track_progress:
@@ -341,13 +366,15 @@ class Watch:
         """
         if self._unrepeated is None:
             return
-        repeated = {event.kv for event in received if event.kv.mod_revision < self.next_revision}
-        self._unrepeated -= repeated
-        unexpected = repeated - {event.kv for event in self._last_events}
+        replayed = {event.kv for event in received if event.kv.mod_revision < self.next_revision}
+        self._unrepeated -= replayed
+        unexpected = replayed - {event.kv for event in self._last_events}
+        # The history differs if the stream has an old event that was not delivered, or has passed the
+        # revision of the last delivered events without repeating their puts.
         if unexpected or (self._unrepeated and complete_through >= self._replay_from):
             self._fail_restored(f"the events before revision {self.next_revision} have changed")
         if complete_through >= self.next_revision - 1:
-            self._unrepeated = None
+            self._unrepeated = None  # the stream has reached the resume revision
 
     def _fail_restored(self, evidence: str) -> NoReturn:
         """End the watch permanently with ``ClusterRestored``."""
