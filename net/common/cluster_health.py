@@ -98,13 +98,14 @@ class _Assessment:
 
     def health(self) -> Health:
         """Find the leader that a quorum follows, and count the voters that could elect another one."""
-        # An isolated leader of an earlier term may still believe that it leads.
+        # Take the leader of the highest term. An isolated leader of an earlier term may still believe that it
+        # leads.
         with_leader = [report for report in self._reports.values() if report.leader]
-        current = max(with_leader, key=lambda report: report.term, default=MemberReport())
-        in_contact = [voter for voter in self._reports if self._is_in_contact(voter, current)]
+        newest_leader_view = max(with_leader, key=lambda report: report.term, default=MemberReport())
+        in_contact = [voter for voter in self._reports if self._is_in_contact(voter, newest_leader_view)]
         if len(in_contact) < self._quorum:
-            return self._without_leader(current.leader)
-        leader = current.leader
+            return self._without_leader(newest_leader_view.leader)
+        leader = newest_leader_view.leader
         leader_report = self._reports.get(leader, MemberReport())
         problems = {voter: self._problem(voter, in_contact, leader_report) for voter in self._voters}
         self._exclude_disconnected(problems)
@@ -124,6 +125,7 @@ class _Assessment:
             tolerated = max(0, counted - self._quorum)
             headline = _describe_tolerance(len(self._voters), counted, tolerated)
         sentences = [f"{self._name(voter)} {problem}." for voter, problem in problems.items() if problem]
+        # A report without voters comes from etcd, which does not report its connections either.
         if tolerated > 0 and not all(report.voters for report in self._reports.values()):
             sentences.append("The connections between followers were not checked.")
         return Health(state, tolerated, " ".join([headline, *sentences]), leader, problems)
@@ -138,7 +140,7 @@ class _Assessment:
             return False
         leader_report = self._reports.get(report.leader)
         if leader_report is None:
-            return True
+            return True  # the leader has not responded, so only the voter's own report counts
         # Followers name a leader for one more election timeout after it has stepped down.
         return leader_report.leader == report.leader and voter not in leader_report.silent
 
@@ -187,8 +189,8 @@ class _Assessment:
         absent = [voter for voter in self._voters if voter not in self._reports]
         problems = dict.fromkeys(responding, "has no leader") | dict.fromkeys(absent, "does not respond")
         count_text = f"{len(responding)} of {len(self._voters)} voters up"
-        has_quorum = self._may_elect(responding)
-        if has_quorum:
+        may_have_quorum = self._may_elect(responding)
+        if may_have_quorum:
             state = State.NO_LEADER
             summary = f"No leader: {count_text}. Writes are unavailable until they elect one."
             # In a chain of five voters, an observer at one end does not reach the quorum at the other.
@@ -208,7 +210,7 @@ class _Assessment:
                 summary = f"Quorum lost: {shortage}. Writes are unavailable."
         if absent:
             summary += f" {self._enumerate(absent)} {'does' if len(absent) == 1 else 'do'} not respond."
-        if not has_quorum:
+        if not may_have_quorum:
             summary += f" Restart or reconnect the voters; {self._advice}."
         return Health(state, -1, summary, 0, problems)
 

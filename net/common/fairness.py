@@ -128,9 +128,13 @@ class Shares:
         return party in self._held
 
     def admits(self, party: object, limit: int, amount: int = 1) -> bool:
-        """Return whether the party may take ``amount``. With the default, it may overshoot by one request."""
+        """Return whether the party may take ``amount``, by the rule in the class's docstring.
+
+        With the default ``amount``, the party may exceed the limit by one request.
+        """
         if self.total + amount <= limit:
             return True
+        # An equal share is the limit divided by the number of parties that hold anything.
         has_large_share = self._held.get(party, 0) * _SHARE_DIVISOR * len(self._held) >= limit
         if has_large_share:
             return False

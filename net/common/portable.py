@@ -252,6 +252,7 @@ def has_record_lock(path: str) -> bool:
     except FileNotFoundError:
         return False
     try:
+        # Test by taking the lock. Closing the descriptor releases it again.
         _fcntl.lockf(descriptor, _fcntl.LOCK_EX | _fcntl.LOCK_NB, 1)
     except (BlockingIOError, PermissionError):
         return True
@@ -571,6 +572,7 @@ def raise_open_files_limit() -> None:
     if _resource is None:
         return
     _, hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)
+    # Try the hard limit, and the fallback only if the system rejects that. Never lower the limit.
     for wanted in (hard, _FALLBACK_FILES):
         if wanted != _resource.RLIM_INFINITY and wanted <= open_files_limit():
             return
