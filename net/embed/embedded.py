@@ -153,7 +153,10 @@ async def _run(
     login: tuple[str, str] | None,
     ping_application: _Ping | None,
 ) -> AsyncIterator[Client]:
-    """Run the member and its client on the current Trio loop."""
+    """Run the member and its client on the current Trio loop.
+
+    ``ping_application`` returns once the program's asyncio loop has responded. It is None on Trio.
+    """
     embedded = _open(flags, machines, CURRENT_WORLD.get(None))
     async with in_background(embedded.run):
         running = await embedded.wait_ready()
@@ -191,7 +194,11 @@ def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: Wor
 
 
 def _command_line(flags: dict[str, object]) -> list[str]:
-    """Convert keyword flags to command-line arguments, and derive defaults for the URL flags."""
+    """Convert keyword flags to command-line arguments, and derive defaults for the URL flags.
+
+    The peer URLs default to this member's entries in ``initial_cluster``, and the advertised client URLs to
+    the ones that it listens on. A flag whose value is None is omitted.
+    """
     texts = {flag: _flag_text(value) for flag, value in flags.items() if value is not None}
     entries = [part.strip().partition("=") for part in texts.get("initial_cluster", "").split(",")]
     peer_urls = [url for name, _, url in entries if name == texts["name"]]
@@ -260,6 +267,7 @@ class _EmbeddedMember:
             if isinstance(self.world.probe, RealProbe):  # the program may read the log file next
                 with trio.CancelScope(shield=True):
                     await self.world.compute.run(flush_logs)
+        # ``run_member`` returns only after the member's removal.
         raise MemberStopped(
             f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is "
             "obsolete: delete it before starting a new member there"

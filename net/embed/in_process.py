@@ -82,6 +82,7 @@ class LocalChannel(GrpcChannel):
         stream = self._methods.stream.get(path)
         if stream is not None:
             return StreamingCall(self, stream, dict(metadata), self._tasks)
+        # The member has no such method, so return a call that has already failed.
         service, _, method = path[1:].partition("/")
         rejected = UnaryCall(self, path, _noop_handler, {}, self._tasks)
         rejected.finish(unimplemented(service, method))
