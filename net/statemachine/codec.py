@@ -366,14 +366,14 @@ def _non_field_attributes(value: Any) -> list[str]:
     if declared is None or tuple(attributes) == declared:
         # Either this is not a record, or it has exactly its fields, which is the usual case.
         return []
-    others = []
+    undeclared = []
     for name in attributes:
         # Special attributes, such as ``__orig_class__``, belong to Python or to a library.
         if name in declared or name.startswith("__"):
             continue
         if not isinstance(getattr(type(value), name, None), cached_property):
-            others.append(name)
-    return others
+            undeclared.append(name)
+    return undeclared
 
 
 def _has_non_field_attributes(value: Any) -> bool:

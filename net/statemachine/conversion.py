@@ -453,23 +453,25 @@ class StampedCodec(Codec):
         """Add the hidden attributes to each record in a value that is about to be stored.
 
         A record that the call has read gets its own hidden attributes back. A new record inherits those of
-        the stored record that it replaces.
+        the stored record that it replaces. This walks the new value in two forms, together with the old one.
 
         Args:
-            data: The value as plain data, which is changed in place.
-            value: The same value as its declared type. Its objects tell which records the call has read.
-            replaced: The plain data that is stored in the same position; None if there is none.
+            data: The new value as plain data. It receives the hidden attributes in place.
+            value: The new value as its declared type. Its objects tell which records the call has read.
+            replaced: The old value that it overwrites, as plain data; None if there is none.
             enclosing: The shapes of the records around the value, to which a recursive type refers.
         """
         shape, enclosing = resolve_shape(shape, data, enclosing)
-        earlier_form = self._earlier_form(shape, data, value, replaced)
+        # This is the plain data from which the call has read the record, or else ``replaced``, or None.
+        inherited_from = self._earlier_form(shape, data, value, replaced)
         if shape.is_record:
             enclosing = (*enclosing, shape)
             if isinstance(data, dict):  # a record that is stored as an array has no hidden attributes
-                _copy_hidden_attributes(shape, source=earlier_form, target=data)
+                _copy_hidden_attributes(shape, source=inherited_from, target=data)
 
+        # Continue with each element or attribute, paired with the one that it overwrites.
         typed_children = _typed_children(shape, data, value)
-        replaced_children = self._replaced_children_by_key(earlier_form, data, typed_children)
+        replaced_children = self._replaced_children_by_key(inherited_from, data, typed_children)
         for child in typed_children:
             replaced_child = replaced_children.get(child.key)
             self._restore_hidden_attributes(

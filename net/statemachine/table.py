@@ -304,15 +304,15 @@ class Table(MutableMapping[K, V]):
         The copy has no owner, which means that it belongs to no call or field. If a command assigns it to a
         field, all items of that field are replaced, as they would be by a dict.
         """
-        other = object.__new__(type(self))  # ``__init__`` always raises
-        other._reset(self._codec, self._stored_rows.copy(), owner=None)
-        other._size = self._size
-        other._live_values = deepcopy(self._live_values, memo)
-        other._deleted_keys = self._deleted_keys.copy()
-        other._pending_order_changes = self._pending_order_changes.copy()
-        other._ordered_rows = self._ordered_rows.copy()
-        other._stored_models = self._stored_models
-        return other
+        copied = object.__new__(type(self))  # ``__init__`` always raises
+        copied._reset(self._codec, self._stored_rows.copy(), owner=None)
+        copied._size = self._size
+        copied._live_values = deepcopy(self._live_values, memo)
+        copied._deleted_keys = self._deleted_keys.copy()
+        copied._pending_order_changes = self._pending_order_changes.copy()
+        copied._ordered_rows = self._ordered_rows.copy()
+        copied._stored_models = self._stored_models
+        return copied
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"{self._codec.name} is a Table, which cannot be pickled: use dict(table)")
