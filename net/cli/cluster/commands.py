@@ -60,6 +60,7 @@ async def _run(launcher: Launcher, data_dir: Path, dns_port: int, echo: Callable
             if dns_port:
                 await nursery.start(_serve_dns, launcher, data_dir, dns_port)
             nursery.start_soon(launcher.print_banner, partial(_banner, launcher, data_dir, dns_port))
+            # This returns only when all members have failed.
             await launcher.report_exits()
             status = 1
             nursery.cancel_scope.cancel()
@@ -83,17 +84,17 @@ async def _serve_dns(
 def _banner(launcher: Launcher, data_dir: Path, dns_port: int, table: str) -> str:
     """Return the text that follows a successful start: the member ``table``, and commands to try."""
     plans = [member.plan for member in launcher.members.values()]
-    every = ",".join(f"{HOST}:{plan.ports[0]}" for plan in plans)
-    discovery = (
-        f"  {command('tercetctl', '--endpoints', every, 'register', 'web', f'{HOST}:8080')}\n"
+    endpoints = ",".join(f"{HOST}:{plan.ports[0]}" for plan in plans)
+    dns_commands = (
+        f"  {command('tercetctl', '--endpoints', endpoints, 'register', 'web', f'{HOST}:8080')}\n"
         f"  dig @{HOST} -p {dns_port} web.service.tercet SRV\n"
     )
     return (
         f"Console: {plans[0].client_url}/ui\n\n{table}\n\nTry:\n"
-        f"  etcdctl --endpoints {every} put hello world\n"
-        f"  etcdctl --endpoints {every} get hello\n"
-        f"  etcdctl --endpoints {every} endpoint status -w table\n"
-        f"{discovery if dns_port else ''}"
+        f"  etcdctl --endpoints {endpoints} put hello world\n"
+        f"  etcdctl --endpoints {endpoints} get hello\n"
+        f"  etcdctl --endpoints {endpoints} endpoint status -w table\n"
+        f"{dns_commands if dns_port else ''}"
         "Inject a failure from another shell (also: pause, start, replace, status):\n"
         f"  {_cluster_command(data_dir, f'kill {plans[-1].name}')}\n\n"
         f"Data and logs are in {data_dir}. Ctrl-C stops the cluster."
@@ -116,17 +117,22 @@ def _occupied(ports: Sequence[int]) -> list[int]:
 def _plans(
     context: click.Context, data_dir: Path, wanted: list[ClusterLayout]
 ) -> tuple[list[ClusterLayout], list[ClusterLayout]]:
-    """Return the members (from existing data, else ``wanted``) and the slots of removed members."""
+    """Return the members (from existing data, else ``wanted``) and the slots of removed members.
+
+    Raise ``ClickException`` if the cluster is already running, or if the command line selects ports of which
+    the existing cluster has none.
+    """
     try:
-        known = read_members(data_dir)
+        stored_members = read_members(data_dir)
     except BlockingIOError:
         raise click.ClickException(
             f"the cluster in {data_dir} is already running. Show its status: "
             f"{_cluster_command(data_dir, 'status')}"
         ) from None
-    if known is None:
+    if stored_members is None:
         return wanted, []
-    started = [member for member in known.all() if member.is_started]
+    # A member that was added but has never started has no name yet, and therefore no directory.
+    started = [member for member in stored_members.all() if member.is_started]
     plans = sorted((plan_of(data_dir, member) for member in started), key=lambda plan: plan.ports)
     sources = [context.get_parameter_source(name) for name in ("port", "port_step", "members")]
     wants_other_ports = {plan.ports for plan in wanted}.isdisjoint(plan.ports for plan in plans)

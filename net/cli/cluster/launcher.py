@@ -106,8 +106,12 @@ class Launcher:
         )
 
     def _repair_advice(self, lost: MemberProcess) -> str:
-        """Return the clause that names the next step if a member's data is unusable."""
+        """Return the clause that names the next step if a member's data is unusable.
+
+        A replacement is a membership change, so it is possible only if a quorum of the other voters can run.
+        """
         voters = [row.get("name", "") for row in self._listed if not row.get("isLearner")]
+        # If no member has responded yet, assume that all members are voters.
         voters = voters or list(self.members)
         # A member that has exited with an error status cannot run on its data either.
         usable = [
@@ -141,13 +145,14 @@ class Launcher:
         self._echo(banner(table.text))
 
     async def member_table(self) -> MemberTable:
-        """Query the members, and return one line for each."""
+        """Query the members, and return one line for each, and whether they agree on a leader."""
         states = {}
         for name, member in self.members.items():
             state = {} if member.paused else await _raft_status(member.plan.client_url)
             if member.is_running() or state:  # a member may have been started elsewhere
                 states[name] = state
         leaders = {state.get("lead", "0") for state in states.values()}
+        # A member reports "0" if it knows no leader. One that runs but does not respond counts the same.
         has_leader = len(leaders) == 1 and "0" not in leaders
         lines = [f"  {'member':<6}  {'id':<16}  {'client':<22}  peer"]
         for name, member in self.members.items():
@@ -196,14 +201,17 @@ class Launcher:
         return (await self._settled_health(started)).summary
 
     async def _settled_health(self, started: str = "") -> Health:
-        """Return the health once no election is due and ``started`` has joined, or after a timeout."""
+        """Return the health once no election is due and ``started`` has joined, or after a timeout.
+
+        ``started`` is the name of a member that has just been started, or "" if there is none.
+        """
         deadline = trio.current_time() + SETTLE_SECONDS
         while True:
             health = await self._health()
-            # While a started member connects to another follower, either of the two may be the one that
-            # does not count. A new member has no name yet.
-            running = {"", *(name for name, member in self.members.items() if member.is_running())}
-            running_ids = [row["id"] for row in self._listed if row.get("name", "") in running]
+            # While a started member connects to another follower, the health may report a problem for either
+            # of the two, so all running members are checked. "" matches a new member, which has no name yet.
+            running_names = {"", *(name for name, member in self.members.items() if member.is_running())}
+            running_ids = [row["id"] for row in self._listed if row.get("name", "") in running_names]
             is_joining = started and any(health.problems.get(member_id) for member_id in running_ids)
             is_electing = health.state in (State.NO_LEADER, State.OUT_OF_REACH)
             if not (is_electing or (is_joining and health.leader)) or trio.current_time() > deadline:
@@ -347,12 +355,14 @@ class Launcher:
         )
         if old_entry is not None:
             await change("/v3/cluster/member/remove", {"ID": old_entry["id"]})
+        # This exit is intended, so ``report_exits`` must not announce it.
         member.exit_reported = True
         member.stop()
         await trio.to_thread.run_sync(member.wait)
         shutil.rmtree(plan.data_dir / "member", ignore_errors=True)
         learner = {"peerURLs": [plan.peer_url], "isLearner": True}
         added = await change("/v3/cluster/member/add", learner)
+        # The new learner is the member without a name.
         peer_urls = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
         member.start([*command_line(plan, peer_urls, "existing"), *self._flags])
         await self._wait_started(member)
@@ -374,6 +384,7 @@ class Launcher:
         try:
             survivor = await self._recover_newest(report)
         except (TercetError, OSError) as error:
+            # The recovery has failed, so restart the members that this command has stopped.
             for member in stopped:
                 member.start([*command_line(member.plan, self._urls()), *self._flags])
             raise LauncherError(str(error)) from None
@@ -427,7 +438,10 @@ class Launcher:
         return None
 
     async def _login(self, user: str) -> str:
-        """Return the auth token for NAME:PASSWORD, or "" if no user is given or auth is disabled."""
+        """Return the auth token for NAME:PASSWORD, or "" if no user is given or auth is disabled.
+
+        The result is also "" if no member responds. Raise ``LauncherError`` if a member rejects the login.
+        """
         name, _, password = user.partition(":")
         for member in self.members.values():
             if not name or not member.is_running():
@@ -437,6 +451,7 @@ class Launcher:
             )
             if "token" in response or response.get("message") == AUTH_NOT_ENABLED.message:
                 return str(response.get("token", ""))
+            # Only a member's response has a message. After a connection error, try the next member.
             if "message" in response:
                 raise LauncherError(f"{name} cannot log in: {response['message']}")
         return ""
@@ -444,7 +459,11 @@ class Launcher:
     async def _change_membership(
         self, changed: MemberProcess, report: Report, token: str, path: str, body: Json
     ) -> Json:
-        """Send a membership change through another member, retrying until the cluster accepts it."""
+        """Send a membership change through another member, retrying until the cluster accepts it.
+
+        Return the response. ``changed`` is the member that is being replaced, and ``token`` is the result of
+        ``_login``. Raise ``LauncherError`` after ``CHANGE_SECONDS``, or if the user is not root.
+        """
         deadline = trio.current_time() + CHANGE_SECONDS
         last_reason = ""
         while True:
@@ -488,7 +507,10 @@ async def _knows_leader(member: MemberProcess) -> bool:
 
 
 async def _responds(member: MemberProcess) -> bool:
-    """Request the version, not the status: a restarted member may hold that until there is a quorum."""
+    """Return whether a server responds at the member's client URL.
+
+    This requests the version, because a restarted member may delay its status until there is a quorum.
+    """
     return "error" not in await request_json(member.plan.client_url, "/version", method="GET")
 
 

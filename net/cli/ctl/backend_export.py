@@ -47,8 +47,8 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
     _reject_etcd_path(path)
     if os.path.isdir(path):
         check_data_format(path)
-    inside = os.path.join(path, "member", "backend")
-    database = inside if os.path.isfile(inside) else path
+    backend_in_directory = os.path.join(path, "member", "backend")
+    database = backend_in_directory if os.path.isfile(backend_in_directory) else path
     if not _is_tercet_backend(database):
         yield path
         return
@@ -110,10 +110,11 @@ def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
 
 
 def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
-    """Print the keys whose values are in rows with bad checksums."""
+    """Print the keys whose values are in rows with bad checksums, and the buckets of other damaged rows."""
     names: dict[str, None] = {}
     other_buckets: dict[str, None] = {}
     for bucket, key in damaged:
+        # The index row with the same row key lists the records in a data row.
         index = backend.get(INDEX_BUCKET, key) if bucket == DATA_BUCKET else None
         if index is None:
             other_buckets[bucket] = None

@@ -105,6 +105,7 @@ class BlockingClient:
             self._log_in()
         except TercetError as error:
             try:
+                # This only warns if authentication is disabled, and the command then continues.
                 login_failed(error)
             except Failure:
                 self._disconnect()
@@ -161,9 +162,11 @@ class BlockingClient:
         except _DeadlineExceeded:
             self._disconnect()
             unreachable = Unreachable(self._why_unreachable())
+            # Report the error of the last attempt, if there was one. Dial errors since then become its cause.
             if retry.last is None:
                 raise unreachable from None
             raise retry.last from (unreachable if self._unreachable else None)
+        # The first response determines the cluster to which later connections must lead.
         if self._identity is not None and not self._identity.cluster_id:
             self._identity.cluster_id = cluster_id_of(path, response)
         return response
@@ -195,9 +198,10 @@ class BlockingClient:
                 self._connection = self._open(url, deadline)
             except OSError as problem:
                 why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
-                given = self._given[self._rotation % len(self._given)]
-                if time.monotonic() < deadline or given not in self._unreachable:  # else it was cut short
-                    self._unreachable[given] = why
+                given_url = self._given[self._rotation % len(self._given)]
+                # If the deadline has cut this dial short, the error of an earlier dial is more informative.
+                if time.monotonic() < deadline or given_url not in self._unreachable:
+                    self._unreachable[given_url] = why
                 self._rotation += 1
                 time.sleep(min(_remaining(deadline), RETRY_SECONDS))
         self._unreachable.clear()
@@ -416,11 +420,12 @@ class _Connection:
             expires_at = last_received + self._keepalive_time
             if ping_sent:
                 expires_at += self._keepalive_timeout
-            silence = max(expires_at - time.monotonic(), SHORTEST_SECONDS)
-            self._connection.settimeout(min(_remaining(deadline), silence))
+            keepalive_wait = max(expires_at - time.monotonic(), SHORTEST_SECONDS)
+            self._connection.settimeout(min(_remaining(deadline), keepalive_wait))
             try:
                 data = self._connection.recv(RECEIVE_BYTES)
             except TimeoutError:
+                # The deadline of the call has ended the wait. ``_remaining`` raises in the next iteration.
                 if time.monotonic() < expires_at:
                     continue
                 if ping_sent:
@@ -461,6 +466,7 @@ def _dial(settings: Settings, resolver: _Resolver, url: str, deadline: float) ->
     else:
         rows = resolver.resolve(address, timeout)
         connection = _connect_host(address, rows, _dial_timeout(settings), deadline)
+    # If the endpoint's URL does not specify whether to use TLS, the flags decide.
     secure = settings.tls is not None if address.secure is None else address.secure
     return _wrap_tls(settings, connection, address) if secure else connection
 

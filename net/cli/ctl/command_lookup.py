@@ -45,6 +45,7 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
         path = (*path, child)
         if child.raw_arguments:
             break
+    # Only the root rejects an unknown word. Below it, the word remains an argument of the command.
     if len(path) == 1:
         position = _first_positional(all_flags(program, path), rest)
         if position is not None:
@@ -58,7 +59,11 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
 
 
 def _first_positional(flags: dict[str, Flag], argv: list[str]) -> int | None:
-    """Return the index of the first positional argument, or None."""
+    """Return the index of the first positional argument, or None.
+
+    The flags are not parsed yet. Each flag that may take a value is skipped together with the next argument,
+    unless the value is attached to it. Empty arguments and those after ``--`` do not count.
+    """
     shorts = {flag.short: flag for flag in flags.values() if flag.short}
     position = 0
     while position < len(argv):

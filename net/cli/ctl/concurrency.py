@@ -84,11 +84,12 @@ class Mutex:
         txn = Txn((Compare.create_revision(self.key, "=", 0),), (put, oldest), (Get(self.key), oldest))
         response = await unary_call(self._session.client, TXN, txn.request(), rpc.TxnResponse)
         self.revision = response.header.revision
+        # The key already exists, so it keeps its position in the queue.
         if not response.succeeded:
             self.revision = response.responses[0].response_range.kvs[0].create_revision
-        owners = response.responses[1].response_range.kvs
+        oldest_keys = response.responses[1].response_range.kvs
         self.header = response.header
-        return not owners or owners[0].create_revision == self.revision
+        return not oldest_keys or oldest_keys[0].create_revision == self.revision
 
     async def _wait(self) -> None:
         """Wait until no key under the prefix is older than this one, by watching each predecessor in turn."""

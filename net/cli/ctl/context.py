@@ -131,6 +131,7 @@ class Context:
         token = self.text("auth-jwt-token")
         login = None if token else self._login(self.text("user"), self.text("password"))
         _ = self.printer  # raises for an unknown format
+        # An endpoint from secure DNS discovery must have a certificate for the domain.
         server_name = "" if self.flag("insecure-discovery") else self.text("discovery-srv")
         return self._settings(endpoints, self._tls("", server_name), login)._replace(token=token)
 
@@ -146,6 +147,7 @@ class Context:
         """Return settings with the timeouts and size limits of the flags. Raises ``Failure``."""
         keepalive_time = self.seconds("keepalive-time")
         keepalive_timeout = self.seconds("keepalive-timeout")
+        # A limit of 0 or less selects the default.
         send = max(self.number("max-request-bytes"), 0)
         receive = max(self.number("max-recv-bytes"), 0)
         if 0 < receive < send:
@@ -194,10 +196,11 @@ class Context:
         except TercetError as error:
             raise Failure(ERROR, report_error(error)) from None
         except BaseExceptionGroup as group:
-            known, other = group.split((Failure, TercetError))
-            if known is None or other is not None:
+            # Errors from a nursery: report the first one, unless any of them is unexpected.
+            expected, unexpected = group.split((Failure, TercetError))
+            if expected is None or unexpected is not None:
                 raise
-            first = _first_leaf(known)
+            first = _first_leaf(expected)
             raise (first if isinstance(first, Failure) else Failure(ERROR, report_error(first))) from None
 
     def _read_environment(self) -> None:
@@ -250,6 +253,7 @@ class Context:
     def _tls(self, prefix: str, server_name: str = "") -> ClientTls | None:
         """Return validated TLS settings, or None for plaintext. The flags' ``prefix`` is "" or "dest-"."""
         authorities, cert, key = (self.text(prefix + name) for name in ("cacert", "cert", "key"))
+        # The flag has no "dest-" form, so it does not apply to the destination of make-mirror.
         skip_verify = not prefix and self.flag("insecure-skip-tls-verify")
         has_tls_option = authorities or cert or key or server_name or skip_verify
         if not has_tls_option and self.flag(prefix + "insecure-transport"):
@@ -269,7 +273,11 @@ class Context:
         return tls
 
     def _login(self, user: str, password: str, prompt: str = "Password: ") -> tuple[str, str] | None:
-        """Return (name, password), or None if either is empty."""
+        """Return (name, password), or None if either is empty.
+
+        With ``password``, all of ``user`` is the name. Otherwise ``user`` is NAME:PASSWORD, or a name whose
+        password is prompted for.
+        """
         if not user:
             return None
         name, colon, secret = user.partition(":")

@@ -57,12 +57,12 @@ def defragment(data_dir: str, wal_dir: str = "", timeout: float | None = None) -
     check_data_format(data_dir, wal_dir)
     path = os.path.join(data_dir, "member", "backend")
     if os.path.exists(path):
-        log = wal_dir or os.path.join(data_dir, "member", "wal")
-        if not glob.glob(os.path.join(glob.escape(log), "*.wal")):
-            raise Failure(ERROR, f"there is no WAL in {log}: specify its directory with --wal-dir")
+        wal_path = wal_dir or os.path.join(data_dir, "member", "wal")
+        if not glob.glob(os.path.join(glob.escape(wal_path), "*.wal")):
+            raise Failure(ERROR, f"there is no WAL in {wal_path}: specify its directory with --wal-dir")
         _wait_until_closed(path, is_open, timeout)
         try:
-            trio.run(_defragment, os.path.join(log, "lock"), path)
+            trio.run(_defragment, os.path.join(wal_path, "lock"), path)
         except OSError as problem:
             raise Failure(ERROR, f"{path} is unchanged: {problem.strerror}") from None
     else:
@@ -88,10 +88,12 @@ def set_storage_version(data_dir: str, target: tuple[int, int], force: bool, tim
     with _rewritten(data_dir, timeout) as buckets:
         meta = dict(buckets[b"meta"]()) if b"meta" in buckets else {}
         current = minor_version(meta.pop(b"storageVersion", b"").decode(errors="replace"))
+        # A database of etcd 3.5 has no storage version, but a nonzero term. One with neither is rejected.
         if current is None and not any(meta.get(b"term", b"")):
             raise Failure(ERROR, "missing term information")
         if not force:
             _check_migration(data_dir, current or STORAGE_VERSIONS[0], target)
+        # The field was removed above, and stays absent for 3.5.
         if target > STORAGE_VERSIONS[0]:
             meta[b"storageVersion"] = b"%d.%d.0" % target
         buckets[b"meta"] = partial(sorted, meta.items())

@@ -99,6 +99,7 @@ class PartFile:
             os.replace(self.part, self._path)
             self._is_renamed = True
         except OSError as problem:
+            # Go reports a directory at the new name as an existing file.
             why = "file exists" if isinstance(problem, IsADirectoryError) else reason(problem)
             both = f"{self.part} {self._path}"
             raise Failure(

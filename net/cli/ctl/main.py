@@ -40,6 +40,7 @@ def _prepare() -> None:
 
 
 def _run_and_exit(run: Callable[[], int]) -> None:
+    """Call ``run``, flush the output, and end the process with the returned status. It never returns."""
     try:
         status = run()
         for stream in (sys.stdout, sys.stderr):

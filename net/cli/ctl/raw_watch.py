@@ -36,6 +36,8 @@ class RawWatch:
     async def receive(self) -> rpc.WatchResponse:
         """Wait for the next response, skipping successful creation responses.
 
+        Open the stream if there is none. If it ends or its connection is lost, resume on the next endpoint.
+
         Raises:
             RpcError: The server rejected the watch with a non-retryable error.
         """
@@ -87,5 +89,7 @@ class RawWatch:
         start = self._create.start_revision
         if response.events:
             self._create.start_revision = response.events[-1].kv.mod_revision + 1
-        elif not start or not (response.created or response.canceled):  # created "from now", or progress
+        elif not start or not (response.created or response.canceled):
+            # The watch has started at the header's revision, or this is a progress notification. The header
+            # of any other response without events may be ahead of events that have yet to arrive.
             self._create.start_revision = max(start, response.header.revision + 1)

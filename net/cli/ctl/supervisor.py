@@ -120,6 +120,7 @@ class Supervisor:
                 await self._exited.wait()
             for number in signals:
                 portable.signal_group(process.pid, number)
+            # Signal 0 only tests whether the group still has a process.
             while portable.signal_group(process.pid, 0):  # noqa: ASYNC110 - there is no event for this
                 await trio.sleep(POLL_SECONDS)
             return
@@ -156,6 +157,8 @@ class Supervisor:
             elif not self.serving.cancel_called:
                 self.serving.cancel()
             elif number == signal.SIGINT:
+                # The phase of serving has ended, so Ctrl-C skips the rest of the draining or of the grace
+                # period.
                 current_phase = self._stopping if self.draining.cancel_called else self.draining
                 current_phase.cancel()
 

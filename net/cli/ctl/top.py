@@ -85,7 +85,11 @@ class StatusPoller:
         self._last_revision = 0  # 0: no member responded to the last poll
 
     def poll(self) -> ClusterStatus:
-        """Query all members concurrently. Members that time out count as unreachable."""
+        """Query all members concurrently. Members that time out count as unreachable.
+
+        First update the member list, or keep the previous one if that fails. Then request each member's
+        status, and the reports of those that respond. If none does, the result has an error message instead.
+        """
         list_error: TercetError | None = None
         try:
             response = self._list_members()
@@ -93,8 +97,8 @@ class StatusPoller:
         except TercetError as error:
             list_error = error
             # A paused member uses up the whole timeout, so the next poll starts at another endpoint.
-            first, *others = self._settings.endpoints
-            self._settings = self._settings._replace(endpoints=(*others, first))
+            first, *other_endpoints = self._settings.endpoints
+            self._settings = self._settings._replace(endpoints=(*other_endpoints, first))
         with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
             results = list(pool.map(self._fetch_status, self._members))
         states = {}
@@ -104,12 +108,12 @@ class StatusPoller:
                 states[member.ID] = result
             else:
                 errors[member.ID] = _describe_member_error(result)
-        writes = self._rate(states)
+        writes_per_second = self._rate(states)
         if states:
             responding = [member for member in self._members if member.ID in states]
             with ThreadPoolExecutor(max_workers=len(responding)) as pool:
                 reports = tuple(chain.from_iterable(pool.map(self._fetch_reports, responding)))
-            return ClusterStatus(self._members, states, writes, errors=errors, reports=reports)
+            return ClusterStatus(self._members, states, writes_per_second, errors=errors, reports=reports)
         for failure in (list_error, *results):
             # A wrong password, for example, is unrelated to the members' health, unlike a missing leader.
             if isinstance(failure, RpcRejected) and failure.code != Status.UNAVAILABLE:
@@ -252,6 +256,7 @@ def render(status: ClusterStatus) -> Group:
 def _color(health: Health) -> str:
     if not health.accepts_writes:
         return "red"
+    # ``problems`` has an item for every voter. A single voter never tolerates a failure, and is shown green.
     has_no_reserve = not health.tolerated_failures and len(health.problems) > 1
     return "yellow" if has_no_reserve or health.state is State.DEGRADED else "green"
 

@@ -1,4 +1,7 @@
-"""Render help and usage texts in the layout of cobra, the command-line library of etcdctl and etcdutl."""
+"""Render help and usage texts in the layout of cobra, the command-line library of etcdctl and etcdutl.
+
+The layouts of the two tools differ. A program with ``groups`` gets etcdctl's, and one without gets etcdutl's.
+"""
 
 from __future__ import annotations
 

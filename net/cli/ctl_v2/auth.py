@@ -49,6 +49,7 @@ def _request(client: Client, method: str, path: str, body: Any = None) -> Respon
     try:
         raise plain(msgspec.json.decode(response.body, type=_ErrorBody).message)
     except msgspec.MsgspecError:
+        # etcdctl prints this error of Go's JSON decoder for the body "404 page not found".
         raise plain("invalid character 'p' after top-level value") from None
 
 

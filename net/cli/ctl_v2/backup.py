@@ -36,37 +36,41 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 def backup(context: Context) -> None:
-    """Run ``backup``. Nothing is overwritten: the target directories must be new or empty."""
+    """Run ``backup``. Nothing is overwritten: the target directories must be new or empty.
+
+    A Tercet directory is left to ``backup_native``. Of an etcd directory, copy the latest snapshot, the WAL
+    and, with ``--with-v3``, the database.
+    """
     source = Path(context.text("data-dir"), "member")
     target = Path(context.text("backup-dir"), "member")
-    log = Path(context.text("wal-dir") or source / "wal")
-    log_copy = Path(context.text("backup-wal-dir") or target / "wal")
+    wal_source = Path(context.text("wal-dir") or source / "wal")
+    wal_target = Path(context.text("backup-wal-dir") or target / "wal")
     is_tercet = (source / "backend").exists()
     try:
-        check_data_format(context.text("data-dir"), str(log))
+        check_data_format(context.text("data-dir"), str(wal_source))
         snapshots = [] if is_tercet else _files(source / "snap", "*.snap")[-1:]
-        segments = _files(log, "*.wal")
-        for directory in (target if is_tercet else target / "snap", log_copy):
+        segments = _files(wal_source, "*.wal")
+        for directory in (target if is_tercet else target / "snap", wal_target):
             world().disk.make_dirs(str(directory))
             if any(directory.iterdir()):
                 raise plain(f"{directory} is not empty")
         if is_tercet:
             from .backup_native import back_up_member
 
-            back_up_member(log, source, target, log_copy, with_v3=context.flag("with-v3"))
+            back_up_member(wal_source, source, target, wal_target, with_v3=context.flag("with-v3"))
             return
         for path in snapshots:
             shutil.copyfile(path, target / "snap" / path.name)
         files = ((path.name, path.read_bytes()) for path in segments)
         for name, data in log_with_cluster_id(files, secrets.randbits(63)):
-            (log_copy / name).write_bytes(data)
+            (wal_target / name).write_bytes(data)
         if context.flag("with-v3"):
             _copy_database(source / "snap" / "db", target / "snap" / "db")
         else:
-            copied_log = read_log((path.name, (log_copy / path.name).read_bytes()) for path in segments)
+            copied_log = read_log((path.name, (wal_target / path.name).read_bytes()) for path in segments)
             _write_database(target / "snap" / "db", copied_log.hard_state.commit_index)
         _sync_files(target / "snap")
-        _sync_files(log_copy)
+        _sync_files(wal_target)
     except OSError as problem:
         _log(f"open {problem.filename}: {reason(problem)}")
         raise Failure(BAD_ARGS, "") from None

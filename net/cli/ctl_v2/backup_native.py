@@ -56,6 +56,7 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
         original = str(source / "backend")
         with lmdb.open(original, subdir=False, readonly=True, map_size=map_bytes(original)) as database:
             database.copy(str(copy))
+        # Read the WAL after the backend, so that it reaches at least as far as the copied state.
         recovered = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
         if recovered.tail is None:
             raise plain(f"there is no WAL in {log}: specify its directory with --wal-dir")
@@ -69,6 +70,7 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
         finally:
             backend.close()
         if not with_v3:
+            # The v3 entries become no-ops, so that the other entries keep their indexes.
             entries = tuple(replace(entry, data=b"") if _is_v3_entry(entry) else entry for entry in entries)
         identity = replace(recovered.tail.header.identity, cluster_id=secrets.randbits(63))
         trio.run(_write_log, target, log_copy, identity, meta, recovered.hard_state, entries)

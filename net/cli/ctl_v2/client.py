@@ -147,6 +147,8 @@ class Client:
     def send(self, request: Request) -> Response:
         """Return the first response that is not a server error.
 
+        Try the endpoints in order. A request with ``once`` is not sent to a second endpoint.
+
         Raises:
             ClusterError: All endpoints failed. A write may still have taken effect.
         """

@@ -38,6 +38,7 @@ def _form(context: Context, value: str | None = None) -> dict[str, str]:
 
 
 def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> None:
+    """Write the value from the arguments or stdin, with the conditions in ``query``. Print the result."""
     client = context.client()
     path = key_path(context.key())
     form = _form(context, context.value())

@@ -23,6 +23,7 @@ def _events(context: Context, key: str) -> Iterator[Event]:
     """Yield every change of a key in order."""
     client = context.client()
     after = context.number("after-index")
+    # With the index 0, the server waits for the next change.
     index = after + 1 if after else 0
     while True:
         query = {"recursive": str(context.flag("recursive")).lower(), "wait": "true", "waitIndex": str(index)}
@@ -38,7 +39,10 @@ def _events(context: Context, key: str) -> Iterator[Event]:
 
 
 def watch(context: Context) -> None:
-    """Run ``watch``: print the next change, or all with ``--forever``. SIGINT exits with status 0."""
+    """Run ``watch``: print the next change, or all with ``--forever``. SIGINT exits with status 0.
+
+    Changes of directories are skipped.
+    """
     signal.signal(signal.SIGINT, _exit_cleanly)
     for event in _events(context, context.key()):
         if event.node.dir:
@@ -65,6 +69,7 @@ def exec_watch(context: Context) -> None:
         if event.node.dir:
             write_error(f"Ignored dir {event.node.key} change\n")
             continue
+        # ``poll`` reaps the commands that have exited.
         running = [process for process in running if process.poll() is None]
         try:
             running.append(

@@ -147,8 +147,8 @@ def perf(context: Context) -> None:
     rate, clients = _load(context, _PERF)
     started = time.time()
     report = context.run(_perf, context, context.settings(), rate, clients)
-    if directory := context.environment.get(LATENCIES_VARIABLE):
-        write_latencies(Path(directory), {"put": report.latencies}, started)
+    if stem := context.environment.get(LATENCIES_VARIABLE):
+        write_latencies(Path(stem), {"put": report.latencies}, started)
     ok = _evaluate(report, rate)
     write("PASS\n" if ok else "FAIL\n")
     if not ok:
@@ -160,6 +160,7 @@ def _evaluate(report: _Report, rate: int) -> bool:
     if report.errors:
         _print_errors(report)
 
+    # As in etcdctl, the test needs more than 90% of the target rate, and prints the rate plus 1.
     is_fast = report.rate / rate > 0.9
     throughput = f"{int(report.rate) + 1} writes/s"
     write(f"PASS: Throughput is {throughput}\n" if is_fast else f"FAIL: Throughput too low: {throughput}\n")
@@ -193,18 +194,19 @@ async def _perf(context: Context, settings: Settings, rate: int, client_count: i
         await _check_prefix_unused(clients[0], prefix)
         bar = ProgressBar(PERF_SECONDS)
         started = time.monotonic()
-        permits, waiting = trio.open_memory_channel[None](rate)
+        # Each item in the channel allows one write. The channel buffers the permits of 1 s.
+        send_permits, receive_permits = trio.open_memory_channel[None](rate)
 
         async def work(client: RpcClient) -> None:
-            async for _ in waiting.clone():
+            async for _ in receive_permits.clone():
                 key = prefix + secrets.token_bytes(KEY_BYTES // 2).hex().encode()
                 await _put(client, key, value, report)
 
         async with trio.open_nursery() as nursery:
-            showing = await nursery.start(_shown_until_cancelled, bar, _seconds_since(started))
-            await _in_workers(work, clients, lambda: _issue_permits(permits, rate, started))
+            bar_scope = await nursery.start(_shown_until_cancelled, bar, _seconds_since(started))
+            await _in_workers(work, clients, lambda: _issue_permits(send_permits, rate, started))
             report.seconds = time.monotonic() - started
-            showing.cancel()
+            bar_scope.cancel()
         bar.finish()
         await _clean_up(context, settings, clients[0], prefix)
     return report
@@ -219,6 +221,7 @@ async def _shown_until_cancelled(
     done: Callable[[], int],
     task_status: trio.TaskStatus[trio.CancelScope] = trio.TASK_STATUS_IGNORED,
 ) -> None:
+    """Redraw the bar with the value of ``done``, until the scope passed to ``task_status`` is cancelled."""
     with trio.CancelScope() as scope:
         task_status.started(scope)
         await _keep_showing(bar, done)
@@ -269,7 +272,7 @@ async def _datascale(
     async with AsyncExitStack() as stack:
         clients = await _clients(stack, settings, client_count)
         await _check_prefix_unused(clients[0], prefix)
-        before = _memory(settings, "before")
+        bytes_before = _memory(settings, "before")
         write(
             f"Start data scale check for work load [{keys} key-value pairs, {PAIR_BYTES} bytes per"
             f" key-value, {client_count} concurrent clients].\n"
@@ -283,15 +286,16 @@ async def _datascale(
                 await _put(client, key, value, report)
 
         async with trio.open_nursery() as nursery:
-            showing = await nursery.start(
+            bar_scope = await nursery.start(
                 _shown_until_cancelled, bar, lambda: len(report.latencies) + sum(report.errors.values())
             )
+            # The workers share the iterator ``numbers``, so no task has to feed them.
             await _in_workers(work, clients, trio.lowlevel.checkpoint)
-            showing.cancel()
+            bar_scope.cancel()
         bar.finish()
-        grown = _memory(settings, "after") - before
+        growth_bytes = _memory(settings, "after") - bytes_before
         await _clean_up(context, settings, clients[0], prefix)
-    return grown
+    return growth_bytes
 
 
 def _memory(settings: Settings, when: str) -> float:
@@ -365,6 +369,7 @@ class ProgressBar:
         """Redraw the line in etcdctl's style, ending with ``tail``. Omit the bar if it does not fit."""
         head = f" {self.done} / {self._total} "
         percent = f" {100 * self.done / self._total:7.2f}%"
+        # The two ends of the bar take 2 columns, and the last column of the terminal stays empty.
         width = self._width() - len(head) - len(percent) - len(tail) - 3
         bar = ""
         if width >= BAR_MIN:

@@ -85,21 +85,21 @@ Register-ArgumentCompleter -Native -CommandName {quoted} -ScriptBlock {{
 
 
 def script(context: Context) -> None:
-    """Run ``completion SHELL``."""
+    """Run ``completion SHELL``. The script covers etcd's name of the tool, Tercet's, and the one in use."""
     name = context.program.root.name
     shell = context.arguments[0]
     template = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH, "powershell": _POWERSHELL}.get(shell)
     if template is None:
         raise FlagError(f'invalid argument {quoted(shell)} for "{name} completion"')
-    called = os.path.basename(sys.argv[0])
-    programs = dict.fromkeys([context.program.etcd_name, context.program.tercet_name, called])
-    known = [word for word in programs if word.isidentifier()]
+    called_as = os.path.basename(sys.argv[0])
+    candidates = dict.fromkeys([context.program.etcd_name, context.program.tercet_name, called_as])
+    program_names = [word for word in candidates if word.isidentifier()]
     write(
         template.format(
             name=name,
             shown=name,
-            programs=" ".join(known),
-            quoted=",".join(f"'{word}'" for word in known),
+            programs=" ".join(program_names),
+            quoted=",".join(f"'{word}'" for word in program_names),
         )
     )
 

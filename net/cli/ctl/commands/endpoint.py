@@ -128,7 +128,11 @@ def hashkv(context: Context) -> None:
 def _call_each_endpoint(
     context: Context, settings: Settings, path: str, request: Any, response_type: type[Any], what: str
 ) -> tuple[list[tuple[str, Any]], str]:
-    """Call each endpoint and return the successful responses and the last error."""
+    """Call each endpoint and return the successful responses and the last error.
+
+    Each response is paired with its endpoint. The error is "" if all calls have succeeded. ``what`` names the
+    requested item in the message for each failure.
+    """
     responses: list[tuple[str, Any]] = []
     last_error = ""
     for endpoint in _endpoints(context, settings):

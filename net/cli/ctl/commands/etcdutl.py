@@ -87,21 +87,25 @@ def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
 
 
 def _hash(histories: dict[bytes, list[_Entry]], compacted: int, revision: int) -> int:
-    """Hash like ``core.mvcc.hashing``: records after the compaction, plus older ones still needed."""
+    """Return the hash of the history up to ``revision``, as ``core.mvcc.hashing`` computes it.
+
+    All records after the compaction count. An older one counts only if it is the newest of its key at
+    ``revision``. But if no key exists at ``revision``, all records that the compaction has kept count.
+    """
     counted: list[_Entry] = []
     kept: list[_Entry] = []  # survived the compaction
     current: list[_Entry] = []  # of those, still current at ``revision``
     has_live_key = False
     for history in histories.values():
-        before = [entry for entry in history if entry.revision <= compacted]
-        recent = [entry for entry in history if compacted < entry.revision <= revision]
-        counted += recent
-        if before and not before[-1].deleted:
-            kept.append(before[-1])
-            if not recent:
-                current.append(before[-1])
-        seen = before + recent
-        has_live_key = has_live_key or bool(seen and not seen[-1].deleted)
+        up_to_compaction = [entry for entry in history if entry.revision <= compacted]
+        after_compaction = [entry for entry in history if compacted < entry.revision <= revision]
+        counted += after_compaction
+        if up_to_compaction and not up_to_compaction[-1].deleted:
+            kept.append(up_to_compaction[-1])
+            if not after_compaction:
+                current.append(up_to_compaction[-1])
+        up_to_revision = up_to_compaction + after_compaction
+        has_live_key = has_live_key or bool(up_to_revision and not up_to_revision[-1].deleted)
     counted += current if has_live_key else kept
     checksum = google_crc32c.value(b"key")
     for entry in sorted(counted, key=lambda entry: entry.sort_key):

@@ -127,6 +127,7 @@ def get(context: Context) -> None:
     request = get_request(context)
     response = _read(context.settings(), request, context.flag("stream"))
     printer = context.printer
+    # As in etcdctl, the output format is checked only after the request.
     if context.flag("count-only"):
         context.require(printer.format == "fields", "--count-only is only for `--write-out=fields`")
     if context.flag("print-value-only"):
@@ -138,6 +139,7 @@ def get(context: Context) -> None:
 def _read(settings: Settings, request: rpc.RangeRequest, stream: bool) -> rpc.RangeResponse:
     """Run the request. Even without ``stream``, stream a large result if the server supports that."""
     with BlockingClient(settings) as client:
+        # The receive limit applies to each message, so a stream would bypass a limit of --max-recv-bytes.
         if stream or (may_be_long(request) and settings.receive_limit == RECEIVE_BYTES_MAX):
             try:
                 return client.call(RANGE_STREAM, request, rpc.RangeStreamResponse).range_response

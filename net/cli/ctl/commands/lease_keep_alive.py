@@ -59,6 +59,7 @@ async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
     """Renew every third of the TTL and print each response, until the lease is presumed expired."""
     clock = world().clock
     async with connect(settings) as client:
+        # The TTL is unknown until the first response, so a fixed timeout applies until then.
         expires_at = clock.monotonic() + settings.dial_timeout + FIRST_SECONDS
         while True:
             sent_at = clock.monotonic()
@@ -75,6 +76,7 @@ async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
                 continue
             if response.TTL <= 0:
                 return
+            # The server may have renewed the lease at any time after ``sent_at``, so assume the earliest.
             expires_at = sent_at + response.TTL
             context.show("keep_alive", response)
             await clock.sleep(response.TTL / 3)

@@ -105,6 +105,7 @@ async def _lock(context: Context, settings: Settings, interruption: _Interruptio
             async with contender.holding("session expired"):
                 problem = await run_command(command, environment)
             await contender.leave()
+            # The command's failure is raised only now, so that the lock is released first.
             if problem:
                 raise problem
             return
@@ -148,6 +149,7 @@ async def _campaign(context: Context, settings: Settings, interruption: _Interru
 
 
 async def _observe(context: Context, settings: Settings, interruption: _Interruption) -> None:
+    """Run ``elect --listen``: print the proposals of each successive leader until a signal arrives."""
     async with connect(settings) as client:
 
         async def observe() -> None:
@@ -158,7 +160,7 @@ async def _observe(context: Context, settings: Settings, interruption: _Interrup
 
 
 async def _follow_one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
-    """Wait for a leader, print its proposals, and return when its key is deleted."""
+    """Wait for a leader and print its proposals, until its key is deleted or the watch is canceled."""
     response = await first_key(client, prefix)
     while not response.kvs:
         create = rpc.WatchCreateRequest(

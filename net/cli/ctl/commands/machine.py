@@ -19,7 +19,11 @@ __all__ = ["cancel_timer", "events", "is_json", "reset_time", "retry_timer", "sh
 
 
 def show(context: Context) -> None:
-    """Run ``machine show NAME [FIELD]``."""
+    """Run ``machine show NAME [FIELD]``.
+
+    Without FIELD, print an overview. Otherwise print the field's value, or one page of its items if it is a
+    table.
+    """
     context.require(
         len(context.arguments) in (1, 2), "machine show needs NAME [FIELD]; 'tercetctl call' lists the names"
     )
@@ -105,10 +109,10 @@ def _field(field: rpc.InspectedField) -> dict[str, Any]:
 def timers(context: Context) -> None:
     """Run ``machine timers NAME``."""
     response = _inspect(context, part=rpc.InspectRequest.TIMERS)
-    listed = []
+    documents = []
     lines = []
     for timer in response.timers:
-        listed.append(
+        documents.append(
             {
                 "name": timer.name,
                 "due": timer.due_unix_ms / 1000,
@@ -127,7 +131,7 @@ def timers(context: Context) -> None:
             state = "suspended" if timer.is_suspended else "retrying"
             error = json.dumps(timer.error)
             lines[-1] += f"  {state} (failures: {timer.failures}, last: {error})"
-    _print(context, response, {"count": response.timer_count, "timers": listed}, lines)
+    _print(context, response, {"count": response.timer_count, "timers": documents}, lines)
 
 
 def retry_timer(context: Context) -> None:
@@ -160,12 +164,12 @@ def _change_timers(context: Context, command: str, *, cancel: bool) -> None:
 def events(context: Context) -> None:
     """Run ``machine events NAME``."""
     response = _inspect(context, part=rpc.InspectRequest.EVENTS)
-    listed = [
+    documents = [
         {"number": event.number, "type": event.type, "data": json.loads(event.data)}
         for event in response.events
     ]
     lines = [f"{event.number}  {event.type} {event.data}" for event in response.events]
-    _print(context, response, {"count": response.event_count, "events": listed}, lines)
+    _print(context, response, {"count": response.event_count, "events": documents}, lines)
 
 
 def unsubscribe(context: Context) -> None:

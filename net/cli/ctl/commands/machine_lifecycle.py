@@ -137,6 +137,7 @@ class _Operation:
                     raise
                 time.sleep(_POLL_SECONDS)
             else:
+                # From now on, the leader rejects a request instead of starting the operation again.
                 self.request.has_started = True
                 return response
 
@@ -147,6 +148,7 @@ class _Operation:
             if response.is_done or not (until_done or response.is_deleting):
                 return response
             activity = "deleting" if response.is_deleting else "renaming"
+            # The first response of each activity determines the total of its progress bar.
             total = self._totals.setdefault(activity, response.rows_left + response.rows_stored)
             self._show(activity, total - response.rows_left, total)
             time.sleep(_POLL_SECONDS)
@@ -169,6 +171,8 @@ def _operation(
             yield _Operation(client, request, show)
         except TercetError as error:
             text = _message(error)
+            # After a transient error, the leader may have started the operation without responding. A
+            # superseded operation no longer exists, so the advice does not apply to it.
             may_be_unfinished = (request.has_started or _is_transient(error)) and text != SUPERSEDED.message
             ending = f"\n{advice}" if may_be_unfinished else ""
             raise Failure(ERROR, text + ending) from None
@@ -231,17 +235,19 @@ def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
 def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.ManageResponse:
     """Send the rows that the leader has not stored yet, in bounded requests. Return the last response."""
     request = operation.request
-    size = 0
-    stored = operation.wait(until_done=False).rows_stored
-    part = rpc.ManageRequest(offset=stored)
+    part_bytes = 0
+    rows_stored = operation.wait(until_done=False).rows_stored
+    part = rpc.ManageRequest(offset=rows_stored)
+    # Only the request that starts the import needs the schema.
     request.ClearField("schema")
     for number, (group, key, value) in enumerate(reader.rows()):
-        if number < stored:
+        if number < rows_stored:
             continue  # an interrupted command has sent this row
-        size += len(key) + len(value)
-        if part.rows and (len(part.rows) == ROWS_MAX or size > _REQUEST_BYTES):
+        part_bytes += len(key) + len(value)
+        # If this row does not fit, send the rows before it, and start the next part with this one.
+        if part.rows and (len(part.rows) == ROWS_MAX or part_bytes > _REQUEST_BYTES):
             part = rpc.ManageRequest(offset=operation.send(part).rows_stored)
-            size = len(key) + len(value)
+            part_bytes = len(key) + len(value)
             show("importing", number, request.row_count)
         part.rows.add(group=group, key=key, value=value)
     if reader.checksum != request.checksum:

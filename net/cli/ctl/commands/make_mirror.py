@@ -80,7 +80,10 @@ class _Mirror:
             key = page.kvs[-1].key + b"\0"
 
     async def follow(self, revision: int) -> None:
-        """Copy every change after ``revision``, one transaction for each revision."""
+        """Copy every change after ``revision``, one transaction for each revision.
+
+        A revision with more than ``--max-txn-ops`` changes is split into several transactions.
+        """
         key, end = self._range()
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision + 1)
         watch = RawWatch(self._source, create)
@@ -136,5 +139,6 @@ async def _mirror(context: Context, settings: Settings, destination: Settings) -
         if revision <= 0:
             revision = await mirror.copy_all()
         else:
+            # ``follow`` starts after its revision, and --rev is inclusive.
             revision -= 1
         await mirror.follow(revision)

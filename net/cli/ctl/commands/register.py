@@ -22,9 +22,10 @@ __all__ = ["register"]
 
 def register(context: Context) -> None:
     """Run ``register SERVICE HOST:PORT [-- COMMAND ...]``."""
-    count = len(context.arguments) if context.dash < 0 else context.dash
+    own_argument_count = len(context.arguments) if context.dash < 0 else context.dash
     context.require(
-        count == 2, "register needs a service and its HOST:PORT, and -- before an optional command"
+        own_argument_count == 2,
+        "register needs a service and its HOST:PORT, and -- before an optional command",
     )
     checks = context.texts("check")
     context.require(
@@ -43,6 +44,7 @@ def register(context: Context) -> None:
         try:
             context.run(_register, context, context.settings())
         except Failure as failure:
+            # Print the error here, while writes to stderr cannot block. The caller then prints nothing.
             if failure.text:
                 write_error(f"Error: {failure.text}\n")
             raise Failure(failure.status, "") from None
@@ -62,6 +64,7 @@ async def _register(context: Context, settings: Settings) -> None:
     except ValueError as problem:
         raise Failure(BAD_ARGS, str(problem)) from None
     key = f"{context.text('prefix')}{instance.service}/{instance.address}".encode()
+    # Without a command to stop afterwards, drain only if --drain is given explicitly.
     drain = context.seconds("drain") if command or "drain" in context.given else 0.0
     supervisor = Supervisor(command, _stop_signal(context), context.seconds("grace-period"), report)
     async with supervisor.handle_signals():

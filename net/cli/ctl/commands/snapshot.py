@@ -53,6 +53,7 @@ def save(context: Context) -> None:
     except Failure as failure:
         if failure.status == BAD_CONNECTION and allow_stale and settings.login is not None:
             log("warn", _LOGIN_ADVICE)
+        # etcdctl exits with the status INTERRUPTED for any error of the download.
         raise Failure(INTERRUPTED if failure.status == ERROR else failure.status, failure.text) from None
     write(f"Snapshot saved at {path}\n")
     if download.version:
@@ -107,6 +108,7 @@ def status(context: Context) -> None:
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
         summary = snapshot_status(read, size)
         machines = _machines(Database(read, size))
+    # JSON output is one object, which includes the state machines. Other formats list them afterwards.
     if printer.format == "json":
         printer.show("db_status", summary, *machines)
         return
@@ -153,7 +155,7 @@ def restore(context: Context) -> None:
     path = context.arguments[0]
     urls = [url.strip() for url in context.text("initial-advertise-peer-urls").split(",")]
     cluster = _members(context.text("initial-cluster"))
-    check_peer_urls([*urls, *(url for known in cluster.values() for url in known)])
+    check_peer_urls([*urls, *(url for member_urls in cluster.values() for url in member_urls)])
     options = RestoreOptions(
         name=context.text("name"),
         data_dir=context.text("data-dir"),
@@ -166,7 +168,7 @@ def restore(context: Context) -> None:
         mark_compacted=context.flag("mark-compacted"),
     )
     data_dir = options.data_dir or f"{options.name}.etcd"
-    paths = {
+    log_fields = {
         "path": path,
         "wal-dir": context.text("wal-dir") or os.path.join(data_dir, "member", "wal"),
         "data-dir": data_dir,
@@ -174,10 +176,11 @@ def restore(context: Context) -> None:
     }
     from ..backend_export import as_snapshot
 
-    parent = os.path.dirname(os.path.abspath(data_dir))  # this disk needs the space anyway
-    directory = parent if os.path.isdir(parent) else None
-    with as_snapshot(path, allow_damaged=options.skip_hash_check, directory=directory) as source:
-        context.run(_restore, source, options, paths)
+    # A backend is first exported to a temporary file. Put that on the disk that must hold the data anyway.
+    parent = os.path.dirname(os.path.abspath(data_dir))
+    export_directory = parent if os.path.isdir(parent) else None
+    with as_snapshot(path, allow_damaged=options.skip_hash_check, directory=export_directory) as source:
+        context.run(_restore, source, options, log_fields)
 
 
 @contextmanager

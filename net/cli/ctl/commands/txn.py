@@ -103,12 +103,12 @@ def read_compare(line: bytes) -> rpc.Compare:
     if result is None:
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown} (unknown result {os.fsdecode(sign)})")
     compare = rpc.Compare(result=result, target=_COMPARE_TARGETS[field], key=_unquote(key))
-    wanted = _unquote(operand)
+    operand_bytes = _unquote(operand)
     if field == "value":
-        compare.value = wanted
+        compare.value = operand_bytes
         return compare
     try:
-        number = parse_int(os.fsdecode(wanted), 16 if field == "lease" else 10)
+        number = parse_int(os.fsdecode(operand_bytes), 16 if field == "lease" else 10)
     except ValueError:
         raise Failure(INVALID_INPUT, f"invalid txn compare request: {shown}") from None
     setattr(compare, field, number)
@@ -136,6 +136,7 @@ def _operation(context: Context, line: bytes) -> rpc.RequestOp:
     if len(argv) < 2:
         raise Failure(INVALID_INPUT, f"invalid txn compare request: {shown}")
     allowed = (child for child in context.program.root.children if child.name in ("get", "put", "del"))
+    # An unnamed parent with only these three commands serves for the lookup by name.
     command = Command("", "", children=tuple(allowed)).child(argv[0])
     if command is None:
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}")

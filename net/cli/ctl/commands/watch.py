@@ -64,7 +64,7 @@ async def _single(
 
 
 async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ...]) -> None:
-    """Print responses until the server cancels the watch."""
+    """Print responses, and run ``command`` for each event, until the watch is canceled or fails."""
     while True:
         try:
             response = await watched.receive()

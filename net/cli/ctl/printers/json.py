@@ -51,6 +51,7 @@ def _json_fields(message: Any) -> list[str]:
     parts = []
     for field in message.DESCRIPTOR.fields:
         oneof = field.containing_oneof
+        # In Go's structs, a oneof is an object of its own, named after the oneof, with the field that is set.
         if oneof is not None:
             if message.WhichOneof(oneof.name) == field.name:
                 shown = _value(field, getattr(message, field.name))

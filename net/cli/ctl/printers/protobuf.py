@@ -26,6 +26,8 @@ class ProtobufPrinter:
         if kind in _UNSUPPORTED:
             raise unsupported("protobuf")
         message = response.header if kind in _HEADERS else response
+        # etcdctl omits these two fields. They are cleared in a copy, because the caller still uses the
+        # response.
         if kind == "watch":
             message = type(response)()
             message.CopyFrom(response)

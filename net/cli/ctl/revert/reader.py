@@ -127,6 +127,7 @@ class Reader:
                         f"revision is {await self.oldest_revision()}. Run the command again, with "
                         "--from-snapshot if it needs an older one",
                     ) from None
+                # If the page was too large for one message, request half as many keys.
                 if limit == 1 or not is_too_large(error):
                     raise
                 limit //= 2
@@ -135,5 +136,6 @@ class Reader:
             if not page.more:
                 return
             start = page.kvs[-1].key + b"\0"
-            size = sum(len(entry.key) + len(entry.value) for entry in page.kvs)
-            limit = max(1, min(limit * PAGE_BYTES // size, 2 * limit, PAGE_KEYS_MAX))
+            page_bytes = sum(len(entry.key) + len(entry.value) for entry in page.kvs)
+            # Aim at ``PAGE_BYTES``, but at most double the number of keys from one page to the next.
+            limit = max(1, min(limit * PAGE_BYTES // page_bytes, 2 * limit, PAGE_KEYS_MAX))

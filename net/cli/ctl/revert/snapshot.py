@@ -50,7 +50,7 @@ def load_snapshot(
         progress(f"Reading the snapshot: revision {record.mod_revision} of {revision}")
         if not record.key.startswith(prefix):
             continue
-        if record.version:
+        if record.version:  # 0 marks a deletion
             assert record.data is not None
             plan.set_target(record.key, value_of(record.data), record.lease)
         else:

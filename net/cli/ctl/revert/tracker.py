@@ -69,7 +69,10 @@ class Tracker:
             self._advanced.set()
 
     async def wait_for(self, condition: Callable[[], bool], revision: int) -> None:
-        """Wait for a condition that an event up to ``revision``, which is known to exist, will make true."""
+        """Wait for a condition that an event up to ``revision``, which is known to exist, will make true.
+
+        Raise ``ClusterRestored`` if the watch reaches ``revision`` and the condition is still false.
+        """
         while not condition():
             if self._received_through >= revision:
                 raise ClusterRestored(f"the watch has missed a change up to revision {revision}")
@@ -90,14 +93,14 @@ class Tracker:
             status = await self._reader.retry(self._client.status)
             can_request_progress = orders_requested_progress(status.version)
         silence_max = self._client.request_timeout if can_request_progress else SILENCE_SECONDS
-        silence = 0.0
-        while self._received_through < revision and silence < silence_max:
+        silent_seconds = 0.0
+        while self._received_through < revision and silent_seconds < silence_max:
             if can_request_progress:
                 await self._watch.request_progress()
             if await self._wait_for_advance(PROGRESS_SECONDS):
-                silence = 0.0
+                silent_seconds = 0.0
             else:
-                silence += PROGRESS_SECONDS
+                silent_seconds += PROGRESS_SECONDS
 
     async def _wait_for_advance(self, seconds: float) -> bool:
         """Return whether the watch reaches a later revision within ``seconds``."""

@@ -53,6 +53,8 @@ class Writer:
         outage = Outage(self._client)
         await self._tracker.catch_up()
         while changes := self._plan.pending(start, self._keys_max, self._bytes_max):
+            # Some of these keys may remain pending, so the next query starts at the first one, not after the
+            # last.
             start = changes[0].key
             try:
                 revision = await self._send(changes)
@@ -62,11 +64,16 @@ class Writer:
                 continue
             if revision is not None:
                 await self._undo_overwrites(changes, revision)
-            outage = Outage(self._client)
+            outage = Outage(self._client)  # this attempt has made progress, so the time limit starts again
             on_progress()
 
     async def _send(self, changes: list[Change]) -> int | None:
-        """Send one transaction. Return its revision, or None if the next one must be different."""
+        """Send one transaction, and return its revision.
+
+        Return None if it was not applied and this method has removed the cause: it has lowered a limit, or
+        the plan no longer has one of the keys as pending. The caller then selects the next keys without a
+        pause.
+        """
         guards = tuple(Compare.mod_revision(change.key, "=", change.mod_revision) for change in changes)
         operations = tuple(map(_operation, changes))
         if Txn(guards, operations, ()).request().ByteSize() > self._send_limit:
@@ -92,6 +99,7 @@ class Writer:
                 raise
             return None
         if not result.succeeded:
+            # Another client has changed one of the keys. It stops being pending when the watch reports that.
             await self._tracker.wait_for(partial(self._has_changed, changes), result.header.revision)
             return None
         self.written += len(changes)
