@@ -130,6 +130,8 @@ def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
     for name, value in given.items():
         items = value if isinstance(value, tuple) else (value,)
         for item in items:
+            # The value must follow a quote, a parenthesis or a space in the error, and end at a word
+            # boundary.
             if isinstance(item, str) and item and re.search(rf'["( ]{re.escape(item)}\b', problem):
                 return f"{problem} (--{name}={item})"
     return problem

@@ -115,17 +115,17 @@ def _convert(flag: Flag, value: Any) -> Value:
     if isinstance(value, list) and flag.kind is Kind.LIST:
         return tuple(map(str, value))  # an item may contain commas
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-    number = _integer(text)
+    integer = _integer(text)
     if flag.kind is Kind.BOOL:
         if text.lower() not in _BOOLEANS:
-            raise _mismatch(flag, "string" if number is None else "number", value)
+            raise _mismatch(flag, "string" if integer is None else "number", value)
         return _BOOLEANS[text.lower()]
-    if flag.kind is Kind.DURATION and number is not None:
-        text = f"{number}ns"
+    if flag.kind is Kind.DURATION and integer is not None:
+        text = f"{integer}ns"
     elif flag.kind in (Kind.UINT, Kind.INT):
-        if number is None:
+        if integer is None:
             raise _mismatch(flag, "string", value)
-        text = str(number)
+        text = str(integer)
     try:
         return read_value(flag, text)
     except ValueError as problem:

@@ -57,6 +57,7 @@ def parser_flag(flag: Flag) -> parser.Flag:
     if flag.kind in (Kind.BOOL, Kind.UINT, Kind.INT, Kind.DURATION):
         return parser.Flag(flag.name, flag.kind.value, flag.default, flag.help)
     if flag.kind is Kind.OBSOLETE:
+        # Like a boolean flag, it does not consume the next argument, but it accepts any value after "=".
         return parser.Flag(flag.name, "bool", flag.default, flag.help, parse=str)
     parsers: dict[Kind, Callable[[str], parser.Value]] = {
         Kind.URLS: _parse_urls,

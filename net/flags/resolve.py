@@ -71,6 +71,7 @@ class _Values:
 
     def advertise(self, host: str) -> None:
         """Advertise ``host`` instead of the default ``localhost`` when listening on 0.0.0.0, as etcd does."""
+        # Only the first two listen flags have an advertise flag.
         for listen, advertise in zip(_LISTEN, _ADVERTISE, strict=False):
             url = urlsplit(self.texts(listen)[0])
             default = read_value(FLAGS[advertise], FLAGS[advertise].default)
@@ -324,6 +325,7 @@ def _peer_tls(values: _Values) -> TlsSettings:
 
 def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str]) -> None:
     """Require certificates for TLS URLs, and warn about TLS settings that have no effect."""
+    # The first listen flag is for peers. All others use the client's TLS settings.
     client_urls = [url for name in _LISTEN[1:] for url in values.texts(name)]
     peer_urls = values.texts("listen-peer-urls")
     try:
@@ -457,6 +459,7 @@ def _configure(
     peer_urls = values.texts("initial-advertise-peer-urls")
     discovery_token = values.text("discovery") or values.text("discovery-token")
     initial_cluster = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in peer_urls)
+    # With DNS discovery, the members are looked up later.
     members, problem = ({}, "") if domain else _initial_cluster(initial_cluster, name)
     compaction_mode = values.text("auto-compaction-mode")
     plain = MemberConfig(**{field: values.plain(flag) for field, flag in _PLAIN.items()})
@@ -471,6 +474,7 @@ def _configure(
         data_dir=values.text("data-dir") or f"{name}.etcd",
         initial_cluster=members,
         initial_cluster_problem=problem,
+        # As in etcd, a discovery URL or token replaces the cluster token.
         initial_cluster_token=discovery_token or values.text("initial-cluster-token"),
         proxy=_proxy_mode(values),
         discovery_tls=_discovery_tls(values),

@@ -144,6 +144,7 @@ def parse_flags(flags: Mapping[str, Flag], argv: Sequence[str], dialect: Dialect
     Raises:
         FlagError: A flag is unknown or has an invalid value.
     """
+    # Collected before the help flag is added, so in STDFLAG_MIXED, -h after an argument is positional.
     defined = {name for flag in flags.values() for name in (flag.name, flag.short) if name}
     flags = {HELP.name: HELP, **flags}
     shorts = {flag.short: flag for flag in flags.values() if flag.short}
