@@ -99,6 +99,7 @@ class FlightRecorder:
 
     def steps(self) -> list[Step]:
         """Return the recorded steps, oldest first."""
+        # Heartbeats are not numbered. They get the sequence 1, because 0 marks a summary.
         heartbeats = (
             Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._heartbeats
         )
@@ -108,7 +109,11 @@ class FlightRecorder:
         return sorted([*steps, *heartbeats], key=lambda step: step.time_ns)
 
     def _step(self, event: Any, effects: Any, state: Any) -> None:
-        """Handle one step of the core: record it, or note a gap. Ticks renew the budget."""
+        """Handle one step of the core: record it, or note a gap. Ticks renew the budget.
+
+        ``event`` is None for the initial state of the node. A ``soft_state`` in the effects marks a change of
+        role, term or leader, which is not subject to the remaining budget.
+        """
         is_over_budget = self._budget_left <= 0 and effects.soft_state is None and type(event) is not Tick
         if is_over_budget or event is None:
             self._has_gap = True
@@ -117,19 +122,25 @@ class FlightRecorder:
                 self._ticks += 1
                 if self._ticks % PERIOD_TICKS == 0:
                     self._budget_left = BUDGET
+                    # The summary precedes this step in the recording, so it shows the state before the step.
                     self._end_gap(self._previous_state or state)
             if effects is not NO_EFFECTS or type(event) in _ALWAYS_RECORDED:
                 self._maybe_record(event, effects, state)
         self._previous_state = state
 
     def _maybe_record(self, event: Event, effects: Effects, state: RaftState) -> None:
-        """Record a step if the budget allows it."""
+        """Record a step if the budget allows it.
+
+        Heartbeats cost nothing, because they have a queue of their own. A step with a ``soft_state`` may
+        exceed the remaining budget, unless it costs more than that of a whole period.
+        """
         if is_heartbeat(event, effects):
             self._heartbeats.append((int(self._clock.wall() * 1e9), state.config.node_id, event, effects))
             return
         cost = 1 + len(effects.entries)
         if cost > self._budget_left and (effects.soft_state is None or cost > BUDGET):
             self._has_gap = True
+            # Skip the rest of the period too, even steps that are cheap enough.
             self._budget_left = 0
             return
         self._budget_left -= cost

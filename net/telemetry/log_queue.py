@@ -55,6 +55,7 @@ class LogQueue:
         with self._changed:
             self._lines.append(line)
             self._characters += len(line)
+            # The new line stays, even if it alone exceeds the limit.
             while self._characters > QUEUE_CHARACTERS_MAX and len(self._lines) > 1:
                 self._characters -= len(self._lines.popleft())
                 self.dropped += 1

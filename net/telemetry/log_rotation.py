@@ -73,6 +73,7 @@ class RotatingFile:
 
     def write_whole(self, data: bytes) -> None:
         """Like ``write``, but raise ``OSError`` on failure. A regular file then has no part of ``data``."""
+        # An empty file is not rotated, even if ``data`` alone exceeds the limit.
         if self._is_regular and self._size and self._size + len(data) > self._limit:
             with contextlib.suppress(OSError):
                 self._rotate()

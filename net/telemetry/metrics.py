@@ -217,6 +217,7 @@ class MetricsSnapshot(Collector):
         """Yield every metric as a prometheus_client family, sorted by name."""
         simple = self._simple
         histograms = self._histograms
+        # These metrics are exported with the value 0 even before their first update.
         for name in sorted(ALWAYS):
             definition = DEFINITIONS[name]
             if definition.kind == "histogram":
