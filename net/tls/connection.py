@@ -120,6 +120,7 @@ class TlsConnection:
                 raise
         subject = self.certificate().get("subject", ())
         names = [value for part in subject for key, value in part if key == "commonName"]
+        # As in Go, the last of several common names counts.
         self.client_common_name = names[-1] if names else ""
         if accept is not None:
             try:
@@ -154,6 +155,8 @@ class TlsConnection:
         while taken < len(view):
             count = self._tls.write(view[taken : taken + CHUNK_BYTES])
             if not self._flush():
+                # These bytes are encrypted, but not completely sent. They count when the caller passes them
+                # again.
                 self._encrypted_ahead = count
                 break
             taken += count
@@ -205,6 +208,7 @@ class TlsConnection:
         self._check_open()
         await trio.lowlevel.checkpoint_if_cancelled()
         data = self._decrypt(max_bytes)
+        # The data was already buffered. Yield to other tasks, but a cancellation would now lose the data.
         if data is not None:
             await trio.lowlevel.cancel_shielded_checkpoint()
         while data is None:
@@ -222,7 +226,10 @@ class TlsConnection:
             await self._transport.receive_each(on_ciphertext, urgent=urgent)
 
     def _deliver(self, on_data: Callable[[bytes], bool]) -> bool:
-        """Pass all complete records to ``on_data``. Return False at EOF, or if it returns False."""
+        """Pass all complete records to ``on_data``. Return False at EOF, or if it returns False.
+
+        At EOF, ``on_data`` receives b"". True means that the caller must feed more ciphertext.
+        """
         while True:
             self._check_open()
             try:
@@ -248,7 +255,12 @@ class TlsConnection:
             return None
 
     def _read(self, max_bytes: int) -> bytes:
-        """Decrypt the records received so far; return b"" after the peer's close_notify."""
+        """Decrypt the records received so far; return b"" after the peer's close_notify.
+
+        Raise ``ssl.SSLWantReadError`` if no record is complete, and ``ConnectionResetError`` if the stream
+        has ended without close_notify. If there is plaintext, return it first, and leave either error to the
+        next call.
+        """
         parts: list[bytes] = []
         size = 0
         while size < max_bytes:
@@ -272,6 +284,7 @@ class TlsConnection:
                 break
             parts.append(part)
             size += len(part)
+            # No input is left, so another read would only raise an exception.
             if not self._incoming.pending and not self._tls.pending():
                 break
         return parts[0] if len(parts) == 1 else b"".join(parts)

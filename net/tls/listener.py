@@ -140,18 +140,19 @@ class _Accepted:
 
     async def _negotiate(self) -> Connection:
         """Detect the protocol and perform the handshake. Raises ``OSError`` if the client is rejected."""
+        # This remains the reason if the client closes the connection without sending anything.
         reason = "EOF"
         tls: TlsConnection | None = None
         with self._world.clock.timeout(HANDSHAKE_SECONDS) as timeout_scope:
             try:
-                first = await self._transport.receive(FIRST_BYTES)
-                if first and first[0] != _HANDSHAKE_RECORD and self._allow_plaintext:
-                    self._early = first
+                first_bytes = await self._transport.receive(FIRST_BYTES)
+                if first_bytes and first_bytes[0] != _HANDSHAKE_RECORD and self._allow_plaintext:
+                    self._early = first_bytes
                     self._inner = self._transport
                     return self._transport
-                if first:
+                if first_bytes:
                     context = self._credentials.context()
-                    tls = TlsConnection(self._transport, context, server_side=True, early=first)
+                    tls = TlsConnection(self._transport, context, server_side=True, early=first_bytes)
                     await tls.handshake(budget=self._world.budget)
                     await self._check(tls)
                     self.client_common_name = tls.client_common_name
@@ -174,6 +175,7 @@ class _Accepted:
         """Run etcd's checks beyond chain verification."""
         settings = self._credentials.settings
         certificate = tls.certificate()
+        # If the port required a certificate, the handshake would have failed without one.
         if not certificate:
             return
         check_allowed(certificate, tls.client_common_name, settings.allowed_cn, settings.allowed_hostname)
