@@ -124,6 +124,7 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
     if prefix and not advertised:
         raise ValueError('invalid advertise-client-url ""')
     sizes = {"send_bytes": given["max_send_bytes"], "receive_bytes": given["max_recv_bytes"]}
+    # A size of 0 or less selects the default.
     limits = RelayLimits(**{name: size for name, size in sizes.items() if size > 0})
     return ProxyConfig(
         endpoints=given["endpoints"],

@@ -90,7 +90,10 @@ class Relay:
     # ---- unary calls
 
     async def _unary(self, method: Method, call: StreamCall) -> None:
-        """Forward one request and its response. Only a request that was not processed is sent again."""
+        """Forward one request and its response. Only a request that was not processed is sent again.
+
+        If the endpoint is unavailable or its connection is lost, later calls use the next endpoint.
+        """
         request = self._prepare_request(method, await call.receive() or b"")
         metadata = _forwarded_metadata(call.metadata)
         while True:
@@ -122,6 +125,7 @@ class Relay:
                 try:
                     await self._send_responses(method, call, upstream)
                 except RpcError as error:
+                    # Raised after the nursery, which would wrap it in an exception group.
                     failure = error
                 nursery.cancel_scope.cancel()
         finally:

@@ -85,7 +85,10 @@ class Endpoints:
             await self.refresh()
 
     async def refresh(self) -> None:
-        """Fetch the current members. If no peer responds, keep the known endpoints."""
+        """Fetch the members, update the endpoints, and store the peer URLs if they have changed.
+
+        If no peer responds, keep the known endpoints.
+        """
         response = await fetch_members(self._world, self._dialer, self._peers)
         log = self._world.probe.log
         if response is None:
@@ -94,6 +97,7 @@ class Endpoints:
         rows = response.rows
         client_urls = {url for row in rows for url in row.clientURLs}
         added = sorted(client_urls - set(self._urls))
+        # A random order spreads the proxies over the members. Known URLs keep their order; see ``ordered``.
         self._world.rng.stream("proxy/endpoints").shuffle(added)
         if added or len(client_urls) != len(self._urls):
             self._urls = [url for url in self._urls if url in client_urls] + added

@@ -50,7 +50,7 @@ class V2ProxyHandler:
         self._upstreams = upstreams
 
     async def handle(self, world: World, request: Request) -> Response:
-        """Handle a request."""
+        """Forward a request, unless the proxy responds to it itself or is read-only and rejects it."""
         if request.path == "/metrics" and (page := await metrics_response(world)):
             return page
         if request.method == "OPTIONS" and self.config.proxy.mode == "on":
@@ -111,7 +111,11 @@ class V2ProxyHandler:
         return cors_headers(self.config.cors, request.headers.get("origin", ""))
 
     async def _round_trip(self, upstream: Upstream, request: Request) -> Response:
-        """Return the member's response. On failure, close the connection and raise ``OSError``."""
+        """Return the member's response. On failure, close the connection and raise ``OSError``.
+
+        A short body is buffered, and the connection returns to the pool. A body that is long or has an
+        unknown length is streamed, and the response then owns the connection.
+        """
         try:
             headers = _request_headers(request, upstream)
             head = await upstream.request(request.method, request.target, headers, request.body)

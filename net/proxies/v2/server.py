@@ -79,6 +79,7 @@ async def run_proxy(
         world.probe.log("warn", "this proxy supports only the v2 API")
         endpoints = Endpoints(world, config, await _initial_peers(world, config))
         await endpoints.refresh()
+        # As in etcd, a proxy without a client certificate dials the members with its peer settings.
         client_tls = config.peer_tls if config.client_tls.empty else config.client_tls
         dialer = Dialer(world, peer_client_tls(client_tls))
         async with trio.open_nursery() as nursery:
