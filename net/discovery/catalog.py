@@ -58,6 +58,8 @@ class Catalog:
         if service not in self._services:
             return ()
         if service not in self._sorted:
+            # Several keys can spell the same address, for example in different letter case. The last key
+            # wins.
             by_address = {}
             for _key, instance in sorted(self._services[service].items()):
                 by_address[instance.ip or instance.host.encode(), instance.port] = instance
@@ -98,6 +100,7 @@ class Catalog:
         if self._failing or not self.loaded:
             self._world.probe.log("info", "read the registry", datacenter=self.name, entries=len(values))
         self._failing = False
+        # The listing is known to be current only as of its start.
         self.replace(values, started)
         with clock.timeout(RESYNC_SECONDS):
             async with db.watch(prefix=self._prefix, since=revision) as changes:
@@ -122,7 +125,7 @@ class Catalog:
         self._sorted.pop(service, None)
         entries = self._services.setdefault(service, {})
         entries.pop(key, None)
-        warned = key in self.malformed
+        was_malformed = key in self.malformed
         self.malformed.discard(key)
         if value is None:
             del self._values[key]
@@ -132,7 +135,7 @@ class Catalog:
                 entries[key] = parse_instance(name, value)
             except ValueError as problem:
                 self.malformed.add(key)
-                if not warned:
+                if not was_malformed:
                     fields = {"datacenter": self.name, "entry": name[:200], "error": str(problem)[:300]}
                     self._world.probe.log("warn", "skipped a malformed registry entry", **fields)
         if not entries:

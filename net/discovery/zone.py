@@ -89,6 +89,7 @@ def _parse(without_id: bytes) -> _Query:
     except (dns.exception.DNSException, ValueError):
         return _Query(error=Rcode.FORMERR)
     error = Rcode.NOERROR
+    # ``edns`` is the EDNS version, of which only 0 exists, or -1 without EDNS.
     if message.edns > 0:
         error = Rcode.BADVERS
     elif question.rdclass != RdataClass.IN or question.rdtype in (RdataType.AXFR, RdataType.IXFR):
@@ -178,6 +179,7 @@ class Zone:
         mailbox = dns.name.from_text("hostmaster", origin)
         self._ns = _record(_QUESTION_NAME, RdataType.NS, ttl, server.to_digestable())
         self._glue = [_record(server.to_digestable(), _ADDRESS_TYPES[len(ip)], ttl, ip) for ip in name_server]
+        # The numbers are the serial, and the refresh, retry and expire times in seconds.
         soa = SOA(RdataClass.IN, RdataType.SOA, server, mailbox, 1, 3600, 600, 86400, NEGATIVE_TTL)  # type: ignore[no-untyped-call]
         self._soa = [_record(origin.to_digestable(), RdataType.SOA, NEGATIVE_TTL, soa.to_digestable())]
         #: The number of responses by response code.
@@ -189,6 +191,7 @@ class Zone:
         if len(message) < _HEADER.size or flags & _QR:
             return b""
         query = _parse(message[2:]) if len(message) <= QUERY_BYTES_MAX else _Query(error=Rcode.FORMERR)
+        # Without EDNS, a UDP response has at most 512 bytes (RFC 1035).
         limit = TCP_BYTES_MAX if tcp else query.payload or 512
         room = limit - _HEADER.size - len(query.question)
         if query.payload:
@@ -200,6 +203,7 @@ class Zone:
             records = _Records()
         self.responses[code] += 1
         answers, authority, additional, truncated = records
+        # Echo the opcode and the RD flag. The header has room for the lower 4 bits of the code.
         flags = _QR | (flags & (_OPCODE | _RD)) | (code & 0xF)
         if truncated:
             flags |= _TC
@@ -215,7 +219,17 @@ class Zone:
         return b"".join((header, query.question, *answers, *authority, *additional))
 
     def _resolve(self, query: _Query, room: int) -> tuple[Rcode, _Records]:
-        """Return the response code and at most ``room`` bytes of records. Raises ``Unavailable``."""
+        """Return the response code and at most ``room`` bytes of records. Raises ``Unavailable``.
+
+        These names exist below the domain. The name of a data center may follow each of them.
+
+        - ``[TAG.]SERVICE.service``: the instances of a service. A tag may have several labels.
+        - ``_SERVICE._TAG[.service]``: the same, as in RFC 2782. ``_tcp`` selects all tags.
+        - ``TARGET.addr``: the target of an SRV record, whose label contains the address.
+        - ``ns.addr``: this server.
+
+        A name above one of these gets NOERROR without records.
+        """
         depth = len(self._origin)
         if query.labels[-depth:] != self._origin:
             return Rcode.REFUSED, _Records()
@@ -246,12 +260,14 @@ class Zone:
         is_rfc2782_name = labels[0][0] == "_"  # such as _web._tcp
         instances = self._datacenters.lookup(service, tag, datacenter)
         if not instances:
+            # With a tag v1.2, the name 2.SERVICE.service is above an existing name.
             if tag and not is_rfc2782_name and self._datacenters.has_tag_below(service, tag, datacenter):
                 return Rcode.NOERROR, _Records()
             return Rcode.NXDOMAIN, _Records()
         if query.kind == RdataType.SRV:
             return Rcode.NOERROR, self._services(instances, _HEADER.size + len(query.question), room)
         addresses = dict.fromkeys(instance.ip for instance in instances if instance.ip)
+        # All instances have host names, so the client must resolve one of those.
         if not addresses and query.kind in _ALIAS_TYPES and not is_rfc2782_name:
             return Rcode.NOERROR, self._alias(instances, room)
         return Rcode.NOERROR, self._addresses(addresses, query.kind, room)
@@ -288,7 +304,8 @@ class Zone:
         """
         records = self._encode_services(instances, offset, room)
         if records.truncated:
-            count = min(len(instances), room // (_RECORD.size + _SRV.size))  # more than fit
+            # Every record is larger than this divisor, so the sample has enough instances to fill the room.
+            count = min(len(instances), room // (_RECORD.size + _SRV.size))
             records = self._encode_services(self._rng.sample(instances, count), offset, room)
             return records._replace(truncated=True)
         return records
