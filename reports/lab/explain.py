@@ -77,9 +77,10 @@ def failure_play(trace: Trace, rule: str, detail: str, warning: str = "") -> Pla
     chinese_summary, chinese_hint = _load_hints("hints.zh.yaml").get(rule, (summary, hint))
     view = view_of(trace)
     step_positions = [position for position, record in enumerate(trace.records) if isinstance(record, Step)]
+    # The last handler that has run counts as the cause of the violation.
     cause = max(step_positions, default=-1)
-    last = replace(view.steps[-1], kind="broken", weight=MILESTONE, title="the check fails")
-    view = replace(view, steps=(*_fold_repetitions(view.steps[:-1], cause), last), facts=())
+    violation_step = replace(view.steps[-1], kind="broken", weight=MILESTONE, title="the check fails")
+    view = replace(view, steps=(*_fold_repetitions(view.steps[:-1], cause), violation_step), facts=())
     failure = FailureView(
         detail=detail[:_MAX_DETAIL].encode(errors="replace").decode(),
         hint={"en": hint, "zh": chinese_hint} if hint else "",
@@ -145,20 +146,22 @@ def _fold_repetitions(steps: tuple[StepView, ...], cause: int) -> list[StepView]
     at position ``cause`` led to the violation, and is always shown.
     """
     folded = list(steps)
-    seen: dict[int, dict[Phrase, int]] = {}  # server -> title -> position; -1 for steps without a server
+    # By server and title, the position of the step that later ones may repeat. -1 stands for no server.
+    first_positions: dict[int, dict[Phrase, int]] = {}
     repeats: dict[int, int] = {}  # by the position of the original
     for position, step in enumerate(steps):
         if position == cause:
             folded[position] = replace(step, weight=max(step.weight, STATE_CHANGE))
             break
         if step.downs or step.cuts is not None:  # the network has changed
-            seen.clear()
+            first_positions.clear()
         elif step.change.keys() - {"applied"}:
-            seen[step.node] = {}
-            seen[-1] = {}
+            # The server's state has changed, so forget its earlier steps and those without a server.
+            first_positions[step.node] = {}
+            first_positions[-1] = {}
         if step.weight < STATE_CHANGE:
             continue
-        titles = seen.setdefault(step.node, {})
+        titles = first_positions.setdefault(step.node, {})
         original = titles.get(step.title)
         if original is not None and step.details in ((), steps[original].details):
             repeats[original] = repeats.get(original, 0) + 1

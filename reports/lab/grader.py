@@ -261,13 +261,17 @@ class _Process:
         self._last_poll_time = time.monotonic()
 
     def poll(self) -> _Ending | None:
-        """Return why the process has ended or must end, or None if it may continue."""
+        """Return why the process has ended or must end, or None if it may continue.
+
+        Every exit is reported as "crashed". The caller ignores that if the reports are complete.
+        """
         status = self._popen.poll()
         if status is not None:
             killed = f"was killed by {portable.signal_name(-status)}"
             return _Ending("crashed", killed if status < 0 else f"exited with status {status}")
         self._stage_seconds += self._take_elapsed_seconds()
         reports = self._read_reports()
+        # Each stage has a time limit of its own, and a new report starts the next stage.
         if len(reports) != self._stage:
             self._stage = len(reports)
             self._stage_seconds = 0.0
@@ -277,7 +281,10 @@ class _Process:
         return None
 
     def _limit_seconds(self, reports: list[Report]) -> float:
-        """Return the time limit of the stage that follows ``reports``."""
+        """Return the time limit of the stage that follows ``reports``.
+
+        After a report with a problem, the process only writes the failure page.
+        """
         if not reports:
             return _START_SECONDS
         if len(reports) == _IMPORT_STAGE:
@@ -301,6 +308,7 @@ class _Process:
         wall = min(now - self._last_poll_time, 2 * _POLL_SECONDS)
         self._last_poll_time = now
         activity = portable.process_activity(self._popen.pid)
+        # Without the CPU time of the process, only the wall-clock time is available.
         if activity is None:
             return wall
         cpu_seconds, is_blocked = activity

@@ -29,9 +29,9 @@ def check_history(calls: Sequence[Call], latest: Call) -> None:
     if search([_operation(call) for call in calls], _STORE).verdict != "invalid":
         return
     text = _describe(latest)
-    earlier = [call for call in calls if _conflicts(call, latest, calls)]
-    if earlier:
-        newest = max(earlier, key=lambda call: call.returned or 0)
+    conflicting = [call for call in calls if _conflicts(call, latest, calls)]
+    if conflicting:
+        newest = max(conflicting, key=lambda call: call.returned or 0)
         text += f", although before this call began, {_describe(newest, 'got')}"
     else:
         text += ", which no order of the calls explains"
@@ -39,7 +39,11 @@ def check_history(calls: Sequence[Call], latest: Call) -> None:
 
 
 def _conflicts(earlier: Call, latest: Call, calls: Sequence[Call]) -> bool:
-    """Return whether ``latest`` lacks a value that ``earlier`` had returned, and no put explains that."""
+    """Return whether ``latest`` lacks a value that ``earlier`` had returned, and no put explains that.
+
+    This only selects the call that the error message names. An append extends a value, so a later result must
+    start with an earlier one unless a put has replaced it.
+    """
     if earlier.returned is None or earlier.returned > latest.invoked or latest.request.operation == "put":
         return False
     old = earlier.result or ""

@@ -105,17 +105,18 @@ def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult)
     """
     if failure.rule == "endless loop":  # every attempt would take a second
         return failure
-    end = time.process_time() + _SHRINK_SECONDS
+    cpu_deadline = time.process_time() + _SHRINK_SECONDS
     settings = failure.schedule.settings
     defaults = replace(_DEFAULT_SETTINGS, voters=settings.voters, snapshot_every=settings.snapshot_every)
     with _runner(part, server_class) as runner:
 
         def run(schedule: Schedule) -> SearchResult:
-            if time.process_time() > end:
+            if time.process_time() > cpu_deadline:
                 return replace(failure, rule="")  # out of time: let every further candidate pass
             return runner.run(schedule.settings, FixedChoices(schedule))
 
         min_nodes = settings.nodes if LabAction.RECONFIGURE in part.acts else 3
+        # The shrinker appends each smaller failure, so the best one so far survives Ctrl-C.
         failures = [failure]
         with suppress(KeyboardInterrupt):
             shrink(
@@ -153,6 +154,7 @@ def _runs_of(part: Part, seed: int) -> Iterator[tuple[Settings, Scenario | None]
     if fixed := fixed_scenario_for(part.name, seed):
         script, snapshot_every = fixed
         scenario = Scenario(script, servers=5 if LabAction.RECONFIGURE in part.acts else 3)
+        # A fixed scenario expects a first configuration of 3 servers.
         yield replace(_settings(part, seed, scenario), voters=3, snapshot_every=snapshot_every), scenario
 
 
@@ -210,7 +212,11 @@ class _Runner:
         scenario: Scenario | None = None,
         recorder: LabRecorder | None = None,
     ) -> SearchResult:
-        """Run the fault phase, or ``scenario`` in its place, and then the liveness phase."""
+        """Run the fault phase, or ``scenario`` in its place, and then the liveness phase.
+
+        If the servers have changed a variable that they all share, restore it, and report that instead of the
+        run's own outcome.
+        """
         self._world = world = LabWorld(
             settings, choices, self._server_class, self._part.acts, check_history, recorder
         )
@@ -232,6 +238,7 @@ class _Runner:
             self._shared.restore()
             text = f"a server changed {name}, which all servers share"
             outcome = replace(outcome, valid=False, rule="shared state", text=text)
+        # The student's text may contain lone surrogates, which cannot be written as UTF-8.
         return replace(outcome, text=outcome.text.encode(errors="replace").decode())
 
     def with_line(self, failure: SearchResult) -> SearchResult:

@@ -50,6 +50,7 @@ def run_with_effect(transcript: Transcript, command: str) -> str:
     """
     env = transcript.env
     word, *arguments = command.removeprefix("quietly ").split()
+    # An unknown command is rejected below, when the transcript runs it.
     if word in transcript.commands:
         _check_precondition(env, command, word, arguments)
     before = _state_of(env)
@@ -58,6 +59,7 @@ def run_with_effect(transcript: Transcript, command: str) -> str:
     steps = [record for record in env.records[first:] if isinstance(record, Step)]
     rejections = [rejection.rule for step in steps for rejection in step.effects.rejections]
     has_acted = any(step.effects.send or step.effects.hard_state or step.effects.entries for step in steps)
+    # A request counts as rejected only if no step of the command has sent or persisted anything.
     if word in _REQUESTS and rejections and not has_acted:
         return rejections[0]
     has_served_read = any(step.effects.reads for step in steps)  # a read under a lease changes no state
@@ -71,20 +73,24 @@ def _check_precondition(env: InteractionEnv, command: str, word: str, arguments:
     """Reject a command that would change the state, but not in the way that its name suggests."""
     if not env.peers and word != "cluster":
         raise BadCommand(f"{command!r}: there is no cluster yet; start with `cluster 1 2 3`")
-    named = [env.peers[node] for node in map(env.number, arguments) if node in env.peers]
-    if word == "join" and named:
+    named_peers = [env.peers[node] for node in map(env.number, arguments) if node in env.peers]
+    if word == "join" and named_peers:
         raise BadCommand(f"{command!r}: the member exists; use a new number, or `wipe` to erase its disk")
-    if word == "campaign" and any(peer.state and peer.state.role == Role.LEADER for peer in named):
+    if word == "campaign" and any(peer.state and peer.state.role == Role.LEADER for peer in named_peers):
         raise BadCommand(
             f"{command!r} has no effect: the member is the leader, which has no election timeout; "
             "name another member, or send heartbeats with `tick`"
         )
-    if word in ("disk", "apply", "install") and "hold" in arguments and any(not peer.state for peer in named):
+    if (
+        word in ("disk", "apply", "install")
+        and "hold" in arguments
+        and any(not peer.state for peer in named_peers)
+    ):
         raise BadCommand(f"{command!r} has no effect: the member is down; `restart` it first")
     if word == "change":
         _check_change(env, command, arguments)
-    last = env.records[-1] if env.records else None
-    if word == "cluster" and isinstance(last, Note) and last.kind == "rule":
+    last_record = env.records[-1] if env.records else None
+    if word == "cluster" and isinstance(last_record, Note) and last_record.kind == "rule":
         raise BadCommand(
             f"{command!r} enables all rules again, so the `without` before it has no effect; swap the two"
         )
@@ -123,6 +129,9 @@ def explain_rejection(command: str, rule: str) -> str:
 
 def check_expectation(transcript: Transcript, expectation: str, rejections: Collection[str]) -> None:
     """Check one line of ``expect``, after a stage whose requests were rejected by the rules ``rejections``.
+
+    The line starts with `broken:`, `rejected:` or a member. It holds if each of its other words occurs in the
+    violation, among the rules, or in the member's state, respectively.
 
     Raises:
         BadCommand: The line is malformed, or does not hold.

@@ -33,6 +33,7 @@ def main(names: Sequence[str]) -> None:
     runs = dict(recorded_runs())
     for name in names or rules:
         try:
+            # The search calls ``without`` to disable the rule, and finds a run that is harmful only then.
             seed, events = find_run(rules[name].scope, without, name)
         except LookupError as problem:
             sys.exit(str(problem))

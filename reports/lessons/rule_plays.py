@@ -43,8 +43,9 @@ def rule_play(name: str, *, is_enabled: bool) -> RulePlay:
     rule = next(rule for rule in catalog().rules if rule.name == name)
     recorded = recorded_runs()[name]
     disabled_rule = "" if is_enabled else name
+    # The replay calls ``without`` to disable ``disabled_rule``. With "", all rules stay enabled.
     run = replay(rule.scope, recorded.seed, recorded.events, without, disabled_rule, watch=True)
-    # The rule often prevents the response that was wrong. Only the correct response shows that it helps.
+    # With the rule, the read that had a wrong response often has none. Continue until it gets the right one.
     recovery = run.finish_read() if run.harm is None else range(0)
     play_name = rule.play_name(is_enabled=is_enabled)
     members = tuple((node, run.env.name(node)) for node in run.env.peers)
@@ -121,19 +122,21 @@ def _paragraphs(*texts: dict[str, str]) -> dict[str, str]:
 
 def _stages(rule: Rule, run: Run, view: View, recovery: range, *, is_enabled: bool) -> Iterator[StageView]:
     """Yield the initial state, the events, the steps ``recovery`` that follow them, and the verdict."""
-    initial = run.first - 1
-    last = len(view.steps) - 1
+    initial_step = run.first - 1
+    last_step = len(view.steps) - 1
     introduction = _paragraphs(rule.rule, _localized(_initial_state(rule, run, is_enabled=is_enabled)))
-    yield StageView(chapter=_localized("The rule"), caption=introduction, stops=(initial,), picture=initial)
+    yield StageView(
+        chapter=_localized("The rule"), caption=introduction, stops=(initial_step,), picture=initial_step
+    )
     caption = rule.without
     if is_enabled:
         caption = _localized(
             "The same events happen with the rule, except those that are no longer possible."
         )
     stops = [stop for event, span in run.spans for stop in _stops(event, span, view.steps)]
-    is_last_a_response = view.steps[last].kind == "client"
+    is_last_a_response = view.steps[last_step].kind == "client"
     if is_last_a_response and not recovery:
-        stops.remove(last)  # the stage of the verdict shows it
+        stops.remove(last_step)  # the stage of the verdict shows it
     yield StageView(chapter=_localized("The run"), caption=caption, first=run.first, stops=tuple(stops))
     if recovery:
         yield StageView(
@@ -148,9 +151,9 @@ def _stages(rule: Rule, run: Run, view: View, recovery: range, *, is_enabled: bo
     yield StageView(
         chapter=_localized("Result"),
         caption=_localized(_verdict(rule, run)),
-        first=last,
-        stops=(last,),
-        picture=-1 if is_last_a_response else last,
+        first=last_step,
+        stops=(last_step,),
+        picture=-1 if is_last_a_response else last_step,
     )
 
 

@@ -48,9 +48,11 @@ def play_lesson(lesson: Lesson) -> LessonRun:
     """
     runner = _Runner(lesson.file)
     spans = [runner.play(stage, number) for number, stage in enumerate(lesson.stages, 1)]
+    # This is checked only now, because the expectation that names a violation may be in a later stage.
     if runner.unexpected_violations:
         raise next(iter(runner.unexpected_violations.values()))
     env = runner.transcript.env
+    # A record with the node 0 concerns no member.
     node_ids = sorted({record.node for record in env.records} - {0})
     members = tuple((node, env.name(node)) for node in node_ids)
     header = Header(program="tercet lesson", world=TRANSCRIPT_WORLD, members=members, comment=lesson.name)
@@ -118,6 +120,7 @@ class _Runner:
                 check_expectation(self.transcript, expectation.text, rejected)
             except BadCommand as problem:
                 raise self._error(expectation, str(problem)) from None
+            # The lesson intends this violation, so it is no error.
             if expectation.text.startswith("broken:"):
                 self.unexpected_violations.pop(self.transcript.env.violation, None)
 

@@ -106,7 +106,12 @@ def _syntax_error(error: yaml.MarkedYAMLError, lines: list[str]) -> BadLesson:
 
 
 def _line_with_open_quote(lines: list[str]) -> int | None:
-    """Return the index of a line whose double quote only ends where the next quoted value starts."""
+    """Return the index of a line whose double quote only ends where the next quoted value starts.
+
+    ``lines`` end at the line of a syntax error. If `caption: "text` lacks its closing quote, YAML takes the
+    opening quote of the next quoted value for it, and reports an error only there. None means that the lines
+    do not look like this.
+    """
     quoted = [index for index, line in enumerate(lines) if '"' in line]
     if len(quoted) < 2 or not re.search(r'[-:] "', lines[quoted[-1]]):
         return None
@@ -181,6 +186,7 @@ def numbered_lines(node: yaml.Node, what: str) -> list[tuple[int, str]]:
     assert isinstance(node, yaml.ScalarNode)
     first = node.start_mark.line + 1
     if node.style == "|":
+        # The text starts on the line after the `|`.
         return list(enumerate(lines, first + 1))
     # A block that starts with ">" has its text on the next line, and ends on the line after the text.
     line_breaks = node.end_mark.line - node.start_mark.line

@@ -104,6 +104,7 @@ def _skip_lost_heartbeats(transcript: Transcript, first: int) -> None:
     """Continue while the records from position ``first`` on show nothing but lost heartbeats."""
     for _ in range(_MAX_REPETITIONS):
         records = transcript.env.records[first:]
+        # Among heartbeat traffic, only the loss of a message is a note.
         has_loss = any(isinstance(record, Note) for record in records)
         if not has_loss or not all(map(_is_heartbeat_traffic, records)):
             return
@@ -129,6 +130,7 @@ def _run_branch(trace: Trace, branch: Branch) -> tuple[Trace, int]:
     transcript.run(branch.do[:event_command_count])
     if branch.do == (_CONTINUE,):
         _skip_lost_heartbeats(transcript, first)
+    # A fork finishes pending disk writes and applies anyway, so the event ends before those records.
     event_records = list(env.records)
     while event_records and _is_completion(event_records[-1]):
         event_records.pop()
@@ -153,14 +155,14 @@ def _with_new_members(header: Header, env: InteractionEnv) -> Header:
 def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
     """Handle a what-if request. An invalid command is reported in the reply."""
     try:
-        branch, event_ends = _run_branches(trace, request.turns)
+        branched_trace, event_ends = _run_branches(trace, request.turns)
     except ImpossibleLogs as problem:
         return WhatIfResponse(problem=problem.phrase)
     except BadCommand as problem:
         return WhatIfResponse(problem=str(problem))
-    view = view_of(branch, shared=min((turn.at for turn in request.turns), default=None))
+    view = view_of(branched_trace, shared=min((turn.at for turn in request.turns), default=None))
     return WhatIfResponse(
-        view=view, trace=base64.b64encode(write_trace(branch)).decode(), event_ends=event_ends
+        view=view, trace=base64.b64encode(write_trace(branched_trace)).decode(), event_ends=event_ends
     )
 
 

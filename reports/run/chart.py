@@ -57,6 +57,7 @@ class Window(msgspec.Struct, frozen=True):
         """Return round tick values for the axis, in seconds."""
         span = self.end - self.begin
         sizes = (base * 10.0**power for power in range(-6, 12) for base in (1, 2, 5))
+        # Take the smallest of 1, 2 or 5 times a power of 10 that gives at most ``_TICKS`` intervals.
         interval = next(size for size in sizes if span / size <= _TICKS)
         first = int(self.begin / interval) + (1 if self.begin > 0 else 0)
         return [round(multiple * interval, 6) for multiple in range(first, int(self.end / interval) + 1)]

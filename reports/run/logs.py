@@ -31,18 +31,20 @@ def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | Non
     if not groups:
         return ""
     # One message that a member logs with ever new details must not displace all others.
-    latest = {(group[0].member, group[0].message): group for group in groups}
+    latest_by_message = {(group[0].member, group[0].message): group for group in groups}
 
     def importance(group: list[StoredLogLine]) -> tuple[bool, bool, float]:
         first = group[0]
-        return latest[first.member, first.message] is group, first.level != "info", first.seconds
+        return latest_by_message[first.member, first.message] is group, first.level != "info", first.seconds
 
+    # The most important come last: the latest group of each message, then warnings and errors, then recent
+    # lines.
     ranked = sorted(groups, key=importance)
     html = f'<p class="quiet">From {begin:.3f} to {window.end:.3f} s</p>'
     html += _table(ranked[-_MAX_ROWS:], steps)
-    if others := ranked[:-_MAX_ROWS]:
-        summary = counted(sum(map(len, others)), "other line")
-        html += f"<details><summary>{summary}</summary>{_table(others, steps)}</details>"
+    if folded_groups := ranked[:-_MAX_ROWS]:
+        summary = counted(sum(map(len, folded_groups)), "other line")
+        html += f"<details><summary>{summary}</summary>{_table(folded_groups, steps)}</details>"
     return html
 
 

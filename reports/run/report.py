@@ -82,7 +82,7 @@ def render_report(run: StoredRun, name: str) -> str:
     whole = Window(0.0, max(outcome.virtual_seconds, 0.001) * _PAST_THE_END)
     logs = log_table(run.logs, _zoom_window(story_rows, whole) or whole, steps)
     latencies = latency_plot(_latencies(run.history), _LATENCY_TITLE)
-    lead, others = _reasons([str(violation) for violation in outcome.violations] or [outcome.reason])
+    lead, further_text = _reasons([str(violation) for violation in outcome.violations] or [outcome.reason])
     reasons = (lead, _sentence(known_issue(outcome)))
     parts = {
         "TITLE": escape(headline),
@@ -91,7 +91,7 @@ def render_report(run: StoredRun, name: str) -> str:
         "WHERE": escape(_run_summary(run)),
         "PROMISE": escape(guarantee),
         "REASON": "".join(f"<p>{escape(text)}</p>" for text in reasons if text),
-        "DETAILS": _details(others),
+        "DETAILS": _details(further_text),
         "PANICS": _panics(run),
         "STORY": story_html + player.hypothetical_link,
         "CHARTS": _charts(whole, story_rows, faults, player.members),
@@ -113,7 +113,7 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
     end = max(getattr(event, "end", None) or event.at for event in events)
     whole = Window(0.0, max(end, 0.001) * _PAST_THE_END, explained.clock.unit)
     latencies = _latencies(history) if explained.clock.unit else {}
-    lead, others = _reasons([str(violation) for violation in explained.violations])
+    lead, further_text = _reasons([str(violation) for violation in explained.violations])
     size = f"{counted(len(history), 'operation')} of clients, and {len(history.nemesis)} of the nemesis"
     summary = f"{name} has {size}. Times are given {explained.clock.heading}."
     parts = {
@@ -123,7 +123,7 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
         "WHERE": escape(" ".join([summary, *explained.caveats])),
         "PROMISE": escape(guarantee),
         "REASON": f"<p>{escape(lead)}</p>",
-        "DETAILS": _details(others),
+        "DETAILS": _details(further_text),
         "PANICS": "",
         "STORY": render_stories(explained.story, events, clock=explained.clock),
         "CHARTS": _charts(whole, story_rows, [nemesis], ()),
@@ -238,6 +238,7 @@ def _story_rows(story: Story, labels: Labels, steps: Steps | None) -> list[Row]:
 
 def _charts(whole: Window, story_rows: Sequence[Row], faults: Sequence[Row], members: Sequence[Row]) -> str:
     """Return the chart of the whole run, preceded by one of the marked calls if they are too short in it."""
+    # Faults and the violation are also drawn behind every row.
     bands = [msgspec.structs.replace(bar, step=-1, title="") for row in faults for bar in row.bars]
     for row in story_rows:
         if row.css_class == "wrong":
@@ -251,7 +252,10 @@ def _charts(whole: Window, story_rows: Sequence[Row], faults: Sequence[Row], mem
 
 
 def _zoom_window(story_rows: Sequence[Row], whole: Window) -> Window | None:
-    """Return a window around the marked lines, or None unless they span a small part of the run."""
+    """Return a window around the marked lines, or None unless they span a small part of the run.
+
+    The result is also None if fewer than 2 lines are marked.
+    """
     bars = [row.bars[0] for row in story_rows if row.css_class in ("suspect", "wrong")]
     if len(bars) < 2:
         return None

@@ -58,15 +58,15 @@ def render_test_page(
     all_events = events_of(result)
     story = tell_story(all_events)
     table_events = [event for event in all_events if is_about_programs(event)]
-    drawn = [event for event in table_events if _is_drawn(event)]
+    drawable = [event for event in table_events if _is_drawn(event)]
     # Of a long run, the charts have the lines of the story, and the last events.
-    kept = {id(line.events[0]) for line in story.lines} | set(map(id, drawn[-_BARS_MAX:]))
-    events = [event for event in drawn if id(event) in kept]
+    charted_ids = {id(line.events[0]) for line in story.lines} | set(map(id, drawable[-_BARS_MAX:]))
+    chart_events = [event for event in drawable if id(event) in charted_ids]
     whole = Window(0.0, max(result.seconds, 0.001) * 1.02)
-    charts = [f"<h2>Whole run</h2>{_chart(whole, result, events)}"]
-    for window in _zoom_windows(events, whole):
+    charts = [f"<h2>Whole run</h2>{_chart(whole, result, chart_events)}"]
+    for window in _zoom_windows(chart_events, whole):
         heading = f"<h2>From {window.begin:.3f} to {window.end:.3f} s</h2>"
-        charts.append(heading + _chart(window, result, events))
+        charts.append(heading + _chart(window, result, chart_events))
     source = escape("\n".join(format_source(story)))
     parts = {
         "TITLE": escape(f"{name} fails {format_fault_count(result.timeline)}"),
@@ -109,6 +109,7 @@ def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window
     groups: list[list[TimelineEvent]] = []
     for event in events:
         if event.is_suspect or event.kind == "fault" or _has_warning(event):
+            # A pause of more than 5% of the run, and more than ``_CLOSE_SECONDS``, starts a new group.
             if not groups or event.at - groups[-1][-1].at > max(whole.end / 20, _CLOSE_SECONDS):
                 groups.append([])
             groups[-1].append(event)
@@ -156,7 +157,11 @@ def _io_marks(window: Window, result: SimulationResult, host: str) -> list[Bar]:
 
 
 def _layer(event: TimelineEvent) -> tuple[bool, bool, bool]:
-    """Order the bars of a lane so that long ones do not hide short or important ones."""
+    """Order the bars of a lane so that long ones do not hide short or important ones.
+
+    Later bars cover earlier ones: open-ended bars come first, then ordinary ones, then suspect ones, and
+    losses last.
+    """
     is_open = isinstance(event, CallEvent | CrashEvent) and event.end is None
     return event.kind == "lost", event.is_suspect or _has_warning(event), not is_open
 

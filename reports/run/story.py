@@ -65,8 +65,8 @@ def render_stories(
     anchors = {item: f"{_MAIN_ANCHOR}-{number}" for number, item in enumerate(object_stories, 1)}
     writer = _Writer(labels, anchors, step_of)
     sections = [writer.section(_MAIN_ANCHOR, story, legend)]
-    for item, other in object_stories.items():
-        sections.append(writer.section(anchors[item], other, legend_of(other, Labels(()))))
+    for item, object_story in object_stories.items():
+        sections.append(writer.section(anchors[item], object_story, legend_of(object_story, Labels(()))))
     return f'<div class="stories">{"".join(sections)}</div>'
 
 
@@ -80,13 +80,14 @@ def _object_stories(story: Story, events: Sequence[TimelineEvent]) -> dict[Objec
     while waiting and len(stories) < _OBJECT_STORIES_MAX:
         item = waiting.popleft()
         candidates = index.events_for(item)
+        # This object gets no story, but a later one with fewer events may still fit.
         if len(candidates) > events_left:
             continue
         events_left -= len(candidates)
         stories[item] = tell_story(candidates, [item])
-        new = [other for other in _objects_in(stories[item]) if other not in seen]
-        seen.update(new)
-        waiting += new
+        unseen_objects = [other for other in _objects_in(stories[item]) if other not in seen]
+        seen.update(unseen_objects)
+        waiting += unseen_objects
     return stories
 
 
@@ -227,15 +228,15 @@ class _Writer:
 def _mentions(text: str, spellings: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Yield each position at which a spelling occurs as a whole. The key "a" does not occur in "a/b"."""
     longest_first = tuple(sorted(spellings, key=len, reverse=True))
-    end = 0
+    previous_end = 0
     for word in _WORD_START.finditer(text):
         begin = word.start()
-        if begin < end or not text.startswith(longest_first, begin):
+        if begin < previous_end or not text.startswith(longest_first, begin):
             continue
         for spelling in longest_first:
             if text.startswith(spelling, begin) and not _SAME_WORD.match(text, begin + len(spelling)):
                 yield begin, spelling
-                end = begin + len(spelling)
+                previous_end = begin + len(spelling)
                 break
 
 

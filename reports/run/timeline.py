@@ -52,7 +52,10 @@ class Steps:
         self._visible = visible or [0]
 
     def at(self, time_ns: int) -> int:
-        """Return the last step before ``time_ns`` that changed visible state."""
+        """Return the last step before ``time_ns`` that changed visible state.
+
+        If there is none, return the first such step.
+        """
         position = bisect_left(self._times, time_ns)
         return self._visible[max(0, bisect_left(self._visible, position) - 1)]
 
@@ -75,6 +78,8 @@ class Steps:
             last = bisect_left(self._times, round(end * _NS_PER_SECOND) + _SKEW_NS)
             for position in range(first, last):
                 step = self._view.steps[position]
+                # A member's own event matches any of its steps. A call matches only one that the player
+                # shows.
                 is_shown = step.weight >= STATE_CHANGE or event.kind == "member"
                 if is_shown and step.node >= 0 and self._view.name_at(step) == member:
                     return position

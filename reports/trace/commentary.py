@@ -126,22 +126,25 @@ def kept_entries(step: Step, before: RaftState, after: RaftState) -> Iterator[Ph
     if not isinstance(request, AppendRequest) or step.effects.rejections or step.effects == Effects():
         return
     log = before.log
+    # The step has replaced or appended everything from its first new entry on.
     last_kept = step.effects.entries[0].index - 1 if step.effects.entries else log.last_index
-    known = [
+    known_indexes = [
         entry.index
         for entry in request.entries
         if log.base_index < entry.index <= last_kept and log.term_at(entry.index) == entry.term
     ]
-    if not known or known[-1] - known[0] >= len(known):  # a gap is possible only if a rule is disabled
+    # The indexes can have a gap only if a rule is disabled.
+    if not known_indexes or known_indexes[-1] - known_indexes[0] >= len(known_indexes):
         return
-    yield "already has {0}", range_text(known[0], known[-1])
-    if len(known) == len(request.entries) and known[-1] < after.log.last_index:
-        later = range_text(known[-1] + 1, after.log.last_index)
+    yield "already has {0}", range_text(known_indexes[0], known_indexes[-1])
+    if len(known_indexes) == len(request.entries) and known_indexes[-1] < after.log.last_index:
+        later = range_text(known_indexes[-1] + 1, after.log.last_index)
         yield "keeps {0}, because the request does not conflict with its log", later
 
 
 def waiting_for_disk(before: RaftState, after: RaftState) -> Iterator[Phrase]:
     """Explain why a member with a stalled disk does not apply the entries that it has just committed."""
+    # This is the first entry that is neither on the disk nor already passed to the state machine.
     first = max(after.persisted_index, after.released_index) + 1
     if after.commit_index > before.commit_index and first <= after.commit_index and after.installing is None:
         yield (
@@ -207,6 +210,8 @@ class ClientResponses:
             self._origins.update({(entry.index, entry.term): origin for entry in step.effects.entries})
         waiting = self._responses.setdefault(step.node, [])
         for entry in step.effects.committed:
+            # Respond only for an entry that has come from this member's client, and whose write is still
+            # waiting.
             if self._origins.get((entry.index, entry.term)) == step.node and entry.data in uncommitted_writes:
                 uncommitted_writes.remove(entry.data)
                 label = proposal_label(entry.data)

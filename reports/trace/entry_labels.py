@@ -58,6 +58,7 @@ def proposal_label(data: bytes) -> str:
 
 def _command_label(kind: int, body: bytes) -> str:
     """Return the command and its key, or "" for an unknown command."""
+    # These imports fail in the browser, where ``proposal_label`` catches the error.
     from google.protobuf.message import DecodeError
 
     from tercet.core.auth.commands import unwrap
@@ -92,6 +93,8 @@ def _writes_label(writes: Writes) -> str:
     """Return the fields of user state machines that an entry writes."""
     fields: list[str] = []
     for name, group in writes.groups.items():
+        # See ``net.statemachine.layout``. NAME.FIELD and NAME/... are listed as a whole. The keys of the
+        # group NAME are ordinary fields, and a group that starts with * belongs to no machine.
         if "." in name or "/" in name:
             fields.append(name)
         elif not name.startswith("*"):

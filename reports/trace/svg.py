@@ -196,6 +196,7 @@ class _Diagram:
             x2 = self._x(flight.arrived)
             y2 = receiver_y - 9 * direction
             ending = _arrowhead(x1, y1, x2, y2)
+        # The kind of a reply ends with "+".
         kind = "lost" if is_lost else flight.kind.rstrip("+")
         reply = " reply" if flight.kind.endswith("+") else ""
         self.parts.append(
@@ -226,6 +227,7 @@ class _Diagram:
             self._draw_entries(
                 x, y, last_kept, added, with_label=step.kind in ("proposeconfchange", "applied")
             )
+        # The log was cut without new entries, and has a new base: a snapshot has replaced it.
         elif step.change.get("base") and last_kept is not None:
             self._draw_box(x, y, f"snapshot to {last_kept}", "#0d7f83")
         label = _membership_label(step)
@@ -270,14 +272,14 @@ def _columns(view: View, at: int) -> list[int]:
     for flight in view.flights:
         if not flight.kind.startswith("beat"):
             with_message.update((flight.left, flight.arrived))
-    kept = [
+    notable_steps = [
         index
         for index, step in enumerate(view.steps)
         if step.weight >= STATE_CHANGE or (step.weight >= MESSAGES_ONLY and index in with_message)
     ]
-    focus = bisect_left(kept, at)  # a third of the columns precede it, unless the trace is too short
-    start = max(0, min(focus - _MAX_COLUMNS // 3, len(kept) - _MAX_COLUMNS))
-    return kept[start : start + _MAX_COLUMNS]
+    focus = bisect_left(notable_steps, at)  # a third of the columns precede it, unless the trace is too short
+    start = max(0, min(focus - _MAX_COLUMNS // 3, len(notable_steps) - _MAX_COLUMNS))
+    return notable_steps[start : start + _MAX_COLUMNS]
 
 
 def _roles_by_column(view: View, node: int, columns: list[int]) -> list[tuple[str, int]]:

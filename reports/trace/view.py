@@ -269,7 +269,11 @@ class _ViewBuilder:
         )
 
     def _origin_ns(self) -> int:
-        """Return the time from which the timeline of the test or the campaign counts, in ns."""
+        """Return the time from which the timeline of the test or the campaign counts, in ns.
+
+        That is the time of the note "origin". Without one, it is 0 in a simulation, and otherwise the time of
+        the first step.
+        """
         for step in self.steps:
             if step.kind == "origin":
                 return step.time_ns
@@ -303,6 +307,7 @@ class _ViewBuilder:
         flight = self.flight_indexes.get(delivered_or_lost, -1)
         new_messages = self.messages.sent[first_new:]
         for number, sent in enumerate(new_messages, first_new):
+            # The player cannot draw a message to or from a node that is not in the trace.
             if sent.message.sender in self.nodes and sent.message.to in self.nodes:
                 self.flight_indexes[number] = len(self.flight_indexes)
         match record:
@@ -375,6 +380,8 @@ class _ViewBuilder:
         if not record.node and len(downs) == 1:  # the note names no node, but concerns only one
             node_index = downs[0]
         if now.disabled_rules != before.disabled_rules:
+            # Enable all rules again, and then disable the current ones, so that the replay matches the
+            # recording.
             self.context.close()
             for rule in now.disabled_rules:
                 self.context.enter_context(without(rule))
@@ -426,6 +433,7 @@ class _ViewBuilder:
         node.last_index = facts["base"] + len(entries)
         self.committed = max(self.committed, facts["commit"])
 
+        # Replace the whole displayed log: keep nothing after the base, and add all entries.
         change: dict[str, Any] = {"up": True, **facts, "cut": facts["base"]}
         change["vote"] = self._index_of(facts["vote"])
         change["leader"] = -1
@@ -526,12 +534,13 @@ class _ViewBuilder:
         after = self.nodes[record.node].state
         notable: list[Phrase] = []
         further: list[Phrase] = []
+        # The state is None if the replay has diverged. Only ``notable`` details make the step visible.
         if after is not None:
             notable = self._notable_details(position, record, before, after, step.change)
             further = [*kept_entries(record, before, after), *progress(record, before, after, self.name_of)]
         weight = step.weight
-        has_moved_marks = bool(step.change.keys() & {"applied", "unsynced"})
-        if notable or has_moved_marks or is_awaited_acknowledgment(record, after or before):
+        changes_applied_or_unsynced = bool(step.change.keys() & {"applied", "unsynced"})
+        if notable or changes_applied_or_unsynced or is_awaited_acknowledgment(record, after or before):
             weight = max(weight, STATE_CHANGE)
         title = step.title if weight == QUIET else self._transcript_title(record, step.title)
         return replace(step, weight=weight, title=title, details=(*step.details, *notable, *further))
@@ -600,11 +609,11 @@ class _ViewBuilder:
         ``term`` is the node's term after the step.
         """
         details = []
-        rules: list[tuple[Phrase, str]] = []
+        explanations: list[tuple[Phrase, str]] = []
         for rejection in record.effects.rejections:
             if rejection.rule == "message/late-reply" and term > node.last_facts["term"]:
                 # The request is no longer pending only because this response has made the node a follower.
-                rules.append(("A member that sees a higher term adopts it as a follower.", "Raft 5.1"))
+                explanations.append(("A member that sees a higher term adopts it as a follower.", "Raft 5.1"))
                 continue
             reason = None
             if node.state is not None:
@@ -613,8 +622,8 @@ class _ViewBuilder:
                 details.append(reason)
             # The core's own detail is a terse note for developers.
             detail = rejection.detail if reason is None and not self.is_transcript else ""
-            rules.append(rejection_text(Rejection(rejection.rule, detail), self.name_of))
-        return details, rules
+            explanations.append(rejection_text(Rejection(rejection.rule, detail), self.name_of))
+        return details, explanations
 
     def _view_of_raising_step(self, position: int, record: Step, before: Conditions, flight: int) -> StepView:
         """Return the view of a step in which the core has raised an exception, as its node's crash."""
@@ -656,6 +665,7 @@ class _ViewBuilder:
         if mismatch is not None:
             self.mismatch_count += 1
             return f"{mismatch.what}: {mismatch.text}"
+        # The replay skips a step of a node without a state, so that step does not count as replayed.
         if has_state and isinstance(record, Step):
             self.replayed_count += 1
         return ""
