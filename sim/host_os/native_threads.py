@@ -90,9 +90,10 @@ class _Thread:
         except OSError:  # it has ended
             self.state = _State.IDLE
             return
+        # Linux shows the stack pointer, which ``library`` needs, only while the thread is blocked.
         if fields != ["running"]:
             self._stack_pointer = int(fields[-2], 16)
-        if self.state is _State.IDLE:
+        if self.state is _State.IDLE:  # its next job gets the full wait again
             self.waited[_State.WORKING] = 0.0
 
     @property
@@ -144,6 +145,8 @@ class NativeThreads:
 
     def before_advance(self, next_time_ns: int) -> None:
         """Let the native threads finish their work before the engine advances to this virtual time."""
+        # A look reads /proc, so skip it if no simulated thread has run since the previous one. A Trio task
+        # can start a native thread too, so skip it only until ``_next_look_ns``.
         if self._table.turns == self._turns_at_last_look and next_time_ns < self._next_look_ns:
             return
         self._turns_at_last_look = self._table.turns
@@ -152,6 +155,7 @@ class NativeThreads:
         self._check_releases()
 
     def _check_releases(self) -> None:
+        """Fail the run if a simulated thread sleeps on a lock or queue that a native one has made ready."""
         while self._releases:
             subject, call = self._releases.popleft()
             if self.has_lost_wakeup(subject):
@@ -181,17 +185,20 @@ class NativeThreads:
         return awaited
 
     def _must_report(self, thread: _Thread) -> bool:
+        """Return whether the clock has overtaken a thread that this run has started."""
         return thread.is_overtaken and thread.native_id not in self._older_native_ids
 
     def check_at_time_limit(self) -> None:
         """Fail the run with ``Escape`` if an overtaken thread may be why it has reached its time limit."""
         with harness():
-            # Wait once more. A thread that then tries to wake the program is known to be the cause.
+            # Reduce the time that each overtaken thread has used up, so that the clock waits for it once
+            # more. A thread that then tries to wake the program is known to be the cause.
             for thread in filter(self._must_report, _look_at_threads()):
                 thread.waited[thread.state] -= WAIT_SECONDS_MAX[_State.WORKING]
         self.wait_until_idle()
         self._check_releases()
         with harness():
+            # A thread in a timed wait is not blamed, because the idle threads of many pools wait like that.
             overtaken = filter(self._must_report, _look_at_threads())
             libraries = {thread.library() for thread in overtaken if thread.state is _State.WORKING}
         for library in sorted(libraries):
@@ -265,6 +272,7 @@ def _native_ids() -> set[int]:
 def _look_at_threads() -> list[_Thread]:
     """Return the native threads that any run has started, with their current states."""
     native_ids = _native_ids()
+    # Leave out the threads that Python has started, and then bring ``_threads`` up to date.
     for thread in list(vars(threading)["_active"].values()):
         if _is_python_thread(thread):
             native_ids.discard(thread.native_id)
@@ -272,6 +280,8 @@ def _look_at_threads() -> list[_Thread]:
         del _threads[native_id]
     for native_id in native_ids - _threads.keys():
         with suppress(OSError):  # it has ended
+            # A thread that a run has started has inherited the barrier's filter, which the main thread of the
+            # real process lacks.
             is_behind_barrier = _filter_count(f"/proc/self/task/{native_id}") > _filter_count("/proc/self")
             _threads[native_id] = _Thread(native_id) if is_behind_barrier else None
     threads = [thread for thread in _threads.values() if thread is not None]
@@ -288,9 +298,11 @@ def _filter_count(directory: str) -> int:
 
 def _state_of(fields: list[str]) -> _State:
     """Interpret the file "syscall" of a thread: the call's number, its arguments, and two addresses."""
+    # "-1" means that the thread is blocked outside a system call, as by a page fault.
     is_in_system_call = fields[0] not in ("running", "-1")
     if not is_in_system_call or int(fields[0]) in _SLEEP_CALLS:
         return _State.WORKING
+    # A futex wait whose timeout is a null pointer ends only when another thread wakes it.
     if int(fields[0]) == _FUTEX_CALL and int(fields[1 + _FUTEX_TIMEOUT_POSITION], 16) == 0:
         return _State.IDLE
     # Even without a timeout, a call such as ``epoll_wait`` or ``read`` can wait for a timer.
@@ -298,14 +310,17 @@ def _state_of(fields: list[str]) -> _State:
 
 
 def _innermost_library(stack_pointer: int) -> str | None:
-    """Return the file name of the first library to whose code a word on a thread's stack points, or None."""
+    """Return the file name of the first library to whose code a word on a thread's stack points, or None.
+
+    This approximates a backtrace: a word that points to code is usually a return address.
+    """
     code_ranges = []
     for start, end, file_name in _CODE_MAPPING.findall(_read_text("/proc/self/maps")):
         name = original_library_names.get(file_name, file_name)
         if not _RUNTIME_FILES.match(name):
             code_ranges.append((range(int(start, 16), int(end, 16)), name))
     with _opened("/proc/self/mem") as memory:
-        lseek(memory, stack_pointer & ~7, os.SEEK_SET)
+        lseek(memory, stack_pointer & ~7, os.SEEK_SET)  # aligned to a word of 8 bytes
         stack = read(memory, _STACK_BYTES_MAX)
     for (word,) in struct.iter_unpack("P", stack):
         for addresses, name in code_ranges:

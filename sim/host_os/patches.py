@@ -153,6 +153,7 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
         replacement = _replacement_for_some_calls(original, stand_in.stand_in, stand_in.applies)
     else:
         replacement = _replacement_for_all_calls(original, stand_in)
+    # This replacement runs inside each import, so Python must treat its frames like those of importlib.
     if original is _real_load_module:
         part_of_importlib(replacement)
     update_wrapper(replacement, original, updated=())  # copies the name and docstring, but no ``__dict__``
@@ -329,6 +330,10 @@ class _Patches:
     def _resolve_name(self, package: str, qualified_name: str) -> None:
         """Look up the target of a name such as "os.stat", and add it to the attributes that runs replace.
 
+        The name leaves ``_unresolved`` for good, even if its target does not exist. The one exception is a
+        function that the test has mocked: that name is put back, so that a later call finds the real
+        function.
+
         Args:
             package: The first component of ``qualified_name``.
         """
@@ -485,16 +490,16 @@ def _without_uvloop() -> Iterator[None]:
     uvloop does its I/O in C code, which cannot be simulated.
     """
     modules: dict[str, Any] = sys.modules
-    imported = modules.get("uvloop", _ABSENT)
+    previous_entry = modules.get("uvloop", _ABSENT)
     # Python raises ``ImportError`` for a module whose entry is None.
     modules["uvloop"] = None
     try:
         yield
     finally:
-        if imported is _ABSENT:
+        if previous_entry is _ABSENT:
             modules.pop("uvloop", None)
         else:
-            modules["uvloop"] = imported
+            modules["uvloop"] = previous_entry
 
 
 def prepare() -> None:

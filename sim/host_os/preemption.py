@@ -279,9 +279,9 @@ class Preemptor:
             The name of its host, and its number among the threads that the host has started, from 1.
         """
         host = thread.process.host.name
-        running = self._unfinished_threads.setdefault(host, {})  # an ordered set
-        running[thread] = None
-        has_other_threads = len(running) > 1
+        threads_of_host = self._unfinished_threads.setdefault(host, {})  # an ordered set
+        threads_of_host[thread] = None
+        has_other_threads = len(threads_of_host) > 1
         # If a host's only thread is not a main thread, it works for a Trio task, and races with the tasks.
         is_worker = not thread.is_main
         if has_other_threads or is_worker:
@@ -289,7 +289,7 @@ class Preemptor:
             run_has_preemptions = self._mode != Preempt.NEVER or bool(self._scheduled)
             thread.has_preemption_enabled = run_has_preemptions
             # The oldest thread may have been alone until now. All others are preemptible already.
-            oldest = next(iter(running))
+            oldest = next(iter(threads_of_host))
             oldest.has_preemption_enabled = run_has_preemptions
         number = self._started_thread_counts.get(host, 0) + 1
         self._started_thread_counts[host] = number
@@ -343,7 +343,7 @@ class Preemptor:
             # Python calls the trace function of a frame only while its thread has one too.
             tracer = sys.gettrace()
             is_tracer_of_program = ORIGINS[getattr(tracer, "__module__", "builtins")] == TESTED
-            if not is_tracer_of_program:
+            if not is_tracer_of_program:  # the program's own trace function serves that purpose too
                 sys.settrace(_enable_frame_tracing)
         sys.setprofile(self._profile_function(thread))
 

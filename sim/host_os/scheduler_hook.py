@@ -42,7 +42,7 @@ class Priorities:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._priority: WeakKeyDictionary[trio.lowlevel.Task, float] = WeakKeyDictionary()
-        self._lowest = 0.0
+        self._lowest = 0.0  # no task has a lower priority
 
     def order(self, batch: list[trio.lowlevel.Task]) -> None:
         """Sort the batch in place so that the task to run first is last."""
@@ -50,6 +50,7 @@ class Priorities:
             if task not in self._priority:
                 self._priority[task] = self._rng.random()
         batch.sort(key=self._priority.__getitem__)
+        # A priority change point: the task that runs first now ranks below all others in later batches.
         if batch and self._rng.random() < _CHANGE_RATE:
             self._lowest -= 1.0
             self._priority[batch[-1]] = self._lowest
@@ -67,8 +68,8 @@ class HostScheduler:
         #: Called with the task that was about to run when ``pause-at-step`` paused its host.
         self.on_stop: Callable[[Host, trio.lowlevel.Task], None] | None = None
         self._deferred: dict[Host, list[trio.lowlevel.Task]] = {}
-        self._counted_at = -1
-        self._steps: dict[trio.lowlevel.Task, int] = {}  # at that time
+        self._counted_at = -1  # the virtual time in ns to which ``_steps`` applies
+        self._steps: dict[trio.lowlevel.Task, int] = {}  # how often each task has run at that time
         #: For each task that was charged, when it began to poll and when its latest charge ends, in ns.
         self._polling: WeakKeyDictionary[trio.lowlevel.Task, tuple[int, int]] = WeakKeyDictionary()
         self._charged: list[trio.lowlevel.Task] = []  # their charge has ended
@@ -87,14 +88,18 @@ class HostScheduler:
             shuffle(batch)
         else:
             self._priorities.order(batch)
-        passed = [task for task in reversed(batch) if self._may_run(task)]
-        batch[:] = reversed(passed)
+        # Test the tasks in the order in which they will run, because ``_may_run`` counts the steps of each
+        # host and can pause it.
+        runnable = [task for task in reversed(batch) if self._may_run(task)]
+        batch[:] = reversed(runnable)
 
     @property
     def ready(self) -> bool:
+        """Whether a task that was put aside may continue now."""
         return bool(self._charged) or (bool(self._deferred) and bool(self._resumed()))
 
     def _resumed(self) -> list[Host]:
+        """Return the hosts whose deferred tasks may continue, because the host has resumed or is dead."""
         return [host for host in self._deferred if not (host.paused and host.process and host.process.alive)]
 
     def _may_run(self, task: trio.lowlevel.Task) -> bool:
@@ -103,12 +108,14 @@ class HostScheduler:
         This also fires ``pause-at-step``, and makes the task of a killed process raise ``ProcessDied``.
         """
         process = task.context.get(CURRENT_PROCESS)
-        if process is None:
+        if process is None:  # a task of the simulator, which no fault affects
             return True
         host = process.host
         if not process.alive:
+            # The task has to run in order to unwind, even if its host is paused.
             throw_into(task, ProcessDied(host.name))
             return True
+        # ``is_due`` counts this step. For a step, the armed fault pauses the host instead of crashing it.
         if not host.paused and host.is_due("step"):
             host.crash_at("step")
             if self.on_stop is not None:
@@ -116,6 +123,8 @@ class HostScheduler:
         if host.paused:
             self._deferred.setdefault(host, []).append(task)
             return False
+        # Computing takes no virtual time, so a task that polls would stop the clock. Count each task's steps
+        # at the current time, and charge it after each ``_FREE_STEPS`` of them.
         if host.engine.now != self._counted_at:
             self._counted_at = host.engine.now
             self._steps.clear()
@@ -127,13 +136,18 @@ class HostScheduler:
         return not is_charged
 
     def _charge(self, task: trio.lowlevel.Task, engine: Engine) -> bool:
-        """Delay a task that keeps running at one instant, if it runs a user's code. Return whether so."""
+        """Put a polling task aside for some virtual time, and return True.
+
+        Return False, and do nothing, if the task is not running code under test.
+        """
         modules = (frame.f_globals.get("__name__") for frame, _ in task.iter_await_frames())
         if not any(ORIGINS[module] == TESTED for module in modules):
             return False
-        since, until = self._polling.get(task, (0, -1))
-        since = since if until == engine.now else engine.now
-        until = engine.now + seconds_to_ns(polling_sleep_seconds(engine.now - since))
-        self._polling[task] = since, until
-        engine.at(until, self._charged.append, task)
+        polling_since, charge_ends_at = self._polling.get(task, (0, -1))
+        # If no time has passed since its last charge ended, the task is still in the same polling loop, and
+        # the charge grows with the age of that loop. Otherwise a new loop begins now.
+        polling_since = polling_since if charge_ends_at == engine.now else engine.now
+        charge_ends_at = engine.now + seconds_to_ns(polling_sleep_seconds(engine.now - polling_since))
+        self._polling[task] = polling_since, charge_ends_at
+        engine.at(charge_ends_at, self._charged.append, task)
         return True

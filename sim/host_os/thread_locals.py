@@ -41,6 +41,7 @@ def freeing_thread_locals() -> Iterator[None]:
 
 def _releases_by_instance() -> dict[object, Callable[[], object]]:
     """For each instance that the calling thread has used, return a function that frees its values there."""
+    # A new instance reveals the design of this Python: only in the newer one does it refer to a set.
     probe = threading.local()
     for watchers in gc.get_referents(probe):
         if type(watchers) is set:

@@ -49,7 +49,9 @@ class Registries:
 
     def remove(self) -> list[RegistryEntry]:
         """Remove the registries of the running process from the interpreter, and return them."""
-        if list(map(len, _NAMESPACES)) == self._plain_lengths:  # this saves most searches
+        # A shortcut that saves most searches: a process that had no registry when it got its turn is taken to
+        # have none now, unless a dictionary has changed its length.
+        if list(map(len, _NAMESPACES)) == self._plain_lengths:
             return []
         entries = []
         for namespace in _NAMESPACES:

@@ -63,6 +63,7 @@ def start_child(
     # A run that starts processes must take place in a fork of the test's real process. If this one does not,
     # the test runner raises here, and repeats the run in a fork.
     kernel.on_command()
+    # The parent may have patched the standard library since its last import. The child must not see that.
     current_commands().hide_patches_of_caller()
 
     # A parent that is a function, and not a command, has no standard streams to pass on.

@@ -209,7 +209,7 @@ def find_target(command: Command) -> Target:
         return _parse_python_arguments(arguments, command.environment)
     path = _find_program(program, command)
     header = read_own_file(os.path.normpath(path))
-    if header is None:
+    if header is None:  # the host has not written this file itself
         with harness(), open(path, "rb") as file:  # programs are installed on the real disk
             header = file.read(_HEADER_BYTES)
     if not _is_python_script(header):
@@ -269,6 +269,7 @@ def _find_program(program: str, command: Command) -> str:
 def _parse_python_arguments(arguments: Sequence[str], environment: Mapping[str, str]) -> Target:
     """Return the code that the ``python`` program would run with these arguments. See ``find_target``."""
     options, words = parse_options(arguments, environment)
+    # With -V, Python prints its version and runs nothing else.
     if "V" in options.letters:
         words = ["-c", _VERSION_CODE]
     if not words:
@@ -276,5 +277,5 @@ def _parse_python_arguments(arguments: Sequence[str], environment: Mapping[str, 
     kinds = {"-m": TargetKind.MODULE, "-c": TargetKind.CODE, "-": TargetKind.STANDARD_INPUT}
     kind = kinds.get(words[0], TargetKind.SCRIPT)
     if kind in (TargetKind.MODULE, TargetKind.CODE):
-        del words[0]
+        del words[0]  # the option itself; its value, the module or the code, follows it
     return Target(kind, words[0], tuple(words[1:]), options, tuple(arguments))

@@ -72,11 +72,13 @@ def read_link_info(path: str) -> LinkInfo:
         offsets = [value for tag, value in entries if tag == wanted_tag]
         return [os.fsdecode(strings[offset : strings.index(0, offset)]) for offset in offsets]
 
+    # The linker ignores RPATH if there is a RUNPATH. $ORIGIN stands for the library's own directory.
     search_path = []
     for entry in ":".join(texts(_DT_RUNPATH) or texts(_DT_RPATH)).split(":"):
         origin = _ORIGIN.match(entry)
         if origin is not None:
             search_path.append(os.path.normpath(os.path.dirname(path) + entry[origin.end() :]))
+    # A library without thread-local variables of its own needs no space for them, even if it has the flag.
     has_tls = any(section.flags & _SHF_TLS for section in sections)
     return LinkInfo(
         soname=next(iter(texts(_DT_SONAME)), None),

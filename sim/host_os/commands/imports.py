@@ -218,6 +218,9 @@ class Importer:
 
         Each command imports its modules anew, so a cache answers its searches of the real directories. The
         test's own imports use the original function.
+
+        A command also finds the modules that its host has written to the simulated disk. In the same
+        directory, such a module hides a real one.
         """
         if not self._switcher.is_in_command:
             return _real_find_spec(name, path, target)
@@ -234,8 +237,10 @@ class Importer:
 
     def _find_real_spec(self, name: str, directories: list[str]) -> ModuleSpec | None:
         """Search these absolute directories of the real disk for a module."""
+        # The cache has the results of the usual hooks. A program can put its own hook first, as a type
+        # checker does to change modules while it loads them, and then the cache does not apply.
         has_own_hook = sys.path_hooks[: len(self._usual_path_hooks)] != self._usual_path_hooks
-        if has_own_hook:  # as a type checker does, which changes modules while it loads them
+        if has_own_hook:
             with harness():
                 return _real_find_spec(name, directories)
         return self._cache.find_spec(name, directories)
@@ -287,8 +292,8 @@ class Importer:
         package, _, _ = spec.name.partition(".")
         try:
             with self._choosing_libraries() as libraries:
-                library = libraries.copy_of_extension(path)
-            spec_of_copy.origin = self._load(library, f"import {spec.name}", package)
+                library_copy = libraries.copy_of_extension(path)
+            spec_of_copy.origin = self._load(library_copy, f"import {spec.name}", package)
         except OSError as error:
             raise ImportError(str(error), name=spec.name, path=spec.origin) from None
         with _advising_to_share_on_error(spec.name):
@@ -307,23 +312,26 @@ class Importer:
 
     def _open_library(self, name: Any, mode: int = ctypes.DEFAULT_MODE) -> Any:
         """Stand in for the ``dlopen`` of ``ctypes``. A command gets its own copy of a bundled library."""
-        if not self._switcher.is_in_command or not name:
+        if not self._switcher.is_in_command or not name:  # no name selects the real process's own program
             return _real_dlopen(name, mode)
         path_or_name = os.fsdecode(name)
-        if "/" in path_or_name:
+        if "/" in path_or_name:  # otherwise the linker searches for the name
             path_or_name = _absolute_path(path_or_name)
         if mode & _PROCESS_WIDE_FLAGS:
             return _real_dlopen(path_or_name, mode)
         with self._choosing_libraries() as libraries:
-            library = libraries.copy_of_library(path_or_name)
+            library_copy = libraries.copy_of_library(path_or_name)
             package = libraries.package_of(path_or_name)
-        if library is not None:
-            path_or_name = self._load(library, f"ctypes.CDLL({path_or_name!r})", package)
+        if library_copy is not None:  # otherwise all processes share the original
+            path_or_name = self._load(library_copy, f"ctypes.CDLL({path_or_name!r})", package)
         return _real_dlopen(path_or_name, mode)
 
     @contextmanager
     def _choosing_libraries(self) -> Iterator[ProcessLibraries]:
-        """Provide the libraries of the running command. The body uses the real disk."""
+        """Provide the libraries of the running command. The body uses the real disk.
+
+        Afterward, add the bundled libraries that could not be copied to the run's untested assumptions.
+        """
         interpreter = self._switcher.active
         if interpreter not in self._libraries_by_interpreter:
             libraries = ProcessLibraries(self._cache.libraries, self._switcher.shared)

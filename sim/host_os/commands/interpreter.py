@@ -151,6 +151,7 @@ class Switcher(trio.abc.Instrument):
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
         _hide_shared_process_pool(interpreter)
+        # A fresh Python lacks this attribute. As an override, it stays private if the command sets it.
         interpreter.overrides[Attribute(sys, "tracebacklimit")] = MISSING
         # The backport ``importlib_metadata`` deletes this method, and adds a finder to its own process only.
         find_distributions = staticmethod(MetadataPathFinder.find_distributions)

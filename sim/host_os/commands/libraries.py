@@ -79,17 +79,19 @@ class LibraryLoader:
         if copy in self._paths:
             return self._paths[copy]
         mode = sys.getdlopenflags()
-        # The original loads the shared libraries that only it can find, by a path relative to its location.
+        # Load the original first. That also loads the libraries which it needs and which are not copied. The
+        # copy is in another directory, so it could not find them through a relative search path.
         ctypes.CDLL(copy.file, mode)
         # ``tempfile`` takes its names from the run's seeded generator. Taking one only for a copy that is not
         # loaded yet would change the names that programs get later.
         directory = os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}")
-        paths = dict(self._paths)
+        paths = dict(self._paths)  # a failure must leave ``_paths`` unchanged
         try:
             os.mkdir(directory, 0o700)
             _write_with_dependencies(copy, directory, paths)
             ctypes.CDLL(paths[copy], mode)
-            # The linker has found the others under paths such as "numpy/../numpy.libs". Let it learn ours.
+            # The linker knows the dependencies under paths such as "numpy/../numpy.libs". Open each under its
+            # entry in ``paths`` too, so that this path still works once the file is deleted.
             for dependency in paths.keys() - self._paths.keys():
                 ctypes.CDLL(paths[dependency], mode)
         except OSError as error:
@@ -111,7 +113,7 @@ def _write_with_dependencies(copy: LibraryCopy, directory: str, paths: dict[Libr
     for dependency in copy.needed:
         _write_with_dependencies(dependency, directory, paths)
     parent, file_name = os.path.split(copy.file)
-    if copy.name is not None:
+    if copy.name is not None:  # other libraries request it by name, so the file is named by its alias
         file_name = next(_alias_prefixes) + copy.name[_ALIAS_PREFIX_LENGTH:]
     paths[copy] = os.path.join(directory + parent, file_name)
     original_library_names[file_name] = os.path.basename(copy.file)
@@ -169,6 +171,8 @@ class ProcessLibraries:
             dependents: The chain of libraries that has led to this one, innermost first, each with its file.
         """
         copy = self._by_file.get(os.path.realpath(file))
+        # An alias replaces only the name that the copy has. So a library that needs the same file under
+        # another name cannot be linked to this copy, and gets a further one.
         if copy is not None and name in (None, copy.name):
             return copy
         info = read_link_info(file)
@@ -183,7 +187,11 @@ class ProcessLibraries:
         return copy
 
     def _copies_needed_by(self, chain: tuple[tuple[str, LinkInfo], ...]) -> Iterator[LibraryCopy]:
-        """Yield the copies of the bundled libraries that the first library of ``chain`` needs."""
+        """Yield the copies of the bundled libraries that the first library of ``chain`` needs.
+
+        A needed library is omitted if it cannot have an alias, is not on a relative search path, is already
+        in ``chain``, or must not be copied. The process then uses the original.
+        """
         _, info = chain[0]
         for name in filter(_can_have_alias, info.needed):
             if name in self._by_name:
@@ -211,7 +219,7 @@ class ProcessLibraries:
         The result is "" for a file that is directly in a directory of ``sys.path``.
         """
         directory = os.path.join(os.path.realpath(os.path.dirname(file)), "")
-        if _STANDARD_EXTENSIONS_DIRECTORY in directory:
+        if _STANDARD_EXTENSIONS_DIRECTORY in directory:  # it is on ``sys.path``, but belongs to Python
             return None
         roots = [os.path.join(os.path.realpath(entry), "") for entry in self.python_path]
         # An entry such as the working directory "/" also contains the libraries of the system.
@@ -219,11 +227,13 @@ class ProcessLibraries:
         roots = [root for root in roots if directory.startswith(root) and not installation.startswith(root)]
         if not roots:
             return None
+        # Entries of the path can be nested. The package is the first directory below the innermost one.
         top_directory, _, _ = directory.removeprefix(max(roots, key=len)).partition("/")
         return top_directory.removesuffix(".libs")  # auditwheel puts the libraries of numpy in "numpy.libs"
 
 
 def _can_have_alias(name: str) -> bool:
+    """Return whether a library's name is a plain file name whose start an alias can overwrite."""
     return "/" not in name and name.isascii() and len(name) >= _ALIAS_PREFIX_LENGTH
 
 

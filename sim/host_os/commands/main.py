@@ -143,9 +143,10 @@ def _standard_names_in(directory: str) -> list[str]:
         name = entry.removesuffix(".py")
         if name not in sys.stdlib_module_names or name in _IMPORTED_AT_STARTUP:
             continue
+        # Python finds built-in and frozen modules before it searches any directory.
         is_in_interpreter = name in sys.builtin_module_names or _imp.is_frozen(name)
-        is_module = name != entry or os.path.exists(os.path.join(directory, entry, "__init__.py"))
-        if is_module and not is_in_interpreter:
+        is_module_or_package = name != entry or os.path.exists(os.path.join(directory, entry, "__init__.py"))
+        if is_module_or_package and not is_in_interpreter:
             names.append(name)
     return names
 
@@ -183,7 +184,10 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
 def _start_python(
     command: Command, target: Target, open_streams: Callable[[], tuple[int, int, int]]
 ) -> str | bytes | None:
-    """Do all that precedes the main module, and return the result of ``_read_source``."""
+    """Do all that precedes the main module, and return that module's code.
+
+    The result is None if the module must be imported instead, as for ``-m``, a directory or an archive.
+    """
     kernel = current_kernel()
     path_of_test = list(sys.path)  # the command finds the same packages as the test
     # Keep the system calls below out of a failure report. They are not the program's own.
@@ -206,8 +210,10 @@ def _start_python(
     is_application_archive = target.kind is TargetKind.SCRIPT and source is None
     if is_application_archive:
         sys.path.insert(0, os.path.abspath(target.source))
-    elif "P" not in target.options.letters:
+    elif "P" not in target.options.letters:  # -P keeps this entry off the path
         sys.path.insert(0, first_entry)
+    # As in a real Python, a module in one of the command's own directories hides a standard module of the
+    # same name. The entry "" stands for the working directory.
     own_entries = [entry for entry in sys.path if entry not in path_of_test or entry == first_entry]
     current_commands().prefer_to_standard_library([entry or command.directory for entry in own_entries])
     current_commands().hide_patches_of_caller()  # the main module is not imported, but can patch too
@@ -279,13 +285,13 @@ def print_exit_message(request: SystemExit) -> None:
 
 def print_uncaught_error(error: BaseException) -> None:
     """Pass the error that has ended the calling command's main module to ``sys.excepthook``."""
-    # The traceback starts in the code that has started the program.
+    # Skip the outermost frames, which are Tercet's and have only started the program.
     whole_traceback = error.__traceback__
-    entry = whole_traceback
-    while entry is not None and is_tercet(entry.tb_frame.f_globals.get("__name__")):
-        entry = entry.tb_next
+    program_traceback = whole_traceback
+    while program_traceback is not None and is_tercet(program_traceback.tb_frame.f_globals.get("__name__")):
+        program_traceback = program_traceback.tb_next
     # The built-in hook would read the source lines in C, without the simulator.
     hook: Any = traceback.print_exception if sys.excepthook is sys.__excepthook__ else sys.excepthook
     with suppress(Exception):  # standard error can be a broken pipe
-        hook(type(error), error.with_traceback(entry), entry)
-    error.with_traceback(whole_traceback)
+        hook(type(error), error.with_traceback(program_traceback), program_traceback)
+    error.with_traceback(whole_traceback)  # the caller may go on to raise the error in the test

@@ -102,7 +102,7 @@ def _read_arguments(words: list[str], options: Options) -> list[str]:
         for position, letter in enumerate(word[1:], start=1):
             if letter in _LETTERS_WITH_VALUE:
                 value = word[position + 1 :] or _pop_value(letter, words)
-                if letter in "cm":
+                if letter in "cm":  # all later words are arguments of the program
                     return [f"-{letter}", value, *words]
                 _record_value(letter, value, options)
                 break
@@ -134,7 +134,7 @@ def _refuse_option(option: str) -> NoReturn:
 
 
 def _read_variables(environment: Mapping[str, str], options: Options) -> None:
-    """Record the variables for Python in ``options``."""
+    """Record the variables for Python in ``options``. Fail the run for one that cannot be simulated."""
     for name, value in environment.items():
         if not name.startswith("PYTHON") or not value:
             continue

@@ -136,6 +136,7 @@ class Settings:
         return function(*args, **options)
 
     def _set_recursion_limit(self, limit: int, /) -> None:
+        """Stand in for ``sys.setrecursionlimit``. The command reads ``limit`` back, but gets a higher one."""
         if index(limit) < 1:
             raise ValueError("recursion limit must be greater or equal than 1")
         self._switcher.make_private(_RECURSION_LIMIT)
@@ -162,7 +163,7 @@ class Settings:
         if name:
             return _real_set_locale(category, name)
         # The empty name selects the locale of the environment, for which C code would read the real one.
-        if category == locale.LC_ALL:
+        if category == locale.LC_ALL:  # this covers the categories that the loop below omits
             _real_set_locale(category, _locale_of_environment("LC_ALL"))
         for variable in _LOCALE_CATEGORIES:
             if category in (locale.LC_ALL, getattr(locale, variable)):
@@ -184,22 +185,23 @@ class Settings:
         self, signum: int, file: Any = None, all_threads: bool = True, chain: bool = False
     ) -> None:
         """Stand in for ``faulthandler.register``. Only the stack of the main thread is printed."""
-        previous = self._switcher.active.handlers_before_fault_handler
-        previous.setdefault(signum, signal.getsignal(signum))
+        previous_handlers = self._switcher.active.handlers_before_fault_handler
+        # A second call for the same signal must not take the handler of the first for the program's own.
+        previous_handlers.setdefault(signum, signal.getsignal(signum))
 
         def handle(number: int, frame: object) -> None:
             _print_stack(file)
-            if chain and callable(previous[signum]):
-                previous[signum](number, frame)
+            if chain and callable(previous_handlers[signum]):
+                previous_handlers[signum](number, frame)
 
         signal.signal(signum, handle)
 
     def _stop_printing_stack(self, signum: int, /) -> bool:
         """Stand in for ``faulthandler.unregister``."""
-        previous = self._switcher.active.handlers_before_fault_handler
-        if signum not in previous:
+        previous_handlers = self._switcher.active.handlers_before_fault_handler
+        if signum not in previous_handlers:
             return False
-        signal.signal(signum, previous.pop(signum))
+        signal.signal(signum, previous_handlers.pop(signum))
         return True
 
 

@@ -153,7 +153,7 @@ def open_streams(descriptors: tuple[int, int, int], options: Options) -> None:
 def _open_stream(name: str, descriptor: int, encoding: str, errors: str, *, is_unbuffered: bool) -> Any:
     """Return the text file for the standard stream ``name``, such as "stdout"."""
     mode = "r" if name == "stdin" else "w"
-    has_buffer = name == "stdin" or not is_unbuffered
+    has_buffer = name == "stdin" or not is_unbuffered  # -u applies only to the output streams
     binary: Any = open(descriptor, f"{mode}b", -1 if has_buffer else 0, closefd=False)  # noqa: SIM115
     raw = binary.raw if has_buffer else binary
     raw.name = f"<{name}>"
@@ -182,7 +182,7 @@ def module_search_path(options: Options, path_of_test: Sequence[str]) -> list[st
         own_entries = list(map(os.path.abspath, options.variables["PYTHONPATH"].split(os.pathsep)))
     # A relative entry would mean something else in the command's working directory.
     inherited = [entry for entry in path_of_test if os.path.isabs(entry)]
-    if "S" in options.letters:
+    if "S" in options.letters:  # without ``site``, only the standard library is on the path
         inherited = [
             entry for entry in inherited if entry.startswith(_STANDARD_LIBRARY) and not is_installed(entry)
         ]
@@ -215,7 +215,11 @@ def import_site(options: Options) -> None:
 
 @cache
 def _startup_hooks(has_user_site: bool) -> list[_StartupHook]:
-    """Return the hooks of the installed packages, in the order in which Python runs them."""
+    """Return the hooks of the installed packages, in the order in which Python runs them.
+
+    These are the import statements in ``.pth`` files and, from Python 3.15, the entry points in ``.start``
+    files.
+    """
     directories = site.getsitepackages()
     if has_user_site:
         directories = [site.getusersitepackages(), *directories]

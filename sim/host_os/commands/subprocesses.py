@@ -242,6 +242,8 @@ def _inheritable_descriptors() -> list[int]:
 def _child_environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
     """Return a child's environment as strings. None stands for the caller's."""
     if variables is None:
+        # A child also sees the calls of ``os.putenv`` and ``os.unsetenv``, which bypass ``os.environ``. The
+        # latter are recorded as None.
         inherited = {**os.environ, **current_kernel().state().changed_variables}
         variables = {name: value for name, value in inherited.items() if value is not None}
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}

@@ -368,7 +368,8 @@ class _File:
             flags: Whether to unlock, to take a shared lock, or to take an exclusive one.
 
         Returns:
-            None for success, or SQLITE_BUSY if a lock of another connection conflicts.
+            None for success, SQLITE_BUSY if a lock of another connection conflicts, or SQLITE_IOERR if the
+            caller may not take locks.
         """
         slots = range(first_slot, first_slot + slot_count)
         if flags & _SHM_UNLOCK:

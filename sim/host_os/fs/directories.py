@@ -309,11 +309,11 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
         if not (old.has_ordinary_name and new.has_ordinary_name):
             raise os_error(errno.EBUSY)
         node = _existing_node(old)
-        replaced = new.find_node()
-        _require_valid_move(old, new, node, replaced)
-        if replaced is node:  # both paths are names of one file, so there is nothing to do
+        replaced_node = new.find_node()
+        _require_valid_move(old, new, node, replaced_node)
+        if replaced_node is node:  # both paths are names of one file, so there is nothing to do
             return
-        _require_permitted_move(file_system, old, new, node, replaced)
+        _require_permitted_move(file_system, old, new, node, replaced_node)
         file_system.make_own_copy(node)  # the real disk does not have the file under its new name
         report_io("write", "rename", f"{old.path} to {new.path}")
     # One atomic change removes the old name and sets the new one.

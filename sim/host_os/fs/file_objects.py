@@ -88,9 +88,8 @@ _real_open = open
 def is_importer(frame: FrameType) -> bool:
     """Return whether ``frame`` is the import system working on its own files, which are on the real disk.
 
-    The functions in ``_BYTECODE_WRITERS`` belong to the import system, but
-    ``py_compile`` and programs call them too. A frame of one of them therefore counts only if the import
-    system has called it.
+    The functions in ``_BYTECODE_WRITERS`` belong to the import system, but ``py_compile`` and programs call
+    them too. A frame of one of them therefore counts only if the import system has called it.
     """
     if not is_import_system(frame.f_globals.get("__name__")):
         return False
@@ -149,6 +148,7 @@ def _call_in_native_thread(state: _FileState, method: str, *args: Any) -> Any:
             data = file.read_outside_simulation(len(view))
             view[: len(data)] = data
         return len(data)
+    # The method is ``read`` or ``readall``. Without a size, it reads to the end of the file.
     size = args[0] if args else None
     if size is None or size < 0:
         size = file.node.contents.size
@@ -571,6 +571,7 @@ def open_file(
     _check_mode_letters(mode)
     is_binary = "b" in mode
     if is_binary and buffering == _LINE_BUFFERED:
+        # Level 3 is the program's line, beyond this function and the replacement of ``open``.
         warnings.warn(_LINE_BUFFERING_WARNING, RuntimeWarning, stacklevel=3)
 
     if not _is_descriptor(file):

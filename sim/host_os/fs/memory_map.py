@@ -195,13 +195,13 @@ class _Mirror:
         whether there were any.
         """
         self.real_file.seek(offset)
-        new = self.real_file.read(size)
-        old = self.inode.read(offset, size)
-        if new == old:
+        mapped_bytes = self.real_file.read(size)
+        file_bytes = self.inode.read(offset, size)
+        if mapped_bytes == file_bytes:
             return False
         for start in range(0, size, SECTOR):
-            sector = new[start : start + SECTOR]
-            if sector != old[start : start + SECTOR]:
+            sector = mapped_bytes[start : start + SECTOR]
+            if sector != file_bytes[start : start + SECTOR]:
                 self._write_to_inode(offset + start, sector)
         return True
 

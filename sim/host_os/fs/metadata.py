@@ -286,6 +286,8 @@ def utime(
                 raise os_error(errno.EPERM)
             require_permission(file_system, node, os.W_OK)
     report_io("write", "utime", node.path)
+    # Timestamps are not among the node's ``Attributes``, so the journal does not record this change, and a
+    # power cut does not undo it.
     node.changed = file_system.now()
     if new_times is None:  # the caller requests the current time
         node.accessed = node.changed
@@ -351,19 +353,19 @@ def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> byte
 def setxattr(path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.setxattr``."""
     name = decode_path(attribute)
-    data = bytes(memoryview(value))
+    new_value = bytes(memoryview(value))
     with filename_in_errors(path):
         file_system, node = _begin_call_on_node(path, dir_fd=None, follow=follow_symlinks)
         _require_xattr_access(file_system, node, name, os.W_OK)
-        values = dict(node.attributes.extended)
-        if len(data) > _XATTR_SIZE_MAX:
+        xattrs = dict(node.attributes.extended)
+        if len(new_value) > _XATTR_SIZE_MAX:
             raise os_error(errno.E2BIG)
-        if flags & _XATTR_CREATE and name in values:
+        if flags & _XATTR_CREATE and name in xattrs:
             raise os_error(errno.EEXIST)
-        if flags & _XATTR_REPLACE and name not in values:
+        if flags & _XATTR_REPLACE and name not in xattrs:
             raise os_error(_NO_ATTRIBUTE)
-    values[name] = data
-    _change_attributes(file_system, node, "setxattr", extended=tuple(values.items()))
+    xattrs[name] = new_value
+    _change_attributes(file_system, node, "setxattr", extended=tuple(xattrs.items()))
 
 
 def removexattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> None:

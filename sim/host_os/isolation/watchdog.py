@@ -180,22 +180,23 @@ class _Watchdog:
             speedup = _SPEEDUP_AFTER_HANG if self.reports else 1
             yield self._interval / speedup
 
-            if monotonic() > self._kernel.stop_at and not self.reports:  # a hang says more
+            # Once a hang has been found, the run must end with that report, and not count as merely stopped.
+            if monotonic() > self._kernel.stop_at and not self.reports:
                 self._stop_run()
 
             own_cpu = thread_time() - own_cpu_at_start  # this thread's polling is not part of the run
-            cpu = process_time() - own_cpu
+            cpu_of_run = process_time() - own_cpu
             progress = self._progress()
-            is_idle = cpu - cpu_at_last_check < _IDLE_CPU_SECONDS_MAX
-            cpu_at_last_check = cpu
+            is_idle = cpu_of_run - cpu_at_last_check < _IDLE_CPU_SECONDS_MAX
+            cpu_at_last_check = cpu_of_run
             # The simulator's own use of the real system may take long, and counts as progress.
             is_simulator_working = not escape_guard.is_active()
             if standstill is None or progress != standstill.progress or is_simulator_working:
-                standstill = _Standstill(progress, cpu)
+                standstill = _Standstill(progress, cpu_of_run)
                 continue
 
             standstill.count_check(is_idle=is_idle, thread=self._kernel.running_thread)
-            problem = standstill.diagnose(cpu, cpu_seconds_max=CPU_SECONDS / speedup)
+            problem = standstill.diagnose(cpu_of_run, cpu_seconds_max=CPU_SECONDS / speedup)
             if problem is not None:
                 self._interrupt(problem)
                 standstill = None
@@ -369,12 +370,12 @@ def _describe_library_call(inner: list[FrameType]) -> str:
     Args:
         inner: The frames that the user code has called, innermost first.
     """
-    # The outermost frame is the function that the user has called. The names of the simulator's replacements
-    # would mean nothing to the user.
+    # Find the outermost frame that is not the simulator's or Trio's, whose names would mean nothing to the
+    # user. Name it only if the user has called it directly.
     for called in reversed(inner):
         module = _module_name(called)
         if not is_simulator_or_trio(module):
-            # The replacements of a future's methods only wrap the real ones.
+            # A future's method counts as called directly too, because its stand-in only wraps it.
             if called is inner[-1] or module == "concurrent.futures._base":
                 return f", in {called.f_code.co_qualname}"
             break

@@ -133,14 +133,14 @@ class Session:
             real_time = time.time()
         for certificate in chain:
             fields = certificate.get_info()
-            begin = ssl.cert_time_to_seconds(fields["notBefore"])
-            end = ssl.cert_time_to_seconds(fields["notAfter"])
-            is_valid = begin <= host_time <= end or begin <= real_time <= end
+            not_before = ssl.cert_time_to_seconds(fields["notBefore"])
+            not_after = ssl.cert_time_to_seconds(fields["notAfter"])
+            is_valid = not_before <= host_time <= not_after or not_before <= real_time <= not_after
             if not is_valid:
                 # The two clocks can disagree about the reason. Use the one at which it was probably created.
-                is_from_program = abs(begin - host_time) < abs(begin - real_time)
+                is_from_program = abs(not_before - host_time) < abs(not_before - real_time)
                 now = host_time if is_from_program else real_time
-                reason = _EXPIRED if end < now else _NOT_YET_VALID
+                reason = _EXPIRED if not_after < now else _NOT_YET_VALID
                 raise _verification_error(reason.code, reason.message)
         self._must_check_dates = False
 

@@ -172,6 +172,7 @@ class TcpTransport(Transport):
         self._connect_error = 0
         if self._endpoint is not None and self._endpoint.error and not self._has_reported_error:
             code = self._endpoint.error
+            # Linux reports a reset that follows the peer's FIN as EPIPE.
             if code == errno.ECONNRESET and self._endpoint.peer_has_finished:
                 code = errno.EPIPE
             self._has_reported_error = True
@@ -260,6 +261,8 @@ class TcpTransport(Transport):
         """Make this socket one end of an established connection."""
         self._endpoint = endpoint
         endpoint.notify(self.changed)
+        # On Linux, a reset overtakes data that was already transmitted only after a packet loss. A program
+        # must not see that in a run without faults.
         endpoint.reset_overtakes_data = False
         endpoint.configure(self._settings)  # the program may have changed them since the handshake began
 

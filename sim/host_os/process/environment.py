@@ -74,14 +74,16 @@ def _time_in_shared_import_ns() -> int | None:
     """Return the time for the top level of a module that all runs share, relative to the start of a run.
 
     Only the first run imports such a module. With its host's time, it would keep values that lie in the
-    future of the next run. Return None for any other caller.
+    future of the next run. So its clock starts ``_IMPORT_LEAD_NS`` before the run, and the result is negative
+    at first. Return None for any other caller.
     """
     module = shared_module_being_imported()
     if module is None or Kernel.current is None:
         return None
     now = Kernel.current.sim.engine.now
-    began = Kernel.current.singleton(_ImportTimes).setdefault(module, now)
-    return now - began - _IMPORT_LEAD_NS  # it advances, because the module may sleep until a deadline
+    first_reading_at = Kernel.current.singleton(_ImportTimes).setdefault(module, now)
+    # The result has to advance, because the module may sleep until a deadline.
+    return now - first_reading_at - _IMPORT_LEAD_NS
 
 
 def wall_ns() -> int:

@@ -94,8 +94,8 @@ def _inherit_settings(child: ProcessState, parent: ProcessState) -> None:
 def descendants_of(program: Process) -> list[Process]:
     """Return the live processes that descend from the first process of a program, oldest first."""
     kernel = current_kernel()
-    others = [process for process in program.host.children if process is not program]
-    return [process for process in others if kernel.state(process).program is program]
+    other_processes = [process for process in program.host.children if process is not program]
+    return [process for process in other_processes if kernel.state(process).program is program]
 
 
 def _close_shared_descriptors(process: Process) -> None:

@@ -546,7 +546,7 @@ class Owners(trio.abc.Instrument):
             self._is_own_collection = False
 
     def has_work_at_exit(self) -> bool:
-        """Return whether ``finalize_at_exit`` may have anything to do for the calling process.
+        """Return whether the calling process has objects for ``finalize_at_exit``, apart from generators.
 
         That is so if the process has created a ``weakref.finalize``, a log handler, an object with a
         destructor, or a buffered file. To find out, this first records the owners of all new objects.
@@ -570,7 +570,7 @@ class Owners(trio.abc.Instrument):
         process = current_process()
         has_work = self.has_work_at_exit()  # this also records the process's newest objects
         runs_command = current_kernel().state().runs_command
-        if not has_work and not runs_command:
+        if not has_work and not runs_command:  # a command may still have generators to close
             return
         owned = self._objects_of(process)
         # An exit handler has called these, unless that handler was registered too late or has failed.
@@ -617,16 +617,22 @@ class Owners(trio.abc.Instrument):
 
 def _containers_first(items: list[Any]) -> list[Any]:
     """Sort objects so that each precedes those that it refers to, as reference counting would free them."""
+    # By the ``id`` of each item, how many of the other items refer to it, directly or indirectly.
     container_counts = dict.fromkeys(map(id, items), 0)
     for item in items:
         for part in _parts_of(item) & container_counts.keys():
             container_counts[part] += 1
-    # An object has more containers than its own container has, because the search finds indirect ones too.
+    # If A refers to B, then A and every container of A are containers of B. So, apart from cycles and the
+    # limit of the search, B has the higher count, and is sorted after A.
     return sorted(items, key=lambda item: container_counts[id(item)])
 
 
 def _parts_of(item: object) -> set[int]:
-    """Return the IDs of the nearest objects that ``item`` refers to, but not through code or a module."""
+    """Return the IDs of the nearest objects that ``item`` refers to, but not through code or a module.
+
+    The search is breadth-first, includes indirect references, and stops once it has found ``_PARTS_MAX``
+    objects. It does not enter classes, modules and functions.
+    """
     seen = {id(item)}
     pending = deque([item])
     while pending and len(seen) < _PARTS_MAX:
@@ -642,7 +648,8 @@ def _close_generators(items: list[Any]) -> None:
     for item in items:
         if type(item) is not GeneratorType or not item.gi_suspended:
             continue
-        # The generator of a module that the command does not have is that of a real thread.
+        # The objects of a real thread count as those of the process that has the turn. So close a generator
+        # only if its code is under test and comes from one of this command's modules.
         namespace = _frame_of(item).f_globals
         name = namespace.get("__name__")
         if ORIGINS[name] == TESTED and getattr(sys.modules.get(name), "__dict__", None) is namespace:

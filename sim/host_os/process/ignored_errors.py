@@ -79,7 +79,11 @@ def _is_failed_assertion(error: BaseException) -> bool:
 
 
 def _kind(process: Process, error: BaseException) -> tuple[Process, type, CodeType | None]:
-    """Return what the errors of a batch have in common: the process, the type and the raising function."""
+    """Return the process, the type and the raising function of an error.
+
+    Errors that agree in these count as those of one batch of futures. A program that has retrieved one of
+    them need not retrieve the others, unless they are failed assertions.
+    """
     raising_code = None
     for frame, _ in walk_tb(error.__traceback__):
         raising_code = frame.f_code
@@ -137,8 +141,8 @@ def report_unretrieved() -> None:
                 _report_for(process, _UNAWAITED_TASK, unretrieved)
     for process, error in kernel.singleton(_FailedFutures).values():
         # ``[future.result() for future in batch]`` raises the first error, and never retrieves the others.
-        is_known = _kind(process, error) in kernel.singleton(_RetrievedErrors)
-        if not is_known or _is_failed_assertion(only_leaf(error)):
+        has_retrieved_similar_error = _kind(process, error) in kernel.singleton(_RetrievedErrors)
+        if not has_retrieved_similar_error or _is_failed_assertion(only_leaf(error)):
             _report_for(process, "a future whose result was never retrieved", error)
 
 
@@ -146,7 +150,7 @@ def _unretrieved_error(future: asyncio.Future[Any]) -> BaseException | None:
     """Return the exception that asyncio would log if the future were freed now, or None."""
     if not future._log_traceback:  # asyncio clears this flag when the error is retrieved
         return None
-    if future.get_loop().get_exception_handler() is not None:
+    if future.get_loop().get_exception_handler() is not None:  # the program handles such errors itself
         return None
     return future._exception
 
@@ -158,6 +162,7 @@ def watch(process: Process, future: asyncio.Future[Any]) -> None:
     watched = current_kernel().singleton(_WatchedFutures)
     if process not in watched:
         watched[process] = WeakKeyDictionary()
+        # The end of the process can free its tasks, so save their failed assertions then.
         process.on_end[_WatchedFutures] = partial(_keep_failed_assertions, process, watched[process])
     watched[process][future] = None
 
@@ -206,7 +211,10 @@ def log_callback_error(*args: Any, **options: Any) -> None:
 
 
 def set_future_exception(future: futures.Future[Any], exception: BaseException | None) -> None:
-    """Stand in for a future's ``set_exception``."""
+    """Stand in for a future's ``set_exception``.
+
+    If the exception would fail the test, keep it for ``report_unretrieved`` until the program retrieves it.
+    """
     # Other errors are not kept, because their tracebacks would keep the program's objects alive.
     if exception is not None:
         with suppress(ProcessDied):  # the caller belongs to no process
@@ -219,6 +227,10 @@ def set_future_exception(future: futures.Future[Any], exception: BaseException |
 
 
 def _observe(future: futures.Future[Any]) -> None:
+    """Record that the program has requested the outcome of a future, or has given the future up.
+
+    Its exception then no longer fails the test. The mark on the future covers one that is set later.
+    """
     vars(future)[_IS_OBSERVED] = True
     kernel = current_kernel()
     failure = kernel.singleton(_FailedFutures).pop(future, None)

@@ -89,7 +89,10 @@ def process_limit(pid: int, kind: int, limits: Iterable[int] | None = None, /) -
 
 
 def _change_limit(call: str, state: ProcessState, kind: int, limits: Iterable[int]) -> None:
-    """Check and store a new soft and hard limit. The errors and their texts are CPython's."""
+    """Check and store a new soft and hard limit. The errors and their texts are CPython's.
+
+    Lowering one of ``_UNENFORCED_LIMITS`` fails the run, with a message that names ``call``.
+    """
     old_soft, old_hard = _limit_of(state, kind)
     values = tuple(limits)
     if len(values) != 2:
@@ -98,8 +101,8 @@ def _change_limit(call: str, state: ProcessState, kind: int, limits: Iterable[in
     if _unsigned(soft) > _unsigned(hard):
         raise ValueError("current limit exceeds maximum limit")
     # Not even root can have an unlimited number of descriptors.
-    may_raise = _is_root() and (kind != RLIMIT_NOFILE or _unsigned(hard) < 1 << 30)
-    if _unsigned(hard) > _unsigned(old_hard) and not may_raise:
+    may_raise_hard_limit = _is_root() and (kind != RLIMIT_NOFILE or _unsigned(hard) < 1 << 30)
+    if _unsigned(hard) > _unsigned(old_hard) and not may_raise_hard_limit:
         raise ValueError("not allowed to raise maximum limit")
     for name in _UNENFORCED_LIMITS:
         if kind == getattr(resource, name) and _unsigned(soft) < _unsigned(old_soft):

@@ -88,7 +88,7 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
 
     # Linux would stop the threads of C code. Here they go on, and could call a callback that has been freed.
     current_kernel().native_threads.wait_until_idle()
-    if state.runs_command:
+    if state.runs_command:  # a function has no standard streams of its own
         _flush_standard_streams()
     state.is_finalizing = True
     is_last_thread = len(state.threads) == 1  # any other thread is a daemon that is still running
@@ -102,7 +102,7 @@ def _flush_standard_streams() -> None:
         try:
             if stream is not None and not getattr(stream, "closed", False):
                 stream.flush()
-        except Exception:
+        except Exception:  # as in CPython, this only changes the exit status
             current_kernel().state().has_lost_output = True
 
 

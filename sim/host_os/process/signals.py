@@ -131,6 +131,9 @@ def set_wakeup_descriptor(fd: int, /, *, warn_on_full_buffer: bool = True) -> in
 def send(process: Process, number: int) -> None:
     """Send a signal to a process. If that ends the process, it is dead when this returns.
 
+    A blocked signal becomes pending. Otherwise the process catches it if it has a Python handler, and
+    discards it if it ignores the signal, explicitly or by default. Any other signal ends the process.
+
     Raises:
         Escape: The signal would stop the process, or end the test's own process.
     """
@@ -209,8 +212,8 @@ def _group_members(caller: Process, group: int) -> list[Process]:
     kernel = current_kernel()
     if group == 0:
         group = kernel.state(caller).group
-    others = [process for process in caller.host.children if process is not caller]
-    members = [process for process in (*others, caller) if kernel.state(process).group == group]
+    other_processes = [process for process in caller.host.children if process is not caller]
+    members = [process for process in (*other_processes, caller) if kernel.state(process).group == group]
     if not members:
         raise os_error(errno.ESRCH)
     return members

@@ -171,6 +171,7 @@ class LockTable:
         is_queue = isinstance(subject, _QUEUE_TYPES)
         if is_queue:
             return not subject.empty()
+        # A release by a native thread does not update ``held``, so also test the real state of a plain lock.
         return subject not in self.held or (type(subject) is _Lock and not subject.locked())
 
     def allow_interruption(self, caller: FrameType, call: str) -> None:
@@ -239,7 +240,7 @@ class LockTable:
             if deadline_ns is not None:
                 seconds_left = (deadline_ns - clock.monotonic_ns()) / 1e9
                 if seconds_left <= 0:
-                    self.kernel.durations.add_wake_up()
+                    self.kernel.durations.add_wake_up()  # a real wait always outlasts its timeout
                     return False
             self._sleep_until_woken(
                 subject, seconds_left, is_with_statement=is_with_statement, is_interruptible=is_interruptible

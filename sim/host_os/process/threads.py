@@ -79,9 +79,10 @@ def start(thread: threading.Thread) -> None:
     def on_exit(result: outcome.Outcome[Any]) -> None:
         # As in ``threading``, ``SystemExit`` ends a thread silently.
         if isinstance(result, outcome.Error) and not isinstance(result.error, SystemExit):
-            kernel.on_thread_error(f"{name} on {host}", result.error)
+            kernel.on_thread_error(f"{thread_name} on {host}", result.error)
 
-    name = _start_host_thread(thread, on_exit=on_exit, main=main_thread()).name
+    # ``on_exit`` reads this name. It cannot run earlier, because the new thread has not had a turn yet.
+    thread_name = _start_host_thread(thread, on_exit=on_exit, main=main_thread()).name
     system_call()  # allows a preemption, so that the new thread can run before ``start`` returns
 
 
@@ -125,8 +126,8 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
         raise RuntimeError("cannot join current thread")
     _require_own_thread(thread)
     kernel = current_kernel()
-    target = kernel.threads.get(id(thread))
-    if target is None:  # it has ended
+    joined_thread = kernel.threads.get(id(thread))
+    if joined_thread is None:  # it has ended
         return
 
     caller = kernel.running_thread  # None for a Trio task
@@ -134,11 +135,11 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
     assert locks is not None
     # Only a join without a timeout can be part of a deadlock.
     if caller is not None and timeout is None and not _has_ended(thread):
-        locks.record_wait_and_check_deadlock(caller, target)
+        locks.record_wait_and_check_deadlock(caller, joined_thread)
     try:
         # As in CPython, a main thread can be joined once its function has returned, although it then still
         # waits for the other threads. So two events can end the wait.
-        wakeup_events = (target.exited, target.state.main_ended)
+        wakeup_events = (joined_thread.exited, joined_thread.state.main_ended)
         block("Thread.join", lambda: _has_ended(thread), timeout, *wakeup_events)
     finally:
         if caller is not None:

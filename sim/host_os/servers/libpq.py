@@ -112,7 +112,8 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
 def _load_trampolines(path: Path) -> None:
     """Load the compiled ``trampolines.c``, and assign one of its trampolines to each redirected function.
 
-    ``_trampolines`` gets the addresses of our callbacks.
+    The library gets the address of each function's Python callback, and ``_trampolines`` gets the address of
+    the trampoline that calls it.
     """
     library = ctypes.CDLL(str(path.absolute()))
     # The library has two arrays of function pointers. The trampoline at each index calls the callback at the

@@ -315,6 +315,7 @@ class RealServer:
             connection.setblocking(False)
             connection.connect(self._socket_path)
             self.connection_count += 1
+            # ``lockstep.c`` returns these two when the server calls ``getsockname`` on a connection.
             self._shared.address = int.from_bytes(_socket.inet_aton(address))
             self._shared.port = self.kind.port
             # A server such as PostgreSQL forks for each connection, and the child will get the next PID. If

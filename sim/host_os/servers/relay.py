@@ -52,9 +52,9 @@ class _Connection:
         """Open the real connection to ``server`` for the client of ``endpoint``."""
         self._endpoint = endpoint
         self._server = server
-        address, _, _ = endpoint.address.rpartition(":")
+        server_ip, _, _ = endpoint.address.rpartition(":")
         with harness():
-            socket, worker = server.connect(address)
+            socket, worker = server.connect(server_ip)
         #: Identifies this connection in an ``OptionChange``.
         self.number = server.connection_count
         #: The real connection to the server.
@@ -208,7 +208,7 @@ class Relay:
         while listener.readable:
             endpoint = listener.accept_now()
             endpoint.notify(waiter)
-            endpoint.reset_overtakes_data = False
+            endpoint.reset_overtakes_data = False  # as on Linux, unless packets are lost
             self._connections.append(_Connection(endpoint, self._server))
             self._apply_socket_options()  # the server has room for only so many unread changes
 
