@@ -78,6 +78,7 @@ class Components:
                 if not _is_followed(kind) or kind in skipped or id(value) in visited:
                     continue
                 visited.add(id(value))
+                # Of a function, follow only the closure, because its globals would lead to whole modules.
                 if isinstance(value, FunctionType):
                     if value.__module__.startswith(_PACKAGE):
                         to_expand += value.__closure__ or ()

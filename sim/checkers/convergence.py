@@ -42,7 +42,10 @@ class ConvergenceChecker:
         self._disk_differences: dict[str, Discrepancy | None] = {}
 
     def violation(self) -> Violation | None:
-        """Return what has not converged yet, or None."""
+        """Return the first respect in which the members have not converged yet, or None.
+
+        Call this repeatedly. A member's disk is compared only at a call at which it has no unsaved state.
+        """
         nodes: dict[str, Node] = {}
         for name in self._cluster.names:
             node = self._cluster.nodes.get(name)
@@ -91,6 +94,7 @@ class ConvergenceChecker:
         try:
             with recovered_copy(self._cluster, name, None) as recovered:
                 difference = _difference({name: node.machine, "its disk": recovered.committer.machine})
+                # The chunks can be compared only while no commit is in progress.
                 if not difference and not committer._busy.locked():
                     return chunk_difference(name, committer, recovered.committer)
                 return difference
@@ -145,5 +149,9 @@ def _difference(machines: dict[str, Machine]) -> Discrepancy | None:
     for location, machine in machines.items():
         key_hash = hash_history(machine.store, machine.store.revision)
         rows[location] = {"the hash of the keys": f"{key_hash:08x}"}
-    text = describe_rows(rows)
-    return Discrepancy(text, (ObjectId.component(Component.COMPACTION), _STORAGE)) if text else None
+    hash_difference = describe_rows(rows)
+    return (
+        Discrepancy(hash_difference, (ObjectId.component(Component.COMPACTION), _STORAGE))
+        if hash_difference
+        else None
+    )

@@ -136,6 +136,7 @@ class Marks:
             self._count("log truncated")
             if before.persisted_index < effects.entries[0].index - 1:
                 self._count("truncated unwritten")
+        # The leader had a valid lease before this step, which commits the first entry of its term.
         if state.commit_index != before.commit_index and leader_lease.valid(before):
             if not read_index.leader_is_ready(before):
                 self._count("lease before commit")

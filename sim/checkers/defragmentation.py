@@ -26,7 +26,7 @@ class DefragmentationChecker:
         self._has_reported = False
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """At each tick of any member, check that a majority is not in a slow copy."""
+        """At each tick of any member, check that at most half of the members are in a slow copy."""
         if type(event) is not Tick or self._has_reported:
             return
         sim = self._cluster.sim

@@ -138,6 +138,7 @@ class DriverChecker:
             yield
 
     def _on_start(self, name: str, state: RaftState) -> None:
+        """Begin to track a member's new process, and check that no call has ended too many processes."""
         self._members[name] = _Incarnation(state, self._node_of(name))
         for (call, _), exits in self._sim.harmful_calls.exits.items():
             if exits > _EXITS_MAX:
@@ -203,7 +204,10 @@ class DriverChecker:
                 self._writes[writes.position] = _CommittedWrites(writes.previous, entry.term, entry.index)
 
     def _check_rejection(self, pending: PendingProposals, sequence: int, error: Rejected) -> None:
-        """Check that a proposal that fails with a definite error is queued, or has just been dropped."""
+        """Check that a proposal that fails with a definite error is queued, or has just been dropped.
+
+        Only the proposals of a live member whose node this checker already observes are checked.
+        """
         process = CURRENT_PROCESS.get(None)
         if process is None or not process.alive:
             return
@@ -275,6 +279,7 @@ class DriverChecker:
         """
         assert member.node is not None
         applied = member.node.machine.applied_index
+        # Any later round is enough. If none is applied, this ends as the read index of the earliest of them.
         needed_index = None
         for context, index in reversed(member.confirmed_rounds):
             if context > context_at_arrival:

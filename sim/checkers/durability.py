@@ -117,6 +117,7 @@ class DurabilityChecker:
 
     def _on_start(self, name: str, before: RaftState | None, state: RaftState) -> None:
         """Check a member's recovered ``state``. ``before`` is the last state on its host, if it had one."""
+        # A new member has replaced the one on this host, and is not bound by its promises.
         if before is not None and before.config.node_id != state.config.node_id:
             self._forget(name)
         self._disks.pop(name, None)
@@ -124,6 +125,7 @@ class DurabilityChecker:
         last_incarnation = self._incarnations.pop(name, 0)
         self._earlier_incarnations[name] = last_incarnation or self._earlier_incarnations.get(name, 0)
         self._check_recovered(name, state)
+        # The core treats the recovered log as durable, which is a promise like any other.
         index = state.persisted_index
         if index > state.applied_index:
             term = state.log.last_term
@@ -148,16 +150,16 @@ class DurabilityChecker:
 
     def _check_incarnation(self, name: str, number: int) -> None:
         """Check that the incarnation number is new and durable. A reused one would match stale responses."""
-        earlier = self._earlier_incarnations[name]
+        earlier_number = self._earlier_incarnations[name]
         self._incarnations[name] = number
         file = self._sim.hosts[name].disk.durable_file(f"{self._config_of(name).data_dir}/member/incarnation")
-        durable = 0 if file is None else int(file.durable_bytes() or b"0")
+        durable_number = 0 if file is None else int(file.durable_bytes() or b"0")
         if not self.is_checked(name):
             return
-        detail = f"it uses incarnation {number} after {earlier}, and its disk has {durable}"
-        if number <= earlier:
+        detail = f"it uses incarnation {number} after {earlier_number}, and its disk has {durable_number}"
+        if number <= earlier_number:
             self._report(name, "fresh incarnation", detail)
-        elif number > durable and self._checks_power_cuts:
+        elif number > durable_number and self._checks_power_cuts:
             self._report(name, "fresh incarnation", detail, is_hypothetical=True)
 
     def _forget(self, name: str) -> None:
@@ -179,6 +181,7 @@ class DurabilityChecker:
         log = state.log
         if self.violation or name in self._exempt_hosts:
             return
+        # A restart in a later term supersedes the vote.
         if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
             if state.current_term <= vote.term:
                 recovered = f"with a vote for {state.voted_for} in term {state.current_term}"
@@ -226,7 +229,10 @@ class DurabilityChecker:
         self._at_host_time(name, partial(self._check_promise, name, promise))
 
     def _at_host_time(self, name: str, act: Callable[[], None]) -> None:
-        """Call ``act`` at the member's current time, which is ahead of the engine's while it blocks."""
+        """Call ``act`` at the member's current time, which is ahead of the engine's while it blocks.
+
+        If the member dies before that time, it has never got that far, so ``act`` is not called.
+        """
         host = self._sim.hosts[name]
         if host.stalled_until <= self._sim.engine.now:
             act()
@@ -245,10 +251,13 @@ class DurabilityChecker:
         """Record a promise for the next restart, and check that a power cut would keep it now."""
         latest_by_host = self._votes if promise.vote else self._acknowledged
         latest_by_host[name] = promise
+        # A disk that ignores fsyncs breaks promises through no fault of the member.
         if self._sim.hosts[name].disk.lying:
             self._exempt_hosts[name] = None
         if self.violation or name in self._exempt_hosts or not self._checks_power_cuts:
             return
+        # The first promise of a process creates the view of its disk. Later ones refresh it only if
+        # necessary.
         disk = self._disks.get(name)
         if disk is None:
             sim_disk = self._sim.hosts[name].disk

@@ -143,7 +143,11 @@ class _Observer:
         return original(batch)
 
     def take_entry(self, original: Callable[..., Writes], *arguments: int) -> Writes:
-        """Record the calls of a new entry and, for a sample of the entries, the leader's rows after it."""
+        """Record the calls of a new entry and, for a sample of the entries, the leader's rows after it.
+
+        For some entries, also check what the leader has derived from its rows. If hypothetical checks are on,
+        check the stored outcomes of its sessions after each entry.
+        """
         writes = original(*arguments)
         evaluator = self._evaluator
         checker = self._checker
@@ -157,11 +161,13 @@ class _Observer:
             call for progress in started for call in _successful_calls(progress)
         ]
         self._entries_since_copy += 1
+        # A copy costs time in proportion to the rows, so more rows mean that more entries are skipped.
         row_count = sum(map(len, evaluator._rows.values()))
         if row_count <= self._entries_since_copy * _ROWS_PER_ENTRY:
             self._entries_since_copy = 0
             checker.pending_rows[writes.position] = self._name, checker.sim.now, _dump_rows(evaluator._rows)
         _term, number = writes.position
+        # After a change of schemas, the derived state is outdated by design, until the evaluator is replaced.
         if number % _DERIVED_EVERY == 0 and not evaluator.lifecycle.has_changed_schemas:
             self._compare_derived(evaluator)
         if checker.hypothetical and evaluator._sessions is not None:
@@ -211,6 +217,7 @@ class _Observer:
             elif applied < seen:
                 detail = f"it sent a result of the writes {seen} (term, number), but had applied {applied}"
                 self._report(_APPLIED_FIRST, Discrepancy(detail, _machines_of(request)))
+            # The replay checks later that those writes have taken effect.
             self._checker.results_sent.setdefault(seen, (self._name, self._checker.sim.now))
         original(request, outcome)
 
@@ -231,6 +238,7 @@ class _Observer:
                 call = job.send(outcome)
             except StopIteration:
                 return
+            # The dumps are expensive, and are unnecessary if the call reads the applied groups themselves.
             if any(rows and rows is not applied.get(name) for name, rows in call.scope.rows.items()):
                 dumps = {"its input": _dump_rows(call.scope.rows), self._name: _dump_rows(applied)}
                 if difference := find_difference(dumps, *_ROWS):

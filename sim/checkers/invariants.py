@@ -181,6 +181,7 @@ class Invariants:
 
     def read_confirmed(self, node_id: int, context: int, read_index: int) -> None:
         """Check that a read index covers everything committed when the read was requested."""
+        # No node has the ID 0, so a response to an unknown context is a violation too.
         requester, committed_before = self._reads.get(context, (0, 0))
         if requester != node_id:
             raise RuleViolation(
@@ -201,6 +202,7 @@ class Invariants:
 
         Call this only when the leader has received the ticks for all elapsed time.
         """
+        # Only a leader whose commit index is behind that of another node can serve a stale read.
         if state.role != _LEADER or state.commit_index >= len(self.committed):
             return
         reads = step(state, _PROBE_READ).effects.reads
@@ -257,6 +259,7 @@ class Invariants:
         for entry, commit_term in zip(self.committed, self._commit_terms, strict=True):
             if entry.index < log.base_index:
                 continue  # covered by a snapshot, which contains only committed entries
+            # Delayed votes can elect a node in an old term. It need not have what later terms have committed.
             if commit_term < term and log.term_at(entry.index) != entry.term:
                 raise RuleViolation(
                     "leader completeness",
@@ -278,6 +281,8 @@ class Invariants:
             raise _beyond_log(self.name(node_id), after)
         committed = self.committed
         log = after.log
+        # A snapshot covers some of the newly committed entries, so only its last index and term can be
+        # checked.
         if log.base_index > old_commit:
             self._check_base(node_id, after)
         for entry in log.entries(max(old_commit, log.base_index) + 1, commit):
@@ -286,12 +291,12 @@ class Invariants:
                 self._commit_terms.append(after.current_term)
                 self._committers.append(node_id)
                 continue
-            other = committed[entry.index - 1]
-            if other is not entry and other != entry:
+            recorded = committed[entry.index - 1]
+            if recorded is not entry and recorded != entry:
                 raise RuleViolation(
                     "state machine safety",
                     f"{self.name(node_id)} commits {_entry_text(entry)}, but "
-                    f"{self.name(self._committers[entry.index - 1])} committed {_entry_text(other)}",
+                    f"{self.name(self._committers[entry.index - 1])} committed {_entry_text(recorded)}",
                     [ObjectId.entry(entry.index)],
                 )
 
@@ -312,7 +317,7 @@ class Invariants:
             raise RuleViolation("snapshot", description, [ObjectId.entry(base), _SNAPSHOTS])
 
     def _check_matches(self, before: RaftState, after: RaftState) -> None:
-        """Check the match indexes that a step of a leader has changed, or all if the members are new."""
+        """Check the match indexes that a leader's step has changed, or all if the number of members has."""
         assert after.leadership is not None
         progress = after.leadership.progress
         old_progress: tuple[Progress, ...] = () if before.leadership is None else before.leadership.progress

@@ -72,17 +72,18 @@ class LeaseHolderChecker:
 
     def _check(self, holder: KeepAlive) -> None:
         """Check that a holder's deadline is no later than its latest grant or renewal justifies."""
+        # A lease that this client has neither granted nor renewed yet has no limit.
         limit = self._limits.get((holder._client, holder.lease_id), inf)
-        excess = holder.alive_until - limit
+        excess_seconds = holder.alive_until - limit
         process = CURRENT_PROCESS.get(None)
-        if excess > 0 and process is not None and process.alive and not self.violation:
-            detail = f"it relies on lease {holder.lease_id} for {excess:.6f} s too long"
+        if excess_seconds > 0 and process is not None and process.alive and not self.violation:
+            detail = f"it relies on lease {holder.lease_id} for {excess_seconds:.6f} s too long"
             rule = "TTL counts from the request"
             remaining = holder.alive_until - holder._client.world.clock.monotonic()
             discrepancy = Discrepancy(
                 detail,
                 (ObjectId.lease(holder.lease_id), ObjectId.component(Component.CLIENT)),
-                expected=f"it relies on the lease for at most {remaining - excess:.6f} s from now",
+                expected=f"it relies on the lease for at most {remaining - excess_seconds:.6f} s from now",
                 seen=f"it relies on the lease for {remaining:.6f} s from now",
             )
             self.violation = discrepancy.violation(Checker.DRIVER, rule, process.host.name, self._sim.now)

@@ -43,7 +43,12 @@ class _Bounds(msgspec.Struct):
 
 
 class _Leader:
-    """Observes the expirer of one incarnation of a member."""
+    """Observes the expirer of one incarnation of a member.
+
+    Each lease has two bounds: it must not expire before ``_Bounds.earliest``, and its expiry must be proposed
+    soon after its TTL has passed. The checker cannot see exactly when a TTL starts, so each bound assumes the
+    time that favors the leader. A leader may add a grace period to the TTL after its election or a stall.
+    """
 
     def __init__(self, expirer: LeaseExpirer, report: Callable[[str, int, str], None]) -> None:
         """Wrap the methods with which ``expirer`` renews and expires leases.
@@ -77,11 +82,13 @@ class _Leader:
         """
         term = self._term_as_leader()
         now = self._now()
+        # A new leader sets new deadlines, so the bounds of an earlier term no longer apply.
         if term != self._term:
             self._term = term
             self._leases = {}
             self._disturbed_at = now
             self._scanned_at = self._observed_at  # no TTL of this term has started before then
+        # A gap between two steps counts as a stall, and so does a renewal that waits for the log.
         stalled_since = min([self._observed_at, *self._waiting_since])
         if now - stalled_since > _STALL_SECONDS:
             self._disturbed_at = now
@@ -98,6 +105,7 @@ class _Leader:
 
     def _extend(self, now: float) -> None:
         """After a pause of the leader, forbid the expiry of the leases whose holders could not renew."""
+        # The leader adds a whole grace period. The checker requires half of it, and only once per renewal.
         until = now + self.expirer._grace / 2
         for bounds in self._leases.values():
             if self._observed_at < bounds.earliest < until and not bounds.is_extended:
@@ -107,10 +115,10 @@ class _Leader:
 
     def _scan(self, now: float) -> None:
         """Track the leases that exist now, and report each one whose expiry is overdue."""
-        known = self._leases
+        previous_leases = self._leases
         self._leases = {}
         for lease in self._member.machine.lessor:
-            bounds = known.get(lease.id)
+            bounds = previous_leases.get(lease.id)
             if bounds is None or bounds.lease is not lease:
                 # The lease is new, so its TTL has started between the last scan and now.
                 earliest = self._scanned_at + (lease.remaining or lease.ttl)
@@ -122,8 +130,8 @@ class _Leader:
                 self._expiry_pending_at = now
         self._scanned_at = now
         for bounds in self._leases.values():
-            restarted = max(bounds.restarted_at, self._disturbed_at + self.expirer._grace)
-            deadline = max(restarted + bounds.lease.ttl, self._expiry_pending_at)
+            latest_ttl_start = max(bounds.restarted_at, self._disturbed_at + self.expirer._grace)
+            deadline = max(latest_ttl_start + bounds.lease.ttl, self._expiry_pending_at)
             if now > deadline + _LATE_SECONDS and not bounds.renewals_in_flight:
                 detail = (
                     f"lease {bounds.lease.id} is {now - deadline:.3f} s overdue, and no expiry is proposed"
@@ -156,6 +164,7 @@ class _Leader:
         finally:
             for bounds in renewed:
                 bounds.renewals_in_flight -= 1
+                # The leader may have restarted the TTL at any time during the call.
                 bounds.restarted_at = self._now()
 
     def _propose_expiry(self, propose: Callable[[int], trio.Event], lease_id: int) -> trio.Event:

@@ -121,6 +121,7 @@ class LivenessChecker:
         if target != timers.transfer_target:  # a transfer that replaces another restarts the timeout
             timers.transfer_target = target
             timers.transfer_began = timers.ticks
+        # A leader has no election timer. Its timeout begins when it steps down.
         if state.leadership is not None:
             timers.timer_restarted = timers.ticks
         if type(event) is Tick:
@@ -137,6 +138,7 @@ class LivenessChecker:
             timers.campaigns = state.campaigns
             timers.timer_restarted = timers.ticks
         waited = timers.ticks - timers.timer_restarted
+        # The randomized timeout of the core is at most two election timeouts.
         if waited > 2 * state.config.election_ticks + 1:
             detail = f"voter received no message from a leader for {waited} ticks and did not campaign"
             self._report(name, "election timeout", detail, _ELECTION)
@@ -162,7 +164,11 @@ class LivenessChecker:
     def _check_replication(
         self, name: str, timers: _Timers, state: RaftState, leadership: Leadership
     ) -> None:
-        """Count a tick for each responsive follower that lacks entries, and report one that gets none."""
+        """Count a tick for each responsive follower that lacks entries, and report one that gets none.
+
+        Only the ticks in which the follower has responded to a heartbeat count, so that no network fault can
+        exceed the bound.
+        """
         for peer in leadership.progress:
             is_current = peer.state == ProgressState.REPLICATE and peer.match_index == state.log.last_index
             is_receiving = peer.state == ProgressState.SNAPSHOT and peer.node_id in timers.snapshots_in_flight

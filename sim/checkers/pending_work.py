@@ -277,9 +277,9 @@ class _Member:
         """Like ``lost_wakeups``, for the tasks that serve the requests of clients."""
         if self._reads._order and self._reads._waker.task is not None:
             yield _in_component(Component.READS, "ReadScheduler sleeps although reads are queued")
-        queued = self._renewals
-        if queued._can_forward_batch() or queued._can_forward_single():
-            if queued._waker.task is not None:
+        renewal_queue = self._renewals
+        if renewal_queue._can_forward_batch() or renewal_queue._can_forward_single():
+            if renewal_queue._waker.task is not None:
                 yield _in_component(Component.LEASES, "Renewals sleeps although renewals are queued")
         if self._retention._pin is not None and self._retention._waker.task is not None:
             yield _in_component(Component.WATCHES, "WatchRetention sleeps although it delays a compaction")
@@ -326,12 +326,16 @@ class _Member:
     # -- deadlines
 
     def overdue(self, *, is_disk_idle: bool) -> list[_Wait]:
-        """Count one tick, and return the waits that have exceeded their deadlines."""
-        earlier = self._waited
+        """Count one tick, and return the waits that have exceeded their deadlines.
+
+        A wait that is no longer reported is forgotten. For one that needs the disk, only the ticks with an
+        idle disk count.
+        """
+        previous_waits = self._waited
         self._waited = {}
         overdue = []
         for wait in chain(self._storage_waits(), self._request_waits(), self._snapshot_waits()):
-            position, ticks, began = earlier.get(wait.what, (None, 0, self.ticked_at))
+            position, ticks, began = previous_waits.get(wait.what, (None, 0, self.ticked_at))
             if position != wait.position:
                 ticks = 0
                 began = self.ticked_at
@@ -364,6 +368,7 @@ class _Member:
                 needs_disk=True,
                 entry=state.persisted_index + 1,
             )
+        # While the applier has the entries in its queue, a fault such as ``slow-apply`` may delay them.
         if state.applied_index < state.released_index and not node._applier._queue:
             yield _Wait(
                 "released entries are not applied",
@@ -385,6 +390,8 @@ class _Member:
         """Yield the current waits of leases, proposals, reads and responses. Call this once per tick."""
         node = self._node
         expirer = self._expirer
+        # ``Node._now`` advances whenever the node checks for timeouts, so an unchanged value means that it
+        # has not.
         if node._now == self._swept_at:
             yield _Wait("requests are not checked for timeouts", Component.PROPOSALS, node._now)
         self._swept_at = node._now
@@ -427,9 +434,9 @@ class _Member:
         elif (reads._waiting or reads._requested) and node.leader_id:
             # A dropped round is retried at the next tick. A later leader change would hide a longer wait.
             yield _Wait("reads wait without a ReadIndex round", Component.READS, reads._context, seconds=0.5)
-        oldest_readers = next(iter(reads._requested.values()), reads._waiting)
-        if oldest_readers:
-            _, deadline = oldest_readers[0]
+        oldest_round_readers = next(iter(reads._requested.values()), reads._waiting)
+        if oldest_round_readers:
+            _, deadline = oldest_round_readers[0]
             if deadline < node._now:
                 yield _Wait("a read is past its deadline", Component.READS, deadline)
 
@@ -495,11 +502,11 @@ class _Member:
         if not router._forwards and not self._leader._queued_bytes:
             sizes = [call[0].size for call in router._queue]
             yield "Router._request_bytes", router._request_bytes.total, sum(sizes)
-        queued = self._renewals
-        if not queued._calls.total():
-            singles = len(queued._singles) + queued._single_calls.total()
-            held = sum(len(part[1]) for part in queued._queue) + singles
-            yield "Renewals._pending", queued._pending.total, held
+        renewal_queue = self._renewals
+        if not renewal_queue._calls.total():
+            singles = len(renewal_queue._singles) + renewal_queue._single_calls.total()
+            held = sum(len(part[1]) for part in renewal_queue._queue) + singles
+            yield "Renewals._pending", renewal_queue._pending.total, held
         leader = self._leader
         if leader._waker.task is not None and not pending:  # no call is being evaluated or replicated
             waiting = [call for call in (*leader._queue, *leader._held, *leader._suspects) if call.done]
@@ -544,7 +551,11 @@ class _Member:
                 yield "Account.held", account.held, account.unread
 
     def task_counters(self) -> Iterator[tuple[str, int, int]]:
-        """Like ``queue_counters``, for the counters whose holders are tasks."""
+        """Like ``queue_counters``, for the counters whose holders are tasks.
+
+        The object whose method a task runs is its owner. So a counter of running work must equal the number
+        of tasks that its component owns, apart from background tasks.
+        """
         components = self._components
         known_owners = self._owners
         self._owners = {
@@ -571,6 +582,7 @@ class _Member:
             if owner is server
         }
         slots = chain.from_iterable(self._peer_calls.values())
+        # The tasks have no deterministic order, so sort, for the same violation to be the first in each run.
         for running, held in sorted(
             (calls._running.total(), tasks_by_owner_id[id(calls)]) for calls in slots
         ):
@@ -579,21 +591,21 @@ class _Member:
 
 def _http2_counters(protocol: ServerConnection) -> Iterator[tuple[str, int, int]]:
     """Yield the name and the value of each byte counter of a connection, and the sum over its streams."""
-    queued = 0
-    unary = 0
-    buffered = 0
+    queued_bytes = 0
+    unary_bytes = 0
+    buffered_bytes = 0
     for stream in protocol.streams.values():
         if isinstance(stream, Outgoing):
-            queued += sum(map(len, stream.chunks))
+            queued_bytes += sum(map(len, stream.chunks))
         if isinstance(stream, Stream):
-            buffered += stream.reader.pending + stream.unread
+            buffered_bytes += stream.reader.pending + stream.unread
         elif isinstance(stream, PartialRequest):
-            buffered += stream.reader.pending + len(stream.message or b"")
+            buffered_bytes += stream.reader.pending + len(stream.message or b"")
         elif isinstance(stream, Outgoing):
-            unary += stream.queued
-    yield "ServerConnection.queued_bytes", protocol.queued_bytes, queued
-    yield "ServerConnection.unary_bytes", protocol.unary_bytes, unary
-    yield "ServerConnection.buffered_bytes", protocol.buffered_bytes, buffered
+            unary_bytes += stream.queued
+    yield "ServerConnection.queued_bytes", protocol.queued_bytes, queued_bytes
+    yield "ServerConnection.unary_bytes", protocol.unary_bytes, unary_bytes
+    yield "ServerConnection.buffered_bytes", protocol.buffered_bytes, buffered_bytes
 
 
 def _transfer_positions(sender: snapshot_send.SnapshotSender) -> set[tuple[object, int, int]]:

@@ -166,7 +166,10 @@ class QuiescenceChecker:
         self._compaction_positions: dict[str, tuple[int, int]] = {}
 
     def poll(self) -> bool:
-        """Inspect all members, and return whether no work is left."""
+        """Inspect all members, and return whether no work is left.
+
+        Each item of work keeps the time at which a poll first found it, for ``violation``.
+        """
         now = self._cluster.sim.now
         earlier = self._unfinished
         self._unfinished = {}
@@ -174,9 +177,9 @@ class QuiescenceChecker:
             values = dict(self._inspect(host))
             # With small knobs, a compaction removes 100 records a second, and a commit cleans one of
             # thousands of chunks. Each step is progress, also for the work that waits for the last one.
-            chunks = _Item(_NO_WORK, host, _DIRTY_CHUNKS)
-            dirty = cast("int", values.get(chunks, 0))
-            is_cleaning = chunks in earlier and dirty < cast("int", earlier[chunks].value)
+            dirty_item = _Item(_NO_WORK, host, _DIRTY_CHUNKS)
+            dirty_count = cast("int", values.get(dirty_item, 0))
+            is_cleaning = dirty_item in earlier and dirty_count < cast("int", earlier[dirty_item].value)
             is_compacting = self._has_compaction_advanced(host)
             for item, value in values.items():
                 has_advanced = (is_cleaning or is_compacting) and item.name in _AWAITS_COMPACTION
@@ -199,8 +202,8 @@ class QuiescenceChecker:
 
         Other work is not reported, because periodic tasks, such as the corruption check, begin at any time.
         """
-        latest = self._cluster.sim.now - seconds
-        stuck = sorted(item for item, unfinished in self._unfinished.items() if unfinished.since <= latest)
+        cutoff = self._cluster.sim.now - seconds
+        stuck = sorted(item for item, unfinished in self._unfinished.items() if unfinished.since <= cutoff)
         if not stuck:
             return None
         # A violation has one property and one host, so it lists only the items that share those of the first.
@@ -375,6 +378,7 @@ def _overdue(member: Components) -> Iterator[tuple[str, object]]:
         yield "the last tick", f"{now - node._now:.1f} s ago"
     if not member[_Member]._ready.is_set():
         yield "the member", "not ready"
+    # A negative limit rejects all proposals. A learner always has it, and a voter only while it lags.
     if node._proposal_limit < 0 and not node.is_learner:
         yield "Node._proposal_limit", node._proposal_limit
     yield (

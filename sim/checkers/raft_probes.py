@@ -191,9 +191,11 @@ def probe(
 
 def _check_idle_leader(state: RaftState, on_step: Callable[[ProbeStep], None]) -> None:
     """Check that heartbeats and their responses make a leader contact every follower that lacks entries."""
+    # A sole voter sends nothing until an entry of its term is durable, and no driver runs in this check.
     if state.leadership is None or state.log.term_at(state.persisted_index) != state.current_term:
         return
     node_id = state.config.node_id
+    # The followers that lack entries. Each is removed once the leader sends it entries or a snapshot.
     neglected = {
         peer.node_id: peer
         for peer in state.leadership.progress
@@ -214,6 +216,7 @@ def _check_idle_leader(state: RaftState, on_step: Callable[[ProbeStep], None]) -
                     events.append(Receive(reply))
                 elif type(message) in (types.AppendRequest, types.SnapshotRequest):
                     neglected.pop(message.to, None)
+        # A leader that has stepped down has no more duties.
         if not neglected or state.leadership is None:
             return
     text = "an idle leader resumes replication to a follower that responds to heartbeats"
@@ -224,6 +227,7 @@ def _other_config(config: Config, rng: random.Random) -> Config:
     """Return settings that the core supports, but that members never use."""
     return replace(
         config,
+        # Leader leases require CheckQuorum.
         check_quorum=config.read_only_lease or rng.random() < 0.5,
         heartbeat_ticks=rng.randint(1, 2),
         max_inflight_bytes=rng.choice((0, config.max_inflight_bytes)),
@@ -265,7 +269,7 @@ class _Moves:
         self._term = max(1, state.current_term + term_offset)
 
     def draw(self) -> list[Event]:
-        """Return the events of one move."""
+        """Return the events of one move. The weights favor those that let the node's role make progress."""
         weights: dict[Callable[[], Iterator[Event]], int] = {
             self._ticks: 2,
             self._driver_reports: 6,
@@ -368,7 +372,10 @@ class _Moves:
                 yield from (lost, lost)
 
     def _vote_requests(self) -> Iterator[Event]:
-        """Yield the requests of up to two candidates, whose logs are about as up to date as the node's."""
+        """Yield the requests of up to two candidates, whose logs are about as up to date as the node's.
+
+        A request has the move's term or the next one. Some are forced, as after a leadership transfer.
+        """
         rng = self._rng
         pre_vote = rng.random() < 0.3
         forced_rate = 0.5 if self._state.role == Role.FOLLOWER else 0.2

@@ -60,8 +60,10 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
     is_changed = effects.entries or after.commit_index != before.commit_index
     if after.config.max_uncommitted_bytes and (is_changed or new.uncommitted_bytes != old.uncommitted_bytes):
         _check_uncommitted_bytes(before, effects, after, new.uncommitted_bytes - old.uncommitted_bytes)
+    # ``_check_followers`` compares the followers pairwise, so both states must have the same members.
     if effects.configuration is None and (new.progress is not old.progress or effects.entries):
         _check_followers(before, old, effects, after, new)
+    # The leader's own fsync, or a new set of voters, can complete a quorum.
     if kind is Persisted or effects.configuration is not None:
         _check_commit(after, new)
     if new.reads:
@@ -70,6 +72,7 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
         _check_transfer(old, effects, after, new)
     elif after.configuration.auto_leave:
         has_applied = kind is Applied and after.applied_index > before.applied_index
+        # The leader may leave once it has applied the joint change and no transfer blocks proposals.
         if (has_applied or old.transfer_target) and new.pending_conf_index <= after.applied_index:
             raise RuleViolation("membership (6)", "a leader leaves a joint configuration as soon as it may")
     if new.pending_conf_index not in (old.pending_conf_index, after.log.last_change):
@@ -127,6 +130,7 @@ def _check_followers(
             raise RuleViolation(_FLOW_CONTROL, text)
         if peer.next_index > after.log.last_index or peer.state != _REPLICATE:
             continue
+        # The step must send if it has appended entries, or has learned that the follower can take more.
         has_cause = effects.entries or peer.match_index > earlier.match_index or earlier.is_paused
         if has_cause and peer.node_id != config.node_id and _has_room(config, peer) and _may_send(before):
             raise RuleViolation(_FLOW_CONTROL, f"a leader sends entries to {peer.node_id} while it has room")
@@ -162,6 +166,7 @@ def _check_reads(state: RaftState, leadership: Leadership) -> None:
     if not 0 < oldest_round <= leadership.read_round:
         raise RuleViolation(rule, "a round is in flight while a read waits")
     confirmers = [peer.node_id for peer in leadership.progress if peer.acked_round >= oldest_round]
+    # This is only a fast test before ``is_quorum``. The leader counts as one more confirmer.
     if 2 * (len(confirmers) + 1) > len(state.configuration.voters):
         if is_quorum(state.configuration, [state.config.node_id, *confirmers]):
             raise RuleViolation(rule, "a read is released once a quorum has confirmed its round")

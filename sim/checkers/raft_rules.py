@@ -80,6 +80,7 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
         _require(has_source, "commit (5.3)", "a follower commits only what another node has committed")
     if message is not None and message.term < before.current_term and type(message) not in _ANY_TERM:
         _check_stale(step, message)
+        # The remaining rules treat the step as if it had received no message.
         step = step._replace(message=None)
     _check_term(step)
     _check_durability(step)
@@ -133,6 +134,7 @@ def _check_stale(step: _Step, message: Message) -> None:
     if type(message) in (VoteRequest, VoteReply):  # these may still advance commitIndex
         _require(not any(map(voted_for, step.sent)), "term (5.1)", "a node votes only in its current term")
     else:
+        # Any step releases the entries that are committed and durable, whatever its input is.
         unchanged = replace(step.after, released_index=step.before.released_index) == step.before
         _require(unchanged, "term (5.1)", "a message of an older term changes nothing")
     if type(message) in (VoteRequest, *_FROM_LEADER):
@@ -154,8 +156,11 @@ def _check_term(step: _Step) -> None:
         _require(is_persisted, "durability (figure 2)", "a new term or vote is persisted")
         is_first_vote = after.current_term > before.current_term or not before.voted_for
         _require(is_first_vote, "vote (5.2)", "a node votes at most once per term")
+    # A node with a live leader may reject a RequestVote without adopting its term (``_check_vote``), and
+    # TimeoutNow makes it a candidate.
     if message is None or message.term <= before.current_term or type(message) in (VoteRequest, TimeoutNow):
         return
+    # A granted pre-vote carries the term that this node has proposed, not that of its sender.
     if not (type(message) is VoteReply and message.pre_vote and message.vote_granted):
         follows = (after.current_term, after.role) == (message.term, Role.FOLLOWER)
         _require(follows, "term (5.1)", "a node becomes a follower when it sees a higher term")
@@ -211,6 +216,7 @@ def _check_vote(step: _Step, request: VoteRequest) -> None:
         _require(unchanged, "pre-vote (thesis 9.6)", "a pre-vote changes neither the term nor the vote")
     elif granted:
         _require(vote == (request.term, request.sender), "vote (5.2)", "a granted vote is recorded")
+    # Only in a new term is the outcome certain, because the node cannot have voted in it yet.
     if request.term > before.current_term:
         config = before.config
         has_live_leader = (
@@ -250,6 +256,8 @@ def _check_follower(step: _Step) -> None:
         _require(
             not _acknowledged(step), "snapshot (7)", "a snapshot is acknowledged only once it is durable"
         )
+    # Without an installation, an acknowledgment up to the commit index is always safe. A higher one claims
+    # that the log already has the snapshot's last entry.
     elif type(request) is SnapshotRequest and max(_acknowledged(step), default=0) > before.commit_index:
         matches = before.log.term_at(request.meta.index) == request.meta.term
         _require(matches, "snapshot (7)", "a follower skips a snapshot only if its log has the last entry")
@@ -262,6 +270,8 @@ def _check_append(step: _Step, request: AppendRequest) -> None:
     rule = "append (5.3)"
     if before.log.term_at(request.prev_log_index) != request.prev_log_term:
         unchanged = after.log is before.log and after.commit_index == before.commit_index
+        # A follower that has compacted the predecessor cannot compare it, and acknowledges its commit index
+        # instead. That is safe, because the leader has all committed entries.
         rejected = unchanged and max(_acknowledged(step), default=0) <= before.commit_index
         _require(rejected, rule, "a follower rejects entries whose predecessor it lacks")
         return
@@ -291,6 +301,7 @@ def _check_election(step: _Step) -> None:
     if after.role == Role.FOLLOWER:
         return
 
+    # The votes that the candidate may count: its own, the earlier ones of this campaign, and this reply.
     votes = {before.config.node_id}
     if not has_begun:
         votes.update(before.granted)
@@ -346,6 +357,7 @@ def _check_replication(step: _Step, old: Leadership, new: Leadership) -> None:
         return
     old_values = {peer.node_id: (peer.match_index, peer.acked_round) for peer in old.progress}
     for peer in new.progress:
+        # The highest values that this step justifies: the old ones, unless the peer's response raises them.
         match_max, round_max = old_values.get(peer.node_id, (0, 0))
         reply = message if message is not None and message.sender == peer.node_id else None
         if peer.node_id == after.config.node_id:
@@ -415,14 +427,16 @@ def _check_promises(step: _Step, old: Lease, new: Lease) -> None:
     config = step.after.config
     members = step.after.configuration.members
     rule = "leader lease (thesis 6.4.1)"
-    allowed = dict(zip(members, old.member_ends, strict=False))  # it is empty before the first promise
+    allowed_ends = dict(zip(members, old.member_ends, strict=False))  # it is empty before the first promise
     if type(reply) is HeartbeatReply:
+        # The leader relies on half of a promise, counted from when it sent the round, and on at most half of
+        # its own election timeout (``core.raft.leader_lease``).
         ticks = min(reply.promise_ms // config.tick_ms, config.election_ticks) // 2
-        promised = [sent_at + ticks for number, sent_at in old.rounds if number <= reply.context]
-        allowed[reply.sender] = max([allowed.get(reply.sender, 0), *promised])
+        promised_ends = [sent_at + ticks for number, sent_at in old.rounds if number <= reply.context]
+        allowed_ends[reply.sender] = max([allowed_ends.get(reply.sender, 0), *promised_ends])
     backers = [config.node_id]
     for member, end in zip(members, new.member_ends, strict=True):
-        is_promised = member == config.node_id or end <= allowed.get(member, 0)
+        is_promised = member == config.node_id or end <= allowed_ends.get(member, 0)
         _require(is_promised, rule, "a leader relies on a follower for at most half of what it has promised")
         if end >= new.end:
             backers.append(member)

@@ -109,6 +109,7 @@ class RejectionChecker:
             raise
 
     def _reject(self, method: str, content: Hashable, error: Rejected) -> None:
+        """Undo the count of ``_calling``, and keep the rejection for a report. Ignore a killed client."""
         process = CURRENT_PROCESS.get(None)
         if process is not None and process.alive:
             self._possible[content] -= 1
@@ -123,6 +124,7 @@ class RejectionChecker:
         payload = entry.data[HEADER.size :]
         if kind == Command.AS_USER:
             _, kind, payload = unwrap(payload)
+        # The entry has only rows. The evaluation checker knows the calls from which they were computed.
         if kind == Command.MACHINE_WRITES:
             for content in self._evaluation.calls.get(self._replay.machine.custom.last, ()):
                 self._check(content, entry, result)

@@ -102,6 +102,7 @@ class Replay:
                         f"at entry {entry.index}, ", ObjectId.entry(entry.index)
                     )
                     violations.append(check.report(difference))
+        # The members lag behind each other, so the lowest index need not be the earliest in time.
         return min(violations, key=lambda violation: violation.seconds or 0.0, default=None)
 
     def _apply(self, entry: Entry) -> None:

@@ -119,8 +119,8 @@ def _largest_batch(stream: Stream) -> int:
         end = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])
         events = rpc.WatchResponse.FromString(data[_PREFIX_BYTES:end]).events
         data = data[end:]
-        later = [event for event in events if event.kv.mod_revision != events[0].kv.mod_revision]
+        later_events = [event for event in events if event.kv.mod_revision != events[0].kv.mod_revision]
         # After a compaction, a revision takes less memory than was reserved for it, and others fill the rest.
         if all(event.HasField("prev_kv") or event.kv.version == 1 for event in events):
-            largest = max(largest, sum(event.ByteSize() for event in later))
+            largest = max(largest, sum(event.ByteSize() for event in later_events))
     return largest

@@ -87,6 +87,7 @@ def recovered_copy(
     Raises:
         TercetError, OSError, ValueError: The member would refuse to start.
     """
+    # The copy is on a host of a separate world, so that nothing in the run's own world changes.
     sim = SimWorld(cluster.sim.seed, file_system="posix")
     host = sim.host(name)
     host.disk = _InstantDisk(sim.engine, host, sim.file_system)
@@ -186,6 +187,7 @@ class RestartChecker:
         if self._rng.random() >= rate:
             return
         recovered = self._recover(name, state, committer.meta.index, f"a power cut during {occasion}")
+        # The chunks can be compared only while no commit is in progress, which is certain right after one.
         if recovered is not None and occasion == "a backend commit" and not self.violation:
             if difference := chunk_difference(name, committer, recovered):
                 self.violation = difference.violation(
@@ -235,9 +237,9 @@ class RestartChecker:
         if recovered.applied_index < saved_index:
             detail = f"the applied index {recovered.applied_index}, but it has saved {saved_index}"
             return Discrepancy(detail, (ObjectId.entry(saved_index),))
-        known = self._configurations.get((live.config.node_id, recovered.applied_index))
-        if recovered.applied_index and known not in (None, recovered.configuration):
-            detail = f"{recovered.configuration} at entry {recovered.applied_index}, but it had {known}"
+        expected = self._configurations.get((live.config.node_id, recovered.applied_index))
+        if recovered.applied_index and expected not in (None, recovered.configuration):
+            detail = f"{recovered.configuration} at entry {recovered.applied_index}, but it had {expected}"
             return Discrepancy(detail, (ObjectId.component(Component.MEMBERSHIP),))
         if live.installing:
             return None  # the disk may have either log
@@ -245,6 +247,7 @@ class RestartChecker:
             if index > recovered.log.last_index or recovered.log.entry(index) != live.log.entry(index):
                 detail = f"a log without its durable entry {index} of term {live.log.term_at(index)}"
                 return Discrepancy(detail, (ObjectId.entry(index),))
+        # Without a write in flight, the disk must have no further entries, such as truncated ones.
         if live.persisted_index == live.log.last_index < recovered.log.last_index:
             detail = f"entries up to {recovered.log.last_index}, but its log ends at {live.log.last_index}"
             return Discrepancy(detail, (ObjectId.entry(live.log.last_index + 1),))

@@ -60,6 +60,7 @@ class SafetyChecker:
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Check a step now or, if its member is blocked, once virtual time has reached it."""
+        # A read can be requested or confirmed in a step that leaves the state unchanged, so this comes first.
         if type(event) is ReadIndex or (isinstance(effects, Effects) and effects.reads):
             self._check_reads(name, event, effects, state)
         if event is not None and self._last.get(name) is state:

@@ -117,17 +117,18 @@ class SharedLimitsChecker:
         process = CURRENT_PROCESS.get(None)
         compactions = None if process is None else self._compactions.get(process.host.name)
         oldest = watcher.oldest_unsent
-        if compactions is None or oldest is None or oldest < watcher._compacted:  # it began too late
+        if compactions is None or oldest is None or oldest < watcher._compacted:  # it began compacted
             return
         limits = stream._service.limits
-        allowed = min(limits.watch_stall_ms, limits.watch_retention_ms) / 1000
+        # A member may stop retaining the history for a watcher once either limit has passed.
+        required = min(limits.watch_stall_ms, limits.watch_retention_ms) / 1000
         waited = compactions.seconds_since(oldest)
-        if waited < allowed - _MARGIN_SECONDS:
+        if waited < required - _MARGIN_SECONDS:
             client = "had unread responses" if stream.waits_for_client else "had read everything"
             self._report(
                 "compaction cancels only slow watchers",
                 f"it canceled a watcher at revision {oldest} only {waited:.3f} s after the compaction, "
-                f"instead of waiting for {allowed:g} s; the client {client}",
+                f"instead of waiting for {required:g} s; the client {client}",
                 watch_of(watcher),
                 ObjectId.revision(oldest),
                 ObjectId.component(Component.COMPACTION),

@@ -129,7 +129,11 @@ class StateChecker:
         replay.expect(machine.applied_index, difference, self._reporter(member, rule))
 
     def _before_listeners(self, member: _Member, revision: int) -> None:
-        """Record the watchers' positions at ``revision``, before any service learns of a new snapshot."""
+        """Record the watchers' positions at ``revision``, before any service learns of a new snapshot.
+
+        Also add a stand-in waiter and token, by which ``_on_installed`` sees whether the services have
+        reacted.
+        """
         # Few installations coincide with a waiting Lock call, so the checker stands in for one.
         member.services._key_waiters._waiting[_CHECKER_WAITER] = trio.Event()
         _add_stand_in_token(member)
@@ -140,6 +144,7 @@ class StateChecker:
     def _on_installed(self, member: _Member, _: int) -> None:
         """Check the state after a snapshot, that it has woken all waiters, and that no watcher has moved."""
         services = member.services
+        # Remove what ``_before_listeners`` has added, even if nothing is checked.
         checker_waiter = services._key_waiters._waiting.pop(_CHECKER_WAITER)
         has_kept_token = _remove_stand_in_token(member)
         if not member.is_alive():

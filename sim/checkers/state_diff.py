@@ -84,7 +84,7 @@ def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
 
 
 def _differences(path: _Path, values: list[Any]) -> Iterator[tuple[_Path, list[object]]]:
-    """Yield the innermost parts that differ, each with its path."""
+    """Yield the path of each innermost part that differs, with its value at each location."""
     if all(value == values[0] for value in values[1:]):
         return
     if all(isinstance(value, list) for value in values):

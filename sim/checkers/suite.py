@@ -130,6 +130,7 @@ class Checkers:
         services = self._cluster().services[name]
         process = CURRENT_PROCESS.get()
 
+        # The observers also stop after ``finish``, which fills ``_replayed``.
         def is_alive() -> bool:
             return process is not None and process.alive and not self._replayed
 
@@ -173,7 +174,10 @@ class Checkers:
         return any(self._replayed) or any(checker.violation for checker in checkers)
 
     def freeze(self) -> bool:
-        """If all checks have passed, return True and ignore later divergence, which is deliberate."""
+        """Finish the checks, and return whether all have passed. If so, ignore later divergence.
+
+        The drills that follow make members diverge on purpose.
+        """
         self.finish()
         self._frozen = not self.failed
         return self._frozen
