@@ -145,6 +145,8 @@ class SimBackend:
         if disk.host.is_due("sync"):
             disk.host.crash_at("sync")
             self._process.check()
+        # The program sees the commit immediately, but it becomes durable only at the end of the blocking
+        # sync.
         self._inode.settle(state, durable=False)
         self._inode.extend(size)
         self._retain_pages(written_bytes)
@@ -178,7 +180,12 @@ class SimBackend:
             raise OSError(errno.EIO, f"the backend has no free reader: {len(self._views)} views are open")
 
     def _size_after(self, state: State, written_bytes: int) -> int:
-        """Return the size of the file after a commit of ``written_bytes`` that results in ``state``."""
+        """Return the size of the file after a commit of ``written_bytes`` that results in ``state``.
+
+        The file never shrinks. Fragmentation extends it to at most ``_FRAGMENTED_FACTOR_MAX`` times the bytes
+        in use. Each open view also prevents the reuse of the pages that have been written since it was
+        opened.
+        """
         in_use = bytes_in_use(state)
         fragmented = self._inode.size + written_bytes * FRAGMENTED_PERCENT // 100
         size = max(self._inode.size, in_use, min(fragmented, _FRAGMENTED_FACTOR_MAX * in_use))
@@ -285,6 +292,7 @@ class SimBackend:
         with self._writing():
             if duration_ns:
                 await self._disk.keep_busy(self._process, duration_ns)
+            # An empty commit supplies the sync, its faults and the check for space.
             state, _, checksum = self._with_changes(())
             await self._write(state, self._inode.in_use() + spare_bytes, checksum)
 

@@ -107,6 +107,7 @@ class HostClock:
         now = self._now()
         timer = _Timer(self.monotonic_ns() + nanoseconds, target)
         self._timers[timer] = None
+        # This is only a fast path for ``_schedule``.
         if self._rate_ppm == _MILLION:
             timer.when = now + nanoseconds
             self._engine.at(timer.when, self._fire, timer)

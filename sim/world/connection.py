@@ -160,6 +160,7 @@ class Pipe:
         if self.carries_tls and is_tls_handshake(data):
             self.handshake_bytes = self.outstanding_bytes
         fault = None
+        # Without a trigger or a pending fault, ``announce`` would do nothing.
         if data and (link.source.on_io or link.message_faults):
             fault = link.announce()
         if fault is not None:
@@ -182,6 +183,7 @@ class Pipe:
 
     def _launch(self, now: int, data: bytes, fin: bool) -> None:
         """Schedule the arrival of one segment, which the program has sent at ``now``, behind all others."""
+        # The size of a TLS handshake message is random, so it must not affect the arrival time.
         size = _PACKET_BYTES if self.carries_tls and is_tls_handshake(data) else len(data)
         # A stream of heartbeats always has a few in flight. It must not wait for a bulk transfer.
         is_light = not self.in_flight or self.outstanding_bytes <= _segment_bytes(self.link)
@@ -197,6 +199,7 @@ class Pipe:
 
         TCP keeps the order and discards duplicates. It loses data only if the connection breaks.
         """
+        # ``_launch`` lets no segment arrive before ``last_arrival``, so raising that delays this one.
         due = max(self.last_arrival, now + self.link.delay())
         if fault.action == "delay":
             self.last_arrival = due + fault.delay
@@ -284,6 +287,7 @@ class Pipe:
             link.wait_for_release(self)
             self._miss_acknowledgment()
             return False
+        # The segment is lost. Only a retransmission delivers it, and a sender without power makes none.
         if link.cut or not link.target.up:
             if self.orphaned:
                 self.kill()
@@ -335,6 +339,7 @@ class Pipe:
             # The data has arrived, but the acknowledgment or the reset was lost.
             if self.sender.probe_peer():
                 self.retransmission = None
+        # Deliver the lost segment if the link works again. ``released`` delivers one that a clog holds.
         elif not (self.is_held or self.link.dead):
             self.blocked = False
             woke = self._arrive(None)
@@ -345,6 +350,7 @@ class Pipe:
     def _probe_window(self, series: Backoff) -> bool:
         """Probe a closed window, which detects a receiver that has vanished with a full buffer."""
         sender = self.sender
+        # An event cannot be cancelled, so ignore one of a series that has ended or has been replaced.
         if sender.gone or not self.is_window_closed or series is not self.window_probing:
             return False
         now = self.engine.now
@@ -378,6 +384,7 @@ class Pipe:
                 return False
             self.delivered_at = now
             data = segment.data
+            # Split nothing until the last TLS handshake message has arrived, because its size is random.
             can_split = self.link.split_rate and self.handshake_bytes <= self.buffered
             split_at = self.link.split_point(len(data)) if can_split else 0
             if split_at:
@@ -555,12 +562,15 @@ class Endpoint:
                 while not (self.readable or self._closed):
                     await pipe.reader.wait()
                 await trio.lowlevel.checkpoint_if_cancelled()
+                # The fault ``tcp-split`` also splits reads, except those of a TLS handshake, whose size is
+                # random.
                 can_split = pipe.link.split_rate and not pipe.handshake_bytes
                 split_at = pipe.link.split_point(pipe.buffered) if can_split else 0
                 try:
                     data = self._read(min(split_at or RECEIVE_BYTES, RECEIVE_BYTES))
                 except OSError as problem:
                     raise trio.BrokenResourceError(str(problem)) from problem
+                # The callback gets the end of the stream too, as empty data.
                 if not on_data(data) or not data:
                     break
             self._check_open()  # the callback may have closed the connection
@@ -700,11 +710,13 @@ class Endpoint:
         if self.observer is not None:
             self.observer.on_end(self._ending_by_owner(silent))
         self._forget()
+        # A connection that has failed sends nothing more.
         if self._error:
             return
         if silent:
             self._out.orphan()
         elif reset:
+            # ``orphan`` lets the data in flight arrive before the reset, and ``kill`` drops it.
             if self._has_data_ahead_of_reset():
                 self._out.orphan()
             else:
@@ -749,7 +761,10 @@ class Endpoint:
         return self._out.writer.fire() or woke
 
     def reset_peer(self) -> None:
-        """Send a reset to the peer. It is lost if the link is cut."""
+        """Send a reset to the peer. It is lost if the link is cut.
+
+        It overtakes the data in flight, unless ``_has_data_ahead_of_reset``.
+        """
         link = self._out.link
         if not link.source.up:
             return
@@ -790,7 +805,10 @@ class Endpoint:
             raise self._take_error()
 
     def _take_error(self) -> OSError:
-        """Return the connection's failure the first time, and otherwise EPIPE."""
+        """Return the connection's failure the first time, and otherwise EPIPE.
+
+        As on Linux, a reset that follows the peer's FIN also gives EPIPE.
+        """
         code = errno.EPIPE
         if self._error and not self._error_reported:
             self._error_reported = True

@@ -102,6 +102,7 @@ class SimDatagramSocket:
 
         def arrive(_: object) -> bool:
             """Queue the datagram at its receiver, or report a closed port to a connected sender."""
+            # A sender that ran ahead of virtual time may have died before it sent the datagram.
             if link.dead or link.clogged or (process.ended is not None and process.ended < sent_at):
                 return False
             if ip not in (target.address, BROADCAST) and not is_local(ip):

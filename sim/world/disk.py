@@ -293,11 +293,15 @@ class SimDisk:
                 self._persist(pending)
 
     def die_at(self, now: int) -> None:
-        """Roll back the operations that the program made after ``now``, when it died."""
+        """Roll back the operations that the program made after ``now``, when it died.
+
+        A sync that had begun by then still completes, unless the power is cut too.
+        """
         self._persist_until(now)
         for pending in list(self._pending_syncs):
             if pending.begun > now:
                 del self._pending_syncs[pending]
+        # The journal is in time order, so all changes after the first late one are late too.
         if self._journal.discard_from(lambda change: change.at > now):
             self._rebuild_names()
         for path in sorted(self.files):
@@ -350,6 +354,8 @@ class SimDisk:
 
     def _cut_names(self, mode: str) -> None:
         """Lose changes of names, and the contents of each lost directory."""
+        # In the model ``common``, an fsync has also persisted all changes before its own. They stay in the
+        # journal until now, so that the checkers see only what POSIX promises.
         if self._journal.is_ordered:
             self._journal.commit(self._journal.up_to(self._synced_sequence))
         first_lost = self._journal.power_cut(mode, self.rng)
@@ -382,6 +388,7 @@ class SimDisk:
         """Raise ``OSError`` with ENOSPC unless the files can grow by ``growth`` bytes."""
         if not self.has_space(growth):
             self.host.count("disk.full")
+            # For a disk failure, this only notifies the nemesis. The host keeps running.
             self.host.crash_at("disk-full")
             raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -405,6 +412,7 @@ class SimDisk:
         if not (is_armed or (self.error_rate and self.rng.random() < self.error_rate)):
             return None
         self.host.count("disk.error")
+        # For a disk failure, this only notifies the nemesis. The host keeps running.
         self.host.crash_at("disk-error")
         if is_armed and self.rng.random() < 0.5:
             return OSError(errno.ENOSPC, "No space left on device")
@@ -426,6 +434,7 @@ class SimDisk:
         """Wait for the sync latency, then make the writes that preceded the call durable."""
         if self.on_sync is not None:
             self.on_sync()
+        # A failing sync takes its time too. It loses writes when it completes, and raises only then.
         problem = self.random_error()
         job = _Sync(self, inode, process, fails=problem is not None)
         ends_at = job.begun + self.sync_delay()
@@ -490,6 +499,7 @@ class SimDisk:
         start = self.program_now()
         delay = self.sync_delay() + self.commit_ns
         self.busy_until = max(self.busy_until, start + delay)
+        # The crash and the commit get independent times, so the crash may come before or after it is durable.
         if self.host.is_due("sync"):
             self._crash_later(start + self.rng.randrange(delay + 1))
         self.engine.at(start + self.rng.randrange(delay + 1), job.settle)
@@ -497,7 +507,7 @@ class SimDisk:
         with trio.CancelScope(shield=True):
             while not job.finished:
                 await job.waiter.wait()
-        self.check_error()
+        self.check_error()  # a commit can report an error although it is durable
 
     def note_write(self, offset: int, data: bytes) -> None:
         """Add a file write to the run's digest."""

@@ -79,9 +79,13 @@ class _File:
             if disk.capacity is not None:
                 disk.check_space(offset + len(data) - self._inode.size)
         except OSError:
-            part = disk.partial_length(offset, len(data))
-            if part and self._process.alive and disk.has_space(offset + part - self._inode.size):
-                self._write(offset, data[:part])
+            partial_bytes = disk.partial_length(offset, len(data))
+            if (
+                partial_bytes
+                and self._process.alive
+                and disk.has_space(offset + partial_bytes - self._inode.size)
+            ):
+                self._write(offset, data[:partial_bytes])
             raise
         self._write(offset, data)
 

@@ -230,7 +230,7 @@ class Host:
             self.crash_at(operation)
 
     def is_due(self, operation: str) -> bool:
-        """Count an operation and return whether the armed crash is due."""
+        """Count an operation and return whether the armed crash is due, which also disarms it."""
         left = self._armed.get(operation, 0)
         if left > 1:
             self._armed[operation] = left - 1
@@ -321,6 +321,7 @@ class Process:
         """
         core = self.core_task
         is_on_event_loop = not self.in_disk_thread and CURRENT_PROCESS.get(None) is self
+        # The rule applies only while the core's task runs. Startup and shutdown may block.
         if core is not None and is_on_event_loop:
             if self.alive and inspect.getcoroutinestate(core.coro) != inspect.CORO_CLOSED:
                 raise AssertionError(f"{self.host.name} called {name} on the event loop of its Raft core")
@@ -364,6 +365,7 @@ class Waiter:
         if host.blocked:
             host.defer(self)
             return False
+        # With the fault ``slow-cpu``, each wakeup blocks the host for a while.
         if host.step_ns:
             host.stall(host.step_ns)
         self._task = None

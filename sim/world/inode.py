@@ -129,15 +129,17 @@ class Inode:
             may_revert: Whether the cache may lose the data too.
             kept: The number of operations, as ``written`` counts them, that are certainly not lost.
         """
+        # Lose the last operation, the last two, or all that are not durable yet.
         lost_count = rng.choice((1, 2, write_count))
         self.commit(max(kept, write_count - lost_count))
         stays_cached = not may_revert or rng.random() < 0.5
-        data = bytearray(self.data)
-        size = self.size
+        # ``roll_back_after`` also rebuilds the cache, so save that first.
+        cached_data = bytearray(self.data)
+        cached_size = self.size
         self.roll_back_after(-1)  # all that are still pending
         if stays_cached:
-            self.data = data
-            self.size = size
+            self.data = cached_data
+            self.size = cached_size
         for mirror in self.mirrors:
             mirror.reload()
 
@@ -201,6 +203,7 @@ class Inode:
         pending = self._pending
         self._pending = []
         self._times.clear()
+        # Lost operations count too, so that ``written`` does not decrease.
         self._committed += len(pending)
         if mode == "keep":
             for operation in pending:

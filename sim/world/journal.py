@@ -155,6 +155,7 @@ class Journal(Generic[Change]):
             # The journal is committed every few seconds, and each file is written back at its own time. So
             # the most common damage is a file whose name survives without its data.
             mode = rng.choice(("keep", mode))
+        # Select the changes that persist. The other modes, such as "keep", keep all.
         sequences = list(self._pending)
         if mode == "scatter" and not self.is_ordered and sequences:
             lost = self._choose_lost(rng)
@@ -176,6 +177,7 @@ class Journal(Generic[Change]):
             lost = {rng.choice(list(self._pending))}
         else:
             lost = {sequence for sequence in self._pending if rng.getrandbits(1)}
+        # A prerequisite is older than the changes that need it, so one pass in order finds them all.
         for sequence, entry in self._pending.items():
             if not lost.isdisjoint(entry.prerequisites):
                 lost.add(sequence)

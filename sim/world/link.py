@@ -155,6 +155,7 @@ class Link:
             transmission_ns = self.free_at - start
             queueing_ns = min(start - now, _QUEUE_NS) if is_light else start - now
             when += queueing_ns + transmission_ns
+        # Each loss of the segment delays it by one retransmission timeout, which then doubles.
         if self.loss:
             timeout = RTO_MIN
             while self._rng.random() < self.loss and timeout <= _LOSS_RTO_MAX:

@@ -129,12 +129,17 @@ class _ProxiedPipe(Pipe):
             passed += self._filter_frame(data[:end])
             data = data[end:]
         self._partial_frame = data
+        # Stop decoding once all faults have ended, but only between two frames.
         if self._proxy.inactive and not data:
             self._passthrough = True
         return passed
 
     def _filter_frame(self, frame: bytes) -> bytes:
-        """Apply faults to a complete frame and return the bytes to forward."""
+        """Apply faults to a complete frame and return the bytes to forward.
+
+        All frames of a snapshot connection go to ``_filter_snapshot_frame``. Elsewhere, the messages of a
+        batch become separate frames, so that each can be dropped or delayed.
+        """
         proxy = self._proxy
         (content,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
         if isinstance(content, SnapshotChunk) and proxy.snapshot_damage_rate:
@@ -191,6 +196,7 @@ class _ProxiedPipe(Pipe):
         if type(message).__name__ in proxy.withheld:
             self._count("withheld")
             return b""
+        # A repeated proposal would execute twice.
         if not isinstance(message, ProposeRequest):
             proxy.sent.append(message)
             if rng.random() < proxy.duplicate_rate:

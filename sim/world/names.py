@@ -85,6 +85,7 @@ class NameServer:
         address = "" if host is None else self._record_of(host, caller)
         if not address:
             raise gaierror(EAI_NONAME, f"lookup {name}: no such host")
+        # ``destination_of`` lets this address become stale for the caller if its host moves.
         self.answers.add((caller.name, address))
         return address
 

@@ -258,7 +258,10 @@ class SimListener:
 
 
 class ConnectionAttempt:
-    """One connection attempt: the SYN, its response, and retransmissions."""
+    """One connection attempt: the SYN, its response, and retransmissions.
+
+    Like all event functions, its handlers return whether they have woken a task.
+    """
 
     __slots__ = (
         "aborted",
@@ -314,6 +317,7 @@ class ConnectionAttempt:
         engine = self.network.engine
         if listener is None and self.network.on_unbound_address is not None:
             self.network.on_unbound_address(self)
+        # A backlog of 0 means that the socket is bound, but does not listen.
         if listener is None or not listener.backlog or self.target.refuses:
             engine.after(self.back.delay(), self.refused)
             return False
@@ -360,7 +364,10 @@ class ConnectionAttempt:
         return self._retry(self.syn_arrives)
 
     def _retry(self, arrival: Callable[[object], bool]) -> bool:
-        """Retransmit a lost packet after the backoff, unless the attempt times out first."""
+        """Retransmit a lost packet after the backoff, unless the attempt times out first.
+
+        ``arrival`` handles the repeated packet. The result is always False, because this wakes no task.
+        """
         engine = self.network.engine
         deadline = self.started + self.settings.connect_timeout_ns
         if engine.now + self.backoff < deadline:

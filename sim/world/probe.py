@@ -105,6 +105,7 @@ class SimProbe:
             host.stall(host.stalls[name])
         if name in host.errors_after:
             host.arm("disk-error", host.errors_after.pop(name))
+        # Count the hit for each way in which a crash can be armed: any failpoint, any rare one, or this one.
         if host._armed:
             host.reached("point")
             if name not in _COMMON:

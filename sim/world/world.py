@@ -43,7 +43,8 @@ StepRecorder: TypeAlias = Callable[[object, object, object], None]
 
 _RESTART_NS = 30_000_000
 _NOTE_LIFECYCLE = 0x30
-# The low byte of such a note in the digest. That of a start is 0.
+# The low byte of such a note in the digest. That of a start is 0. The higher bits have the number of the
+# process, if the note concerns only one.
 _KILLED = 1
 _POWER_CUT = 2
 _CHILD_ENDED = 3
@@ -217,6 +218,7 @@ class SimWorld:
         host = self.host(name)
         if self._nursery is None:
             raise RuntimeError("the simulation is not running")
+        # ``world_for`` creates a live process that runs no program. Such a process is simply replaced.
         if host.process is not None and host.process.alive and name in self.programs:
             raise RuntimeError(f"{name} is already running a program")
         self.programs[name] = program
@@ -224,6 +226,7 @@ class SimWorld:
         if self.on_lifecycle is not None:
             self.on_lifecycle(name, Lifecycle.START)
         process = self._new_main_process(host)
+        # The low byte of the note is 0 for a start.
         self.engine.note(_NOTE_LIFECYCLE, host.index, process.number << 8)
         self._nursery.start_soon(self._supervise, process, program, name=f"{name}#{process.number}")
         return process
@@ -271,6 +274,7 @@ class SimWorld:
             with process.scope:
                 await program(process.world)
         except BaseException as error:
+            # These end the whole run, and are no failure of the program.
             if self.engine.aborting or _is_exit_request(error):
                 raise
             if process.alive:
@@ -337,6 +341,8 @@ class SimWorld:
             return False
         if self.on_lifecycle is not None:
             self.on_lifecycle(host.name, Lifecycle.POWER_CUT if cuts_power else Lifecycle.KILL)
+        # The order matters. The processes are dead before their sockets and the disk change, and their tasks
+        # are woken last, so that no cleanup code has an effect.
         processes = host.processes
         host.children = []
         for process in processes:
@@ -377,7 +383,11 @@ class SimWorld:
         process.locks.clear()
 
     def _crash_point(self, host: Host, operation: str) -> None:
-        """Carry out an armed fault: a pause for "step", nothing for a disk failure, or else a power cut."""
+        """Carry out an armed fault: a pause for "step", nothing for a disk failure, or else a power cut.
+
+        Then notify ``on_crash_point``, unless the host was already off. The disk itself raises a disk
+        failure.
+        """
         if operation == "step":
             host.pause()
         elif operation not in DISK_FAILURES:
