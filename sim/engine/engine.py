@@ -209,8 +209,10 @@ class Engine(trio.abc.Clock):
         Returns:
             The real seconds for which Trio waits: 0, unless no event and no deadline is left.
         """
+        # The hook has deferred tasks, which must run before time advances.
         if self._scheduler_hook is not None and self._scheduler_hook.ready:
             return 0.0
+        # Tasks may have run since these polls were suspended, so their results may have changed.
         while self._suspended_polls:
             when, poll = self._suspended_polls.pop()
             self.at(when, poll, _POLL)
@@ -238,12 +240,15 @@ class Engine(trio.abc.Clock):
                 is_livelock = self._iterations > _ITERATION_LIMIT  # ``current_time`` will report it
                 if has_woken_task or is_livelock:
                     self._idle_polls = 0
+                    # Returning lets Trio run the woken tasks. The fast scheduler runs them here, which saves
+                    # an iteration of Trio's loop.
                     if scheduler is None or is_livelock:
                         return 0.0
                     are_all_blocked = scheduler.run()
                     if not are_all_blocked:
                         return 0.0
         except BaseException as error:
+            # An exception must not reach Trio's loop, which would treat it as an internal error.
             self.fail(error)
             return 0.0
         if deadline == inf:
@@ -268,7 +273,10 @@ class Engine(trio.abc.Clock):
             self.now += 1
 
     def _idle(self) -> float:
-        """Allow ``trio.testing.wait_all_tasks_blocked`` a few short real waits, then report a deadlock."""
+        """Allow ``trio.testing.wait_all_tasks_blocked`` a few short real waits, then report a deadlock.
+
+        Return the real seconds for which Trio waits.
+        """
         if not self._finished and self._idle_polls >= _IDLE_LIMIT:
             self._fail_with_stacks(
                 SimulationStuck, f"deadlock at virtual time {self.now} ns: all tasks are blocked"

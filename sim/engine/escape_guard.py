@@ -130,6 +130,7 @@ def escapes_first(escapes: list[str]) -> Iterator[None]:
     except BaseException as error:
         if not escapes or isinstance(error, KeyboardInterrupt):
             raise
+        # The error already is the first escape, so it keeps its own traceback.
         if isinstance(error, Escape) and str(error).startswith(escapes[0]):
             raise
         raise Escape("; ".join(dict.fromkeys(escapes))) from error
@@ -171,6 +172,7 @@ def is_importing() -> bool:
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_globals.get("__name__") in REAL_FILE_READERS:
             return True
+        # The process executes its own copy of this module, so the import is part of the run.
         if _modules_are_private and frame.f_code.co_name == "<module>":
             return False
     return False
@@ -212,6 +214,8 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
     caller = sys._getframe(1)
     if event.startswith("sqlite3.connect") and caller.f_globals.get("__name__") == _SQLITE_STAND_IN:
         return
+    # Allow the call if it is made on behalf of a module that may read real files, or if it is Trio's check
+    # for a numeric address.
     frame: FrameType | None = caller
     while frame is not None:
         module = frame.f_globals.get("__name__")
@@ -242,7 +246,11 @@ def _only_reads(event: str, args: tuple[Any, ...]) -> bool:
 
 
 def describe_callers(innermost: FrameType) -> str:
-    """Return the line of the program that made a call, as "module:line", and that of a package in between."""
+    """Return the line of the program that made a call, as "module:line", and that of a package in between.
+
+    The search goes outward from ``innermost``, and skips the modules that only pass calls on. If it finds no
+    line outside the installed packages, the result is the innermost line of such a package, or "?".
+    """
     package_line = None
     frame: FrameType | None = innermost
     while frame is not None:

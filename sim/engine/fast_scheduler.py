@@ -56,7 +56,11 @@ class FastScheduler:
         del needed
 
     def run(self) -> bool:
-        """Run tasks until all are blocked. Return False if Trio must take over first."""
+        """Run tasks until all are blocked. Return False if Trio must take over first.
+
+        Trio must take over if it has a deadline, a callback from another thread, a task that waits for
+        idleness or a pending interrupt; if all tasks have ended; and after ``_ITERATIONS_MAX`` iterations.
+        """
         runner = self._runner
         ready = self._ready
         deadlines = self._deadlines
@@ -71,6 +75,7 @@ class FastScheduler:
                 or runner.ki_pending
             ):
                 return False
+            # A single task needs no shuffle, and Trio's own loop would draw no random number for it either.
             if len(ready) == 1:
                 self._step(ready.popleft())
             else:

@@ -50,6 +50,7 @@ def interrupt_stalls(
                 last_progress = current
                 since = time.process_time()
             elif time.process_time() - since >= limit:
+                # The next poll starts a new measurement.
                 last_progress = None
                 limit = seconds / 10  # each other task may run into the same loop
                 stalled = caller if thread is None else thread()
