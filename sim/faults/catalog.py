@@ -210,6 +210,7 @@ def generate_schedule(
     candidates = [name for name in allowed if KINDS[name].family in enabled_families]
     if not candidates:
         return ()
+    # On average, there is about one fault every 2 s.
     count = 1 + rng.randrange(max(1, int(seconds)))
     total_ms = int(seconds * 1000)
     faults = [generate_fault(rng, rng.choice(candidates), nodes, total_ms) for _ in range(count)]
@@ -235,6 +236,7 @@ def generate_fault(
     """
     kind = KINDS[name]
     shortest_ms, longest_ms = kind.durations
+    # Unless it may end later, the fault starts early enough to last for 200 ms.
     latest_start = total_ms if open_ended else total_ms - 200
     at = rng.randrange(max(1, latest_start))
     duration = 0

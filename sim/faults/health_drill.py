@@ -112,7 +112,11 @@ class _Drill:
             self.falsehood = await self._check_tolerance(world, statements)
 
     async def _check_unavailable(self, statements: dict[str, Health]) -> str:
-        """Return a description of an observer that keeps denying that writes succeed, or ""."""
+        """Return a description of an observer that keeps denying that writes succeed, or "".
+
+        An election can overtake a statement. So the same observer must deny it before and after each of
+        ``_CONTRADICTIONS_MIN`` successful writes.
+        """
         deniers = _deniers(statements)
         for _ in range(_CONTRADICTIONS_MIN):
             if not deniers or not await self._write(_REQUEST_TIMEOUTS * self._peer_timeout):
@@ -124,7 +128,10 @@ class _Drill:
         return f'{deniers[0]} reports "{statements[deniers[0]].summary}", but writes succeed'
 
     async def _check_tolerance(self, world: World, statements: dict[str, Health]) -> str:
-        """Test the strongest promise. Return a description if it is false, else ""."""
+        """Kill as many voters as any observer claims that the cluster tolerates, and try to write.
+
+        Return a description of that claim if no write succeeds in time, and otherwise "".
+        """
         observer, health = max(statements.items(), key=lambda item: item[1].tolerated_failures)
         if not health.accepts_writes:
             return ""
@@ -146,11 +153,13 @@ class _Drill:
     def _least_affected(self) -> list[str]:
         """Return the working members: those with the fewest faulty links first, and among them the leader."""
         faulty_links = Counter(itertools.chain.from_iterable(self._sim.network.blocked_links()))
+        # This fault blocks no link, but affects all links of its target.
         for fault in self._faults:
             if fault.kind == "no-appends":
                 faulty_links[fault.targets[0]] += len(self._cluster.names)
         names = self._cluster.names
         working = [name for name in names if self._sim.running(name) and not self._sim.host(name).paused]
+        # The sort is stable, so this breaks ties at random.
         self._rng.shuffle(working)
         leader = self._cluster.leader()
         return sorted(working, key=lambda name: (faulty_links[name], name != leader))

@@ -626,6 +626,7 @@ def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 )  # fmt: skip
 def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Leave almost no space, without reporting that. The member stops, and restarts at the end."""
+    # With the count 0, no operation triggers the fault. The disk reports it when a write finds no space.
     disarm_or_restart = context.arm(targets[0], "disk-full", 0)
     disk = context.sim.host(targets[0]).disk
     capacity = disk.used() + fault.amount * 1000
@@ -657,6 +658,7 @@ def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
     """
     point = failpoint_of(fault.kind)
     host = context.sim.host(targets[0])
+    # With a failpoint, the count begins only when the member reaches it (``Host.errors_after``).
     disarm_or_restart = context.arm(host.name, "disk-error", 0 if point else fault.amount)
     if disarm_or_restart is None or not point:
         return disarm_or_restart
@@ -902,6 +904,7 @@ def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
     restart = _new_address(context, fault, targets)
     if restart is None:
         return None
+    # Either the timer or the healing restarts the process, whichever comes first.
     has_restarted = False
 
     def restart_once(_: object = None) -> bool:

@@ -260,7 +260,7 @@ def member_options(knobs: Knobs) -> dict[str, Any]:
 
 
 def require_knobs(knobs: Knobs) -> None:
-    """Raise ``ValueError`` if a knob is unknown, or has a negative value that means nothing."""
+    """Raise ``ValueError`` if a knob is unknown, or is negative and ``KNOBS`` does not list that value."""
     if unknown := [name for name in knobs if name not in KNOBS and name not in VISIBLE_KNOBS]:
         raise ValueError(unknown_name_message("knob", unknown[0], KNOBS))
     for name, value in knobs.items():
@@ -297,6 +297,7 @@ def binding_modules(name: str) -> tuple[ModuleType, ...]:
     """Return the module that defines a constant and the modules that import it by name."""
     module_name, _, constant = name.rpartition(".")
     defining_module = import_module(f"tercet.{module_name}")
+    # No other module imports a private constant.
     if constant.startswith("_"):
         return (defining_module,)
     default = getattr(defining_module, constant)

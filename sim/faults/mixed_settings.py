@@ -84,12 +84,13 @@ def generate_settings(config: MemberConfig, rng: random.Random, *, fixed: Collec
     if "enable_lease_checkpoint" not in fixed and rng.random() < 0.3:
         settings["enable_lease_checkpoint"] = True
         settings["lease_checkpoint_interval"] = rng.choice((1.0, 2.0))
-    small = {
+    small_limits = {
         name: rng.choice(values)
         for name, values in SHARED_LIMITS.items()
         if rng.random() < _SMALL_LIMIT_PROBABILITY
     }
-    settings["limits"] = {**small, **config.limits}
+    # The limits of the run take precedence.
+    settings["limits"] = {**small_limits, **config.limits}
     for name, values in _TUNING.items():
         if rng.random() < _TUNING_PROBABILITY:
             settings[name] = rng.choice(values)

@@ -118,7 +118,10 @@ class Nemesis:
     # -- one fault --------------------------------------------------------------------------------
 
     def _begin(self, fault: Fault) -> bool:
-        """Inject a scheduled fault, and schedule its end. Return False if everything was healed before."""
+        """Inject a scheduled fault, and schedule its end. Return False if everything was healed before.
+
+        As an event function, it otherwise returns True, because a fault may wake tasks.
+        """
         if self._healed:
             return False
         number = self.begin(fault)
@@ -143,6 +146,7 @@ class Nemesis:
             targets=targets,
             amount=grace_period(fault) or fault.amount,
         )
+        # The injector may call ``arm``, which needs the event.
         self._starting = event
         kind = KINDS[fault.kind]
         heal = kind.inject(self, fault, targets)
@@ -191,7 +195,10 @@ class Nemesis:
         return any(event is fired for fired in reversed(self.events))
 
     def end(self, number: int) -> bool:
-        """Heal a fault injected by ``begin``. Idempotent."""
+        """Heal a fault injected by ``begin``. Idempotent.
+
+        As an event function, it always returns True, because healing may wake tasks.
+        """
         entry = self._active.pop(number, None)
         if entry is not None:
             event, heal = entry
@@ -259,6 +266,7 @@ class Nemesis:
 
     def _on_armed_fault_fired(self, name: str, operation: str) -> None:
         """Record that the fault which was armed for a host's operation has taken effect."""
+        # The process is expected to exit with this error. See ``expects``.
         if operation in DISK_FAILURES:
             self.sim.host(name).disarm(operation)
             if operation != "disk-full" or not self._has_small_disk(name):
@@ -269,6 +277,8 @@ class Nemesis:
         event.targets = (name,)
         event.at = self.timeline.now()
         self._record_firing(event)
+        # A fault at a named failpoint ends ``_DOWN_MS`` after it has fired, if its duration has not ended it
+        # by then.
         for number, (active, _) in self._active.items():
             if active is event and failpoint_of(event.fault):
                 self.sim.engine.after(_DOWN_MS * _MS, self.end, number)

@@ -207,6 +207,7 @@ class Operator(Generic[HostsT, ClusterT]):
         process = host.process
         if process is None or not self.sim.running(task.target):
             return
+        # Repeat the signal, because it has no effect before the member's program runs.
         while process.alive:
             if not host.paused:  # a paused process handles no signal
                 self.cluster.shut_down(task.target)
@@ -222,6 +223,7 @@ class Operator(Generic[HostsT, ClusterT]):
                 response = await with_login(client, lambda: client.get(b"\0", limit=1))
                 revision = response.header.revision - task.fault.amount
                 if revision > 1:
+                    # Record it before the request, because the compaction may take effect without a response.
                     self.compactions.append((self.sim.engine.now, revision))
                     await with_login(client, partial(client.compact, revision, physical=physical))
                 physical = not physical
@@ -252,7 +254,7 @@ class Operator(Generic[HostsT, ClusterT]):
     async def grow(self, client: RpcClient, task: Task) -> None:
         """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
         name = self._new_name()
-        others = self.cluster.names
+        earlier_members = self.cluster.names
         is_learner = task.fault.amount == 1
         if not await self._add(client, name, learner=is_learner):
             return
@@ -262,7 +264,7 @@ class Operator(Generic[HostsT, ClusterT]):
             await client.world.clock.sleep(_RETRY_SECONDS)
         # After the removal, a late MemberAdd would add a voter that never starts.
         if name in self._indeterminate_adds:
-            await self._wait_for_late_requests(client.world, others)
+            await self._wait_for_late_requests(client.world, earlier_members)
         await self._remove(client, name, give_up=False)
         self.cluster.leave(name)
         await client.world.clock.sleep(_STOP_SECONDS)
@@ -333,6 +335,7 @@ class Operator(Generic[HostsT, ClusterT]):
         while not added:
             added = await self._add(client, name, learner=False)
         self.atlas.release()
+        # The next disk may be damaged once this job ends. By then, the member must have all entries again.
         while name not in self.cluster.states or self.cluster.states[name].persisted_index < catch_up_index:
             await self.sim.sleep(_RETRY_SECONDS)
 
@@ -525,6 +528,8 @@ async def _change_membership(
             may_be_applied = True
         except TercetError:
             rejections += 1
+            # Without a limit on rejections, the loop must also end if the change is rejected because it has
+            # already taken effect. So check before each further attempt.
             if not give_up:
                 may_be_applied = True
             elif not may_be_applied and rejections >= _REJECTIONS_MAX:

@@ -103,7 +103,12 @@ class _Procedure:
     # -- Recover from a lost quorum ---------------------------------------------------------------
 
     async def recover(self) -> None:
-        """Lose all members but one, recover that one, and add a member."""
+        """Lose all members but one, recover that one, and add a member.
+
+        The minority is lost first. Recovering one of its members must be rejected, because the others still
+        have a quorum. Then that quorum loses power, and one of its members is recovered: by the command, or
+        by a start with ``--force-new-cluster``.
+        """
         cluster = self._cluster
         names = self._rng.sample(cluster.names, len(cluster.names))
         has_pending_change = self._rng.random() < _PENDING_CHANGE_PROBABILITY
@@ -162,7 +167,7 @@ class _Procedure:
                 await call_unary(client, f"Cluster/{method}", request)
 
     async def _is_recovery_rejected(self, name: str) -> bool:
-        """Run ``tercetutl recover`` on a stopped member."""
+        """Run ``tercetutl recover`` on a stopped member, and return whether it rejects the recovery."""
         is_rejected = False
 
         async def program(world: World) -> None:
@@ -208,6 +213,8 @@ class _Procedure:
         cluster = self._cluster
         source = self._rng.choice([name for name in cluster.names if name != cluster.leader()])
         others = [name for name in cluster.names if name != source]
+        # The snapshot is requested while its source lacks acknowledged writes. It must contain them
+        # nevertheless.
         async with trio.open_nursery() as nursery:
             with self._fault("no-appends", source):
                 await self._write_keys(others)
@@ -281,7 +288,7 @@ class _Procedure:
         voters = cluster.names
         retired = self._rng.choice(voters)
         connection = self._rpc_client([retired])
-        async with Client(connection, auto_sync_interval=_SYNC_SECONDS) as follower:
+        async with Client(connection, auto_sync_interval=_SYNC_SECONDS) as syncing_client:
             learner = await self._add_member(learner=True)
             url = cluster.client_url(learner)
             obstacle = self._rng.choice((self._cut_off_learner, self._starve_learner, self._refuse_dials))
@@ -294,13 +301,19 @@ class _Procedure:
             )
 
             await self._remove_member(retired)
+            # Cut the client off from all earlier voters, so that only the new member can serve it.
             for name in voters:
                 self._begin("one-way", _HOST, name)
-            await self._retry("a client follows the membership", _HOST, partial(follower.get, _UNUSED_KEY))
+            await self._retry(
+                "a client follows the membership", _HOST, partial(syncing_client.get, _UNUSED_KEY)
+            )
         await self._check_data("a new member has all writes", learner)
 
     async def _cut_off_learner(self, learner: str, voter: str) -> None:
-        """Keep the learner from one live voter. Its period must begin only afterward."""
+        """Cut the learner off from one live voter, and check that it is not promoted too early.
+
+        It must be connected to that voter for ``_HEALTHY_SECONDS`` after the fault has ended.
+        """
         await self._sim.sleep(self._rng.uniform(0, _HEALTHY_SECONDS / 2))
         with self._fault("one-way", learner, voter):
             await self._sim.sleep(_HEALTHY_SECONDS * 1.2)
@@ -391,8 +404,8 @@ class _Procedure:
 
     async def _write_keys(self, names: Sequence[str]) -> None:
         """Write through these members concurrently. Return right after a response, with writes in flight."""
-        responses = itertools.count(1)
-        last_response = self._rng.randint(1, 8)
+        attempt_numbers = itertools.count(1)
+        last_attempt = self._rng.randint(1, 8)
 
         async def write(name: str) -> None:
             async with self._rpc_client([name]) as client:
@@ -401,7 +414,7 @@ class _Procedure:
                     with suppress(TercetError):  # the database may be full
                         response = await with_login(client, partial(client.put, key, key))
                         self._revisions[key] = response.header.revision
-                    if next(responses) >= last_response:
+                    if next(attempt_numbers) >= last_attempt:
                         nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:

@@ -86,6 +86,7 @@ class SimNemesis(Nemesis):
         fired_before = len(self.events)
         cause = f"right before {fault.host} sends to {peer}{self._describe_caller('send')}"
         self._begin_triggered(fault, cause, caller=None)
+        # Hold the message only if the pause has taken effect.
         if len(self.events) > fired_before:
             [link] = self.sim.network.links([fault.host], [peer])
             link.message_faults.insert(0, MessageFault("hold", fault.duration * _MS))

@@ -80,6 +80,7 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
     def is_due() -> bool:
         nonlocal batch_end, due_at
         assert node is not None
+        # The previous batch is applied. The entries that are committed now are the next one.
         if node.applied_index >= batch_end:
             batch_end = node.commit_index
             due_at = operator.sim.now + task.fault.amount / 1000
@@ -136,6 +137,8 @@ async def read_slowly(operator: SimOperator, client: RpcClient, task: Task) -> N
         while not task.ending:
             for name, services in operator.cluster.services.items():
                 scheduler = services.read_scheduler
+                # A restarted member has a new scheduler. One that another such fault has wrapped is left to
+                # that.
                 if "_serve" not in vars(scheduler):
                     slow[scheduler] = _SlowReads(scheduler)
                     healing.callback(slow[scheduler].close)
@@ -174,6 +177,7 @@ async def stop_reading(operator: SimOperator, client: RpcClient, task: Task) -> 
     def random_call(*, only_watches: bool) -> tuple[str, bytes]:
         if not only_watches and rng.random() < 0.5:
             return rng.choice(("/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream")), everything
+        # A watch from an old revision has events to send immediately. 0 means the current revision.
         start = rng.choice((0, rng.randint(1, revision), rng.randint(1, revision)))
         create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start, prev_kv=True)
         return _WATCH, rpc.WatchRequest(create_request=create).SerializeToString()
@@ -183,6 +187,7 @@ async def stop_reading(operator: SimOperator, client: RpcClient, task: Task) -> 
             for number in range(_CONNECTIONS):
                 connection = await dial(world, client.endpoints[0])
                 connections.callback(connection.close)
+                # The first connection has many watches, for the limit per connection.
                 if number == 0:
                     calls = [random_call(only_watches=True) for _ in range(5 * _STREAMS)]
                 else:

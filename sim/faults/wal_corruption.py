@@ -178,6 +178,7 @@ def _backend_rows(disk: SimDisk, bucket: str) -> dict[bytes, bytes]:
 def _lose_applied_entries(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the records of the newest segment, if the backend has applied one of its entries."""
     segment = _segments(disk)[-1]
+    # After a snapshot installation, the WAL may lack the applied entries anyway.
     row = _backend_rows(disk, META_BUCKET).get(META_KEY)
     meta = None if row is None else decode_meta(row)
     # An empty first segment looks like that of a new member, which writes its initial entries again.
