@@ -89,6 +89,7 @@ class Commands:
         **kwargs: Any,
     ) -> Failure | None:
         """Stand in for ``EntryBuilder.add_call``, and record the call with the old values of its rows."""
+        # Read the old values and timers first, because ``original`` applies the writes.
         changes = []
         writes = outcome.writes if isinstance(outcome, Outcome) else []
         for group, key, value in writes[:_ROWS_MAX]:

@@ -136,6 +136,7 @@ def _read_machine_writes(payload: bytes) -> tuple[str, tuple[ObjectId, ...]]:
     changes: list[str] = []
     objects: list[ObjectId] = []
     for group, group_writes in writes.groups.items():
+        # Such a group is bookkeeping that belongs to no single state machine.
         if group.startswith("*"):
             continue
         machine, *_ = re.split("[./]", group)

@@ -56,7 +56,10 @@ def _actor(event: TimelineEvent) -> str:
 
 
 def _errors(events: Sequence[TimelineEvent]) -> list[Finding]:
-    """Return each distinct exit, logged exception and logged error once, in the order of time."""
+    """Return each distinct exit, logged exception and logged error once, in the order of time.
+
+    If there are more than ``_ERRORS_MAX``, exits have priority, and then logged exceptions.
+    """
     groups: dict[object, list[ExitEvent | ProgramLogEvent]] = defaultdict(list)
     for event in events:
         if isinstance(event, ExitEvent):
@@ -122,25 +125,25 @@ class _Wait(NamedTuple):
 
 def _lock_waits(events: Sequence[TimelineEvent]) -> list[Finding]:
     """Return the longest wait for each lock that a thread has never got afterward, with its holder."""
-    uses: dict[ObjectId, list[TimelineEvent]] = defaultdict(list)
+    uses_by_lock: dict[ObjectId, list[TimelineEvent]] = defaultdict(list)
     for event in events:
         if event.lock_use is not None:
-            uses[event.lock_use.lock].append(event)
+            uses_by_lock[event.lock_use.lock].append(event)
     findings = []
-    for lock, own in uses.items():
-        own.sort(key=lambda use: _end_of(use, events[-1].at))
-        waits = _waits_for(own, events[-1].at)
+    for lock, lock_uses in uses_by_lock.items():
+        lock_uses.sort(key=lambda use: _end_of(use, events[-1].at))
+        waits = _waits_for(lock_uses, events[-1].at)
         wait = max(waits, key=lambda wait: wait.until - wait.since, default=None)
         if wait is None or wait.until - wait.since < _LOCK_WAIT_SECONDS:
             continue
-        taken = _last_grant(own, wait.until, events[-1].at)
+        grant = _last_grant(lock_uses, wait.until, events[-1].at)
         # A thread that waits for its own lock with a timeout only sleeps until another one wakes it.
         is_sleep = (
-            type(taken) is ProgramCallEvent and _actor(taken) == _actor(wait.first) and wait.attempts > 1
+            type(grant) is ProgramCallEvent and _actor(grant) == _actor(wait.first) and wait.attempts > 1
         )
-        if taken is not None and not is_sleep:
+        if grant is not None and not is_sleep:
             text = f"{wait.since:.3f} to {wait.until:.3f} s  {_actor(wait.first)}: {_call(wait.first)}"
-            findings.append(Finding(text, _describe_holder(lock, taken, wait, events)))
+            findings.append(Finding(text, _describe_holder(lock, grant, wait, events)))
     return findings[:_LOCKS_MAX]
 
 
@@ -192,6 +195,7 @@ def _last_grant(uses: Sequence[TimelineEvent], until: float, test_end: float) ->
 def _describe_holder(
     lock: ObjectId, taken: TimelineEvent, wait: _Wait, events: Sequence[TimelineEvent]
 ) -> str:
+    """Return which thread has last taken the lock, and any crash of its host before the wait ended."""
     taken_at = _end_of(taken, wait.until)
     name = lock.name if lock.name.startswith("the ") else f"the {lock}"
     location = f" [{taken.location}]" if isinstance(taken, ProgramCallEvent) and taken.location else ""

@@ -60,25 +60,25 @@ def fold_events(events: Iterable[TimelineEvent]) -> list[Fold]:
     the same host about the same objects that says something else.
     """
     folds: list[Fold] = []
-    simultaneous: dict[str, Fold] = {}
-    repeatable: dict[object, Fold] = {}
+    folds_by_text: dict[str, Fold] = {}
+    repeatable_folds: dict[object, Fold] = {}
     for event in events:
-        fold = simultaneous.get(event.text) if isinstance(event, _ON_SEVERAL_MEMBERS) else None
+        fold = folds_by_text.get(event.text) if isinstance(event, _ON_SEVERAL_MEMBERS) else None
         if fold is not None and _is_on_another_member(event, fold):
             fold.append(event)
             continue
         if not isinstance(event, _REPEATABLE) or event.is_suspect:
-            repeatable.clear()
+            repeatable_folds.clear()
         source = (type(event), event.host, event.objects)
-        fold = repeatable.get(source)
+        fold = repeatable_folds.get(source)
         if fold is not None and _repeats(event, fold):
             fold.append(event)
             continue
         fold = [event]
         folds.append(fold)
-        simultaneous[event.text] = fold
+        folds_by_text[event.text] = fold
         if isinstance(event, _REPEATABLE) and not event.is_suspect:
-            repeatable[source] = fold
+            repeatable_folds[source] = fold
     return folds
 
 

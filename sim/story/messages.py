@@ -93,7 +93,10 @@ class MessageReader:
         return tuple(dict.fromkeys(_objects_in(message)))[:_OBJECTS_MAX]
 
     def shape(self, request: Any) -> str:
-        """Return the names of the fields that a request sets. Those of an unusual request are rare."""
+        """Return the names of the fields that a request sets. Those of an unusual request are rare.
+
+        Fields of nested messages are in parentheses. ``_INCIDENTAL_FIELDS`` are left out.
+        """
         if request.DESCRIPTOR.name == "TxnRequest":  # nearly every transaction would be unusual
             return ""
         names = []

@@ -82,6 +82,9 @@ def choose_lines(
 ) -> tuple[tuple[ObjectId, ...], list[tuple[tuple[TimelineEvent, ...], int]]]:
     """Return the subjects, and the events of each line with the number of changes omitted before it.
 
+    Lines are taken in the order of their scores, each with its companions or not at all, until there are
+    ``usual_length``. Lines with a high score may exceed that by ``_EXTRA_LINES``.
+
     Args:
         events: In time order. The last one is the end of the test.
     """
@@ -165,7 +168,10 @@ def _is_counted(event: TimelineEvent) -> bool:
 
 
 def _weight(event: TimelineEvent) -> float:
-    """Return how much an event of this kind tells, from 0 for one that never gets a line to 1 and above."""
+    """Return how much an event of this kind tells, from 0 for one that never gets a line to 1 and above.
+
+    The numbers are heuristic. ``_may_change_state`` relies on the weight of an expiry being at least 1.
+    """
     if _is_marked(event) or event.kind == "error":
         return _ESSENTIAL
     match event:
@@ -283,16 +289,17 @@ def _fold(events: Sequence[TimelineEvent]) -> list[Fold]:
             lasting = {key: fold for key, fold in lasting.items() if isinstance(fold[0], EntryEvent)}
         if _may_change_state(event):
             polls.clear()
+        # Events with equal keys share a fold, as long as that is open. An event without a key gets its own.
         key: Hashable = None
-        earlier = polls
+        open_folds = polls
         if isinstance(event, EntryEvent):  # the same entry on several members
             key = (event.index, event.text)
-            earlier = lasting
+            open_folds = lasting
         elif isinstance(event, ProgramLogEvent):
             process, _, _ = event.thread.partition("/")
             key = (event.host, process, event.text, event.error)
             if event.level >= logging.WARNING or frequencies[event.host, event.text] >= _FREQUENT_LINE:
-                earlier = lasting
+                open_folds = lasting
             elif key not in polls:  # it may state a change, as "released" does after "acquired"
                 polls.clear()
         elif isinstance(event, RpcEvent | RequestEvent | CommandEvent) and not _may_change_state(event):
@@ -304,12 +311,12 @@ def _fold(events: Sequence[TimelineEvent]) -> list[Fold]:
                     getattr(event, "call", event.text),
                     event.outcome,
                 )
-        if key is not None and key in earlier:
-            earlier[key].append(event)
+        if key is not None and key in open_folds:
+            open_folds[key].append(event)
             continue
         folds.append([event])
         if key is not None:
-            earlier[key] = folds[-1]
+            open_folds[key] = folds[-1]
     return folds
 
 
@@ -317,27 +324,33 @@ def _fold(events: Sequence[TimelineEvent]) -> list[Fold]:
 
 
 def _subjects(events: Sequence[TimelineEvent]) -> tuple[ObjectId, ...]:
-    """Return the objects of the test's error, of its last calls, and of what faults and checks single out."""
+    """Return the objects of the test's error, of its last calls, and of what faults and checks single out.
+
+    The objects of their transactions, and of each preempted thread's last call, count too. An object that
+    only one event touches connects no lines, and is left out. Values come last.
+    """
     calls = [event for event in events if event.kind in ("call", "program")]
     last_calls = [event for event in calls if event.host == _TEST_HOST][-_LAST_CALLS:]
     if not last_calls:  # a program may have raised the error itself, right after its own request
         last_calls = [event for event in calls if events[-1].at - event.at <= _RECENT_SECONDS]
         last_calls = [event for event in last_calls if getattr(event, "line", None)][-_LAST_CALLS:]
-    sources = [
+    key_events = [
         events[-1],
         *last_calls,
         *(event for event in events if _is_marked(event) or event.kind == "fault"),
     ]
     transactions = {
-        item for event in sources for item in event.objects if item.kind == ObjectKind.TRANSACTION
+        item for event in key_events for item in event.objects if item.kind == ObjectKind.TRANSACTION
     }
-    sources += [event for event in calls if not transactions.isdisjoint(event.objects)]
+    key_events += [event for event in calls if not transactions.isdisjoint(event.objects)]
     for position, event in enumerate(events):
         if isinstance(event, PreemptionEvent):  # the thread's last call has read what it is about to use
             before = (other for other in reversed(events[max(0, position - 50) : position]))
-            sources += [other for other in before if _source(other) == (event.targets[0], event.thread)][:1]
+            key_events += [other for other in before if _source(other) == (event.targets[0], event.thread)][
+                :1
+            ]
     uses = Counter(item for event in events for item in event.objects)
-    objects = dict.fromkeys(item for event in sources for item in event.objects)
+    objects = dict.fromkeys(item for event in key_events for item in event.objects)
     subjects = [item for item in objects if item.kind not in _INCIDENTAL_KINDS and uses[item] > 1]
     return tuple(sorted(subjects, key=lambda item: item.kind == ObjectKind.VALUE))
 
@@ -345,6 +358,7 @@ def _subjects(events: Sequence[TimelineEvent]) -> tuple[ObjectId, ...]:
 def _distances(events: Sequence[TimelineEvent], *, is_backward: bool) -> list[int]:
     """Return for each event how many lines of its source separate it from the previous or the next anchor."""
     anchors = {position for position, event in enumerate(events[:-1]) if _is_anchor(event)}
+    # The running maximum is sorted, as bisection requires.
     times = list(accumulate((event.at for event in events), max))
     fault_ends = {
         bisect_left(times, event.end)
@@ -354,16 +368,18 @@ def _distances(events: Sequence[TimelineEvent], *, is_backward: bool) -> list[in
         and event.end - event.at >= _LASTING_FAULT_SECONDS
     }
     distances = [len(events)] * len(events)
-    since: Counter[tuple[str, str]] = Counter()
+    lines_by_source: Counter[tuple[str, str]] = Counter()
     offset = _TEST_END_DISTANCE if is_backward else len(events)  # the start of the run is no anchor
     for position in reversed(range(len(events))) if is_backward else range(len(events)):
         event = events[position]
+        # A fault ends between two lines, and ``fault_ends`` has the later one. Going backward, the count
+        # therefore restarts at the line before it.
         if position in anchors or position + is_backward in fault_ends:
-            since.clear()
+            lines_by_source.clear()
             offset = 0
-        distances[position] = offset + since[_source(event)]
+        distances[position] = offset + lines_by_source[_source(event)]
         if position not in anchors and _weight(event) >= _COUNTED_WEIGHT:
-            since[_source(event)] += 1
+            lines_by_source[_source(event)] += 1
     return distances
 
 

@@ -58,6 +58,7 @@ def describe_step(step: RecordedStep, member: Callable[[int], str]) -> StepEvent
     if not changes.texts:
         return None
     message = step.event.message if isinstance(step.event, raft.Receive) else step.event
+    # A step that is not routine, such as a rejection, also concerns the entry of the consistency check.
     if isinstance(message, raft.AppendRequest | raft.AppendReply) and changes.importance:
         changes.objects.append(ObjectId.entry(message.prev_log_index))
     if isinstance(message, raft.HeartbeatRequest) and step.after.commit_index == step.before.commit_index:
@@ -155,6 +156,7 @@ class _Changes:
             self._add_entries("commits {}", before.commit_index + 1, after.commit_index, Importance.ROUTINE)
             last = after.commit_index
             is_in_log = after.log.base_index <= last <= after.log.last_index
+            # Point out the commit of an entry from another term, as in figure 8 of the Raft paper.
             if is_in_log and after.log.term_at(last) != after.current_term:
                 template = "of term {} while in term {}"
                 terms = (after.log.term_at(last), after.current_term)
@@ -257,7 +259,10 @@ _ROUTINE_RULES: Final = frozenset(("message/late-reply", "append/old-ack", "read
 
 
 def _describe_input(event: raft.Message | raft.Event, member: Callable[[int], str]) -> str:
-    """Return text such as "AppendEntries from n1 (term 2, after entry 7, commit 6)", or "" for a tick."""
+    """Return text such as "AppendEntries from n1 (term 2, after entry 7, commit 6)".
+
+    Return "" for a report of the driver, which the changes of the step imply.
+    """
     match event:
         case raft.Tick():
             return "a tick"

@@ -108,6 +108,8 @@ class ClusterRecorder:
         other_step_recorder = sim.step_recorder
 
         def on_connect(client: Endpoint, server: Endpoint) -> None:
+            # Record only the connections from clients to members. ``cluster.nodes`` also has the removed
+            # members.
             is_to_member = server.process.host.name in (*cluster.names, *cluster.nodes)
             if is_to_member and client.process.host.name not in (*cluster.names, *cluster.nodes):
                 self._traffic.watch(client, server)
@@ -246,10 +248,10 @@ class ClusterRecorder:
             objects.append(ObjectId.component(Component.COMPACTION, line.host))
         if "machine" in line.fields:
             objects.append(ObjectId.machine(str(line.fields["machine"])))
-        names = {f"{member_id:x}": name for member_id, name in self._member_names.items()}
+        names_by_id = {f"{member_id:x}": name for member_id, name in self._member_names.items()}
         # The last line of a traceback has its error.
         texts = {field: str(value).strip().rpartition("\n")[2] for field, value in line.fields.items()}
-        values = {field: names.get(text, text) for field, text in texts.items()}
+        values = {field: names_by_id.get(text, text) for field, text in texts.items()}
         importance = _IMPORTANCE_OF_LEVELS.get(line.level, Importance.ROUTINE)
         if line.module == diagnostics.__name__:  # it warns of slow requests, whose own lines have their times
             importance = Importance.ROUTINE

@@ -133,6 +133,7 @@ def slow_entries(events: Sequence[TimelineEvent]) -> set[tuple[int, int]]:
     for event in events:
         if isinstance(event, EntryEvent):
             key = (event.host, event.index, event.term)
+            # Only a leader has this stage. Its entry stays pending unless that host applies it in time.
             if event.stage == EntryStage.APPENDED:
                 pending[key] = event.at
             elif event.stage == EntryStage.APPLIED and event.at - pending.get(key, 0) <= _SLOW_ENTRY_SECONDS:
@@ -151,22 +152,23 @@ class Relevance:
         self, subjects: Sequence[ObjectId], events: Sequence[TimelineEvent], violation: ViolationEvent | None
     ) -> None:
         """Weigh the subjects, the objects related to them, and the events close to ``violation`` in time."""
-        has_others = any(subject.kind != ObjectKind.CLIENT for subject in subjects)
+        has_non_client_subject = any(subject.kind != ObjectKind.CLIENT for subject in subjects)
         #: Whether the story is about more than whole components and clients.
         self._is_specific = any(subject.kind not in _GENERAL_KINDS for subject in subjects)
         self._clients = {subject for subject in subjects if subject.kind == ObjectKind.CLIENT}
         self._weights: dict[ObjectId, float] = {}
         for position, subject in enumerate(subjects):
-            if subject.kind == ObjectKind.CLIENT and has_others:
+            if subject.kind == ObjectKind.CLIENT and has_non_client_subject:
                 self._weights[subject] = _CLIENT
             else:
                 self._weights[subject] = 1.0 if position == 0 else _FURTHER_SUBJECT
         self._cache: dict[ObjectId, float] = {}
         direct = [event for event in events if self._of_objects(event) >= DIRECT]
         suspects = [event for event in events if event.is_suspect and violation is not None]
-        of_calls = [(item, _RELATED) for item in _specific_objects(suspects) if not item.end]
-        for related, weight in (*self._related_objects(subjects, direct), *of_calls):
+        objects_of_suspects = [(item, _RELATED) for item in _specific_objects(suspects) if not item.end]
+        for related, weight in (*self._related_objects(subjects, direct), *objects_of_suspects):
             self._weights[related] = max(weight, self._weights.get(related, 0))
+        # The cached values are from before the related objects had weights.
         self._cache.clear()
         #: The events that are relevant because of their time, by ``id``.
         self._by_time: dict[int, float] = {}
@@ -185,6 +187,11 @@ class Relevance:
         return id(event) not in self._by_time and not any(map(self._of_object, specific))
 
     def _of_objects(self, event: TimelineEvent) -> float:
+        """Return the highest weight among an event's objects, lowered if it is about other ones.
+
+        A component counts less if the event is about an unrelated key, lease or watch, and the whole event
+        counts less if it belongs to another client than the story does.
+        """
         specific = [self._of_object(item) for item in event.objects if item.kind != ObjectKind.COMPONENT]
         general = [self._of_object(item) for item in event.objects if item.kind == ObjectKind.COMPONENT]
         is_about_others = self._is_specific and any(item.kind in _OWN_KINDS for item in event.objects)
@@ -236,7 +243,11 @@ class Relevance:
     def _events_during_calls(
         self, subjects: Sequence[ObjectId], events: Sequence[TimelineEvent], violation: ViolationEvent
     ) -> Iterator[tuple[int, float]]:
-        """Yield what the members did while they served the calls that show the violation."""
+        """Yield the ``id`` and the relevance of each event during the calls that show the violation.
+
+        Only these events count: the members' work on reads if the call is a read, the call's own requests,
+        and all else on the member that serves it.
+        """
         suspects = [event for event in events if event.is_suspect and isinstance(event, CallEvent | RpcEvent)]
         suspects.sort(key=lambda call: call.end or violation.at)
         clients = [subject for subject in subjects if subject.kind == ObjectKind.CLIENT]

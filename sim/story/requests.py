@@ -128,6 +128,7 @@ def _gateway_call(request: http.Message, response: http.Message | None) -> _Call
         return None
     method = METHODS[ROUTES[slash + route]]
     try:
+        # A stream has several JSON documents in its body. An empty body is one empty request.
         values = [value for _, value in documents(request.body.decode())] or [{}]
         requests = [_Sent(from_json(method.request, value), request.end) for value in values]
     except ValueError:
@@ -177,6 +178,7 @@ class _EventBuilder:
             yield event
         for response in call.responses[len(call.requests) :]:
             yield self._pushed_event(call, response, tuple(objects))
+        # If a request has no response, its event already has the error.
         if call.error is not None and len(call.responses) >= len(call.requests):
             yield self._end_event(call, tuple(objects))
 
@@ -186,8 +188,10 @@ class _EventBuilder:
         A member confirms new watches in order, and only that confirmation reveals a watch's ID. So the events
         of the requests are completed after they have been yielded.
         """
+        # The event, the watch and the message of each create request that has no confirmation yet.
         unconfirmed: deque[tuple[RpcEvent, ObjectId, _Sent]] = deque()
-        others: list[tuple[RpcEvent, Any]] = []
+        # The event and the content of each cancellation, progress request or malformed request.
+        control_requests: list[tuple[RpcEvent, Any]] = []
         for request in call.requests:
             event = self._request_event(call, request)
             if request.content is not None and request.content.HasField("create_request"):
@@ -197,9 +201,9 @@ class _EventBuilder:
                 event.objects += (watch,)
                 unconfirmed.append((event, watch, request))
             else:
-                others.append((event, request.content))
+                control_requests.append((event, request.content))
             yield event
-        watches: dict[int, ObjectId] = {}
+        watches: dict[int, ObjectId] = {}  # by watch ID
         for response in call.responses:
             content = response.content
             if content is not None and content.created and unconfirmed:
@@ -214,7 +218,8 @@ class _EventBuilder:
                 yield self._pushed_event(call, response, affected)
         for event, _, request in unconfirmed:
             self._add_failure(event, call, request)
-        for event, content in others:
+        for event, content in control_requests:
+            # Any response has a pushed event of its own, so this event does not wait for one.
             event.end = event.at
             is_cancel = content is not None and content.HasField("cancel_request")
             affected_ids = [content.cancel_request.watch_id] if is_cancel else list(watches)
@@ -368,7 +373,10 @@ class _EventBuilder:
         return event
 
     def _end_event(self, call: _Call, objects: tuple[ObjectId, ...]) -> RpcEvent:
-        """Return the event for the end of a stream: by an error, by the client, or with its connection."""
+        """Return the event for the end of a stream: by an error, by the client, or with its connection.
+
+        If several of them have happened, the earliest one counts.
+        """
         _, _, name = call.method.path.rpartition("/")
         endings = [ending for ending in [self._ending()] if ending is not None]
         if call.error is not None:
@@ -404,6 +412,7 @@ def _lock_use(call: _Call, position: int) -> LockUse | None:
     if name != "TxnRequest" or response is None or len(request.compare) != 1:
         return None
     [compare] = request.compare
+    # A lock is a put with a lease, on the condition that the key's version or revision is 0.
     is_about_existence = compare.target in (compare.CREATE, compare.VERSION, compare.MOD)
     operand = compare.create_revision or compare.version or compare.mod_revision
     has_lease = any(operation.request_put.lease for operation in request.success)

@@ -117,8 +117,10 @@ def tell_story(events: Sequence[TimelineEvent], subjects: Sequence[ObjectId] | N
     """
     violation = next((event for event in events if isinstance(event, ViolationEvent)), None)
     end = inf if violation is None else violation.at + _LATE_SECONDS
-    others = [event for event in events if event is not violation and (event.at <= end or event.is_suspect)]
-    earlier = _with_violations_in_order(list(_without_duplicates(others)))
+    events_until_end = [
+        event for event in events if event is not violation and (event.at <= end or event.is_suspect)
+    ]
+    earlier = _with_violations_in_order(list(_without_duplicates(events_until_end)))
     if subjects is None and isinstance(violation, TestEndEvent):
         subjects, chosen = choose_lines([*earlier, violation], LINES_MAX)
         return Story(subjects, tuple(StoryLine(*line) for line in chosen), is_of_test=True)
@@ -214,27 +216,30 @@ class _Scorer:
 
     def ranking(self, folds: Sequence[Fold]) -> list[int]:
         """Return the positions of the folds that are worth a line, the best first."""
+        # A line is discounted for each later one of its group, so go backward and count those.
         groups = [self._group_of(fold) for fold in folds]
-        firsts = {group: position for position, group in reversed(list(enumerate(groups)))}
-        sizes = Counter(groups)
-        later: Counter[object] = Counter()
+        first_positions = {group: position for position, group in reversed(list(enumerate(groups)))}
+        group_sizes = Counter(groups)
+        later_counts: Counter[object] = Counter()
         scores: dict[int, float] = {}
         for position in reversed(range(len(folds))):
             fold = folds[position]
             group = groups[position]
             # The first line of its kind often creates the subject.
-            is_first = firsts[group] == position and self._relevance(fold[0]) >= DIRECT
-            repetitions = min(later[group], 2) if is_first else later[group]
-            scores[position] = self._score_of_line(fold, repetitions, sizes[group])
-            later[group] += 1
+            is_first = first_positions[group] == position and self._relevance(fold[0]) >= DIRECT
+            repetitions = min(later_counts[group], 2) if is_first else later_counts[group]
+            scores[position] = self._score_of_line(fold, repetitions, group_sizes[group])
+            later_counts[group] += 1
         worthy = (position for position, score in scores.items() if score >= _SCORE_MIN)
         return sorted(worthy, key=lambda position: -scores[position])
 
     def _score_of_line(self, fold: Fold, repetitions: int, group_size: int) -> float:
         """Return the score of one of ``group_size`` similar lines, of which ``repetitions`` are later."""
         event = fold[0]
+        # The age is 1 at the start of the run, and 0 at the end of the story.
         age = 1 - fold[-1].at / self._end
         if event.is_suspect or isinstance(event, ViolationEvent):
+            # These lines must be shown, so they get from 1 to 2 whatever their relevance is.
             return 2 - age
         score = max(map(self._score, fold))
         if isinstance(event, FaultEvent):
@@ -253,6 +258,7 @@ class _Scorer:
         """Return what the lines have in common that count as repetitions of each other."""
         event = fold[0]
         if isinstance(event, FaultEvent):
+            # There are two groups of faults: those of the clients' proxies, and all others.
             return event.fault == PROXY_FAULT
         relevance = round(self._relevance(event), 1)
         if _is_routine(event) and self._relevance.is_by_component(event):
@@ -319,7 +325,10 @@ def _is_routine(event: TimelineEvent) -> bool:
 
 
 def _disputed_entries(events: Sequence[TimelineEvent]) -> set[int]:
-    """Return the first index at which two members, or two starts of one, have applied different things."""
+    """Return the first index at which two members, or two starts of one, have applied different things.
+
+    The set has that one index, or is empty if there is none.
+    """
     texts: dict[int, tuple[str, str, str]] = {}
     for event in events:
         if isinstance(event, EntryEvent) and event.stage in (EntryStage.APPLIED, EntryStage.REPLAYED):

@@ -135,7 +135,10 @@ def heading_of(story: Story, labels: Labels) -> str:
 
 
 def line_text(line: StoryLine, labels: Labels) -> LineText:
-    """Return the columns of a line."""
+    """Return the columns of a line.
+
+    A line with several events ends with the time of the last member, or with the number of repetitions.
+    """
     first = line.events[0]
     last = line.events[-1]
     hosts = sorted({event.host for event in line.events})

@@ -42,6 +42,7 @@ def _seconds_left(log: DecisionLog, provider: SimpleProvider | JwtTokens, token:
 def _issue(
     log: DecisionLog, provider: SimpleProvider | JwtTokens, secret: str, index: str, name: str, revision: int
 ) -> Description:
+    """Describe a new token, and remember it by the digest under which members store it."""
     outcome = yield
     if outcome.error:
         return
@@ -60,22 +61,29 @@ def _token_table(log: DecisionLog, provider: SimpleProvider, used_token: str | N
     before = dict(tokens._tokens)
     yield
     now = log.clock.monotonic()
-    for key, (name, end) in (before | tokens._tokens).items():
+    for key, (name, expires_at) in (before | tokens._tokens).items():
         digest, index = key
         token = log.run.memory.get(("token", digest))
         objects = [ObjectId.user(name)] if token is None else [token, ObjectId.user(name)]
         if key not in tokens._tokens:
-            pattern = "forgets {} of user {}, which " + ("expired {}" if end <= now else "was to expire {}")
+            pattern = "forgets {} of user {}, which " + (
+                "expired {}" if expires_at <= now else "was to expire {}"
+            )
         elif key not in before:
             pattern = "stores {} of user {}, which expires {}"
-        elif end <= now and used_token is None:
-            if not log.has_changed(("expired token", key), end):
+        # Only ``look_up`` passes a token, so None means a sweep.
+        elif expires_at <= now and used_token is None:
+            if not log.has_changed(("expired token", key), expires_at):
                 continue
             pattern = "keeps {} of user {}, which expired {}"
         else:
             continue
         log.add(
-            pattern, token or f"the token of entry {index}", name, relative_time(end - now), about=objects
+            pattern,
+            token or f"the token of entry {index}",
+            name,
+            relative_time(expires_at - now),
+            about=objects,
         )
 
 
@@ -83,11 +91,11 @@ def _token_table(log: DecisionLog, provider: SimpleProvider, used_token: str | N
 @_AUTH.describes(JwtTokens, "look_up")
 def _use(log: DecisionLog, provider: SimpleProvider | JwtTokens, token: str) -> Description:
     """Describe whether a member accepts a token, unless it has just had the same result for it."""
-    left = _seconds_left(log, provider, token)
+    seconds_left = _seconds_left(log, provider, token)
     outcome = yield
     user: Identity | None = outcome.value
     now = log.clock.monotonic()
-    is_expired = left is not None and left <= 0
+    is_expired = seconds_left is not None and seconds_left <= 0
     last_use = log.memory.get(("token use", token))
     log.memory["token use", token] = now
     is_repeated = last_use is not None and now - last_use < _SAME_USE_SECONDS
@@ -103,14 +111,20 @@ def _use(log: DecisionLog, provider: SimpleProvider | JwtTokens, token: str) -> 
     pattern += ", {}"
     if is_expired:
         pattern += "; it expired {}"
-    elif left is not None:
+    elif seconds_left is not None:
         pattern += "; it was to expire {}"
     idle = "its first use here" if last_use is None else f"{now - last_use:.3f} s after its last use here"
     is_accepted = user is not None
     # It is notable if the member accepts an expired token, or rejects one that has time left.
-    importance = notable_if(left is not None and is_expired == is_accepted)
+    importance = notable_if(seconds_left is not None and is_expired == is_accepted)
     log.add(
-        pattern, objects[0], identity, idle, relative_time(left or 0), about=objects, importance=importance
+        pattern,
+        objects[0],
+        identity,
+        idle,
+        relative_time(seconds_left or 0),
+        about=objects,
+        importance=importance,
     )
 
 

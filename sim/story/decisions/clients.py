@@ -59,6 +59,7 @@ def _retry(log: DecisionLog, retry: RetryState, error: Exception, *_: bool, **op
 
 @_CLIENT.describes(RetryState, "check_definite")
 def _rejection(log: DecisionLog, retry: RetryState, rejection: Exception) -> Description:
+    """Describe how a rejection is reported if an earlier attempt has had an unknown outcome."""
     earlier = log.memory.get(("unknown outcome", retry))
     outcome = yield
     if earlier is not None:
@@ -101,6 +102,7 @@ def _login(log: DecisionLog, client: RpcClient) -> Description:
 def _conditions(
     log: DecisionLog, transaction: Transaction, span: tuple[bytes, bytes], read: Any
 ) -> Description:
+    """Describe the conditions with which a transaction guards its read of a range of keys."""
     outcome = yield
     start, end = span
     if end and not outcome.error:
@@ -159,18 +161,21 @@ def _watch_interruption(log: DecisionLog, watch: Watch) -> None:
 @_CLIENT.describes(Watch, "_read")
 def _watch_response(log: DecisionLog, watch: Watch, response: Any) -> Description:
     """Describe a watch response of which the client delivers other events, or that moves it without any."""
-    before = watch.next_revision
+    earlier_revision = watch.next_revision
     received = [event.kv.mod_revision for event in (*watch._fragments, *response.events)]
     outcome = yield
     delivered = [] if outcome.value is None else [event.kv.mod_revision for event in outcome.value.events]
-    is_plain = delivered == received and (received or not before or watch.next_revision == before)
+    # A plain response is delivered as it is. An empty one is plain if it leaves a known revision unchanged.
+    is_plain = delivered == received and (
+        received or not earlier_revision or watch.next_revision == earlier_revision
+    )
     if not is_plain and not response.fragment:
         log.add(
             "{} receives the revisions {} and delivers {}; its next revision goes from {} to {}",
             _watch_of(log, watch),
             listed(received),
             listed(delivered),
-            before,
+            earlier_revision,
             watch.next_revision,
             about=[_watch_of(log, watch)],
         )
@@ -178,6 +183,7 @@ def _watch_response(log: DecisionLog, watch: Watch, response: Any) -> Descriptio
 
 @_CLIENT.describes(Observer, "_wait_for_change")
 def _view_wait(log: DecisionLog, view: Observer[Any], revision: int, connection: object) -> Description:
+    """Describe a view's wait for a change, and the reload that follows unless it is cancelled."""
     keys = ObjectId.key(*view._span)
     objects = [keys, ObjectId.watch(log.host, *view._span)]
     log.add("the view of {} was read at revision {}, and waits for a change", keys, revision, about=objects)
@@ -196,6 +202,7 @@ def _trust(log: DecisionLog, alive: KeepAlive) -> str:
 
 @_CLIENT.describes(KeepAlive, "_attempt")
 def _renewal(log: DecisionLog, alive: KeepAlive, *_: object) -> Description:
+    """Describe an attempt to renew a lease. It has failed if the client's deadline has not moved."""
     before = alive.alive_until
     began = log.clock.monotonic()
     outcome = yield
@@ -236,6 +243,7 @@ def _lock_wait(log: DecisionLog, queue: WaitQueue, held: LockHandle) -> Descript
 
 @_CLIENT.describes(WaitQueue, "_wait")
 def _acquisition(log: DecisionLog, queue: WaitQueue, held: LockHandle, wait: float | None) -> Description:
+    """Describe the end of a wait for a lock. If it is acquired, remember its key for ``_held_by``."""
     outcome = yield
     key = ObjectId.key(held.key)
     objects = [key, ObjectId.lease(held.lease.id)]
@@ -307,6 +315,7 @@ def _command_retry(
     if unknown_outcome is not None:
         log.add("retries {} after an unknown outcome: {}", call, unknown_outcome, about=objects)
     outcome = yield
+    # The second part of the result is the error of an attempt within this call, or None.
     if unknown_outcome is None and not outcome.error and outcome.value[1] is not None:
         log.add("has retried {} after an unknown outcome: {}", call, outcome.value[1], about=objects)
 
@@ -332,19 +341,23 @@ def _session_loss(
 def _subscription(log: DecisionLog, subscription: Subscription[Any]) -> Description:
     """Describe a subscription that continues at another position, cannot fetch, or skips events."""
     machine = ObjectId.machine(subscription._machine)
-    after = subscription._after
-    last = log.memory.get(("position", subscription))
-    if last is not None and after != last:
+    position = subscription._after
+    last_position = log.memory.get(("position", subscription))
+    if last_position is not None and position != last_position:
         pattern = "the subscription to {} was at event {}, and continues after {}"
-        start = "the newest event" if after is None else f"event {after}"
-        log.add(pattern, machine, last, start, about=[machine], importance=Importance.NOTABLE)
+        start = "the newest event" if position is None else f"event {position}"
+        log.add(pattern, machine, last_position, start, about=[machine], importance=Importance.NOTABLE)
     outcome = yield
-    log.memory["position", subscription] = after if outcome.error else subscription._after
+    log.memory["position", subscription] = position if outcome.error else subscription._after
     if outcome.error not in ("", "Cancelled"):
         pattern = "the subscription to {} cannot fetch the events after {}: {}"
-        log.add(pattern, machine, after, outcome.error, about=[machine])
-    elif not outcome.error and after is not None and subscription._fetched:
-        first, _event = subscription._fetched[0]
-        if log.has_changed(("skips events", subscription), first != after + 1, False) and first != after + 1:
+        log.add(pattern, machine, position, outcome.error, about=[machine])
+    elif not outcome.error and position is not None and subscription._fetched:
+        first_fetched, _event = subscription._fetched[0]
+        # Of several fetches in a row that skip events, only the first gets a line.
+        if (
+            log.has_changed(("skips events", subscription), first_fetched != position + 1, False)
+            and first_fetched != position + 1
+        ):
             pattern = "the subscription to {} was at event {}, and will next deliver event {}"
-            log.add(pattern, machine, after, first, about=[machine])
+            log.add(pattern, machine, position, first_fetched, about=[machine])

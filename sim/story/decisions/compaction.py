@@ -57,10 +57,10 @@ def _purge(log: DecisionLog, store: Store, limit: int) -> Description:
     """Describe the records that a purge drops. One that no later record replaces gets its own line."""
     if not log.is_live("store", store):
         return
-    earlier = len(store.dropped)
+    dropped_before = len(store.dropped)
     pins = sorted(store._pins)
     yield
-    dropped = store.dropped[earlier:]
+    dropped = store.dropped[dropped_before:]
     if log.has_changed(("purged",), store.intact_from) or dropped:
         log.add(
             "purges the history before revision {} (compacted {}, pinned {}), and drops {} records: {}",
@@ -71,11 +71,13 @@ def _purge(log: DecisionLog, store: Store, limit: int) -> Description:
             listed(f"{describe_key(record.key)}@{record.mod_revision}" for record in dropped),
             about=[ObjectId.revision(record.mod_revision) for record in dropped],
         )
-    deleted = {record.key for record in dropped if not record.version}
+    # A record may be dropped if a kept one up to the compacted revision replaces it, or if it precedes that
+    # revision and the key's deletion is dropped too. Version 0 marks a deletion.
+    deleted_keys = {record.key for record in dropped if not record.version}
     for record in dropped:
         kept = store._histories.get(record.key, ())
         is_replaced = any(record.mod_revision <= other.mod_revision <= store.compacted for other in kept)
-        is_deleted_earlier = record.key in deleted and record.mod_revision < store.compacted
+        is_deleted_earlier = record.key in deleted_keys and record.mod_revision < store.compacted
         if not is_replaced and not is_deleted_earlier:
             key = ObjectId.key(record.key)
             log.add(

@@ -50,6 +50,7 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
     before = deadlines._ends.get(name)
     yield
     after = deadlines._ends.get(name)
+    # A deadline of -inf means that the expiry has been proposed.
     if after in (before, -inf) or (before, after) == (-inf, None):  # the proposal of the expiry has a line
         return
     item = _object_of(name)
@@ -69,12 +70,16 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
 @_LEASES.describes(LeaseExpirer, "_sync_role")
 def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
     """Describe when the expirer starts or stops tracking, and when it continues for a past leadership."""
-    term = expirer._term
-    before = dict(expirer._deadlines._ends) if term != expirer._member.term else None
+    earlier_term = expirer._term
+    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._member.term else None
     yield
     node = expirer._member
-    if expirer._term != term:
-        kept = [name for name, end in expirer._deadlines._ends.items() if (before or {}).get(name) == end]
+    if expirer._term != earlier_term:
+        kept = [
+            name
+            for name, end in expirer._deadlines._ends.items()
+            if (earlier_deadlines or {}).get(name) == end
+        ]
         log.add(
             f"{'starts' if expirer._term else 'stops'} as {{}}, at applied index {{}} of commit index {{}}, "
             "with {} leases; keeps {} earlier deadlines",
@@ -102,24 +107,26 @@ def _late_sweep(log: DecisionLog, expirer: LeaseExpirer) -> None:
 @_LEASES.describes(LeaseExpirer, "_expire")
 def _sweep(log: DecisionLog, expirer: LeaseExpirer) -> Description:
     """Describe the leases that a sweep leaves overdue, and those for which it has no deadline."""
-    expiring = set(expirer._expiring)
+    expiring_before = set(expirer._expiring)
     now = log.clock.monotonic()
     yield
     ends = expirer._deadlines._ends
     overdue = sorted((end, name) for name, end in ends.items() if end <= now)
-    left = [ObjectId.lease(name) for _, name in overdue if name not in expirer._expiring]
-    if left:
-        taken = (name for name in expirer._expiring if name not in expiring)
+    left_overdue = [ObjectId.lease(name) for _, name in overdue if name not in expirer._expiring]
+    if left_overdue:
+        taken = (name for name in expirer._expiring if name not in expiring_before)
         log.add(
             "the sweep takes {} and leaves {} overdue: {}",
             listed(f"lease {name} ({_lease_terms(log, name)})" for name in taken),
-            len(left),
-            listed(left),
-            about=left,
+            len(left_overdue),
+            listed(left_overdue),
+            about=left_overdue,
             importance=Importance.NOTABLE,
         )
     lessor = expirer._member.machine.lessor
     untracked = [ObjectId.lease(lease.id) for lease in lessor if lease.id not in ends]
+    # A new leader gives its leases their deadlines a page at a time, so some may lack one until it has
+    # finished.
     if not expirer._untracked and log.has_changed(("untracked leases",), untracked, []) and untracked:
         pattern = "the sweep has no deadline for {}"
         log.add(pattern, listed(untracked), about=untracked, importance=Importance.NOTABLE)
@@ -152,6 +159,7 @@ def _renewal(
     outcome = yield
     after = expirer._deadlines.get(lease_id)
     waited_seconds = log.clock.monotonic() - arrived
+    # The method returns the TTL, 0 if the lease does not exist, or None if it cannot acknowledge the renewal.
     if not outcome.value or after == before or waited_seconds > _LATE_SECONDS:
         if outcome.value is None:
             verb = "defers"
@@ -182,6 +190,10 @@ def _checkpoints(log: DecisionLog, expirer: LeaseExpirer, checkpoints: list[Any]
 
 @_V2.describes(V2Expiry, "_on_events")
 def _v2_update(log: DecisionLog, expiry: V2Expiry, events: Sequence[Any], old: bool) -> Description:
+    """Describe each written v2 key that will expire, but whose deadline the write has not moved.
+
+    ``old`` means that the events are replayed. Those move no deadline, and get no line.
+    """
     expirations = expiry._node.machine.v2.tree.expirations
     ttls = {event.node.key: event.node.ttl for event in events if event.node.key in expirations}
     before = {path: expiry._deadlines.get(path) for path in ttls}
@@ -196,20 +208,20 @@ def _v2_update(log: DecisionLog, expiry: V2Expiry, events: Sequence[Any], old: b
 @_V2.describes(V2Expiry, "_expire")
 def _v2_sweep(log: DecisionLog, expiry: V2Expiry) -> Description:
     """Describe the v2 keys whose expiry a sweep proposes, and the overdue ones that it leaves."""
-    proposed = set(expiry._proposed)
+    proposed_before = set(expiry._proposed)
     ends = dict(expiry._deadlines._ends)
     now = log.clock.monotonic()
     yield
     for path in expiry._proposed:
-        if path not in proposed:
+        if path not in proposed_before:
             key = ObjectId.key(path)
             log.add(
                 "as {}, proposes to expire {}, {}", log.role(), key, _due(log, ends.get(path)), about=[key]
             )
     paths = expiry._node.machine.v2.tree.expirations
-    left = [
+    left_overdue = [
         ObjectId.key(path) for path in paths if ends.get(path, now) <= now and path not in expiry._proposed
     ]
-    if log.has_changed(("v2 keys left",), left, []) and left:
+    if log.has_changed(("v2 keys left",), left_overdue, []) and left_overdue:
         pattern = "the sweep leaves keys that are overdue or have no deadline: {}"
-        log.add(pattern, listed(left), about=left, importance=Importance.NOTABLE)
+        log.add(pattern, listed(left_overdue), about=left_overdue, importance=Importance.NOTABLE)

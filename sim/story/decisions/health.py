@@ -24,23 +24,23 @@ def _comparisons(log: DecisionLog, check: CorruptionCheck, comparisons: Iterable
     """Describe each hash on which members differ, and in one line all on which they agree."""
     if not isinstance(comparisons, Sequence):  # the method needs the items of an iterator itself
         return
-    agreed: list[str] = []
+    equal_components: list[str] = []
     for comparison in comparisons:
-        groups: dict[int, list[str]] = {}
+        members_by_hash: dict[int, list[str]] = {}
         for member_id, value in comparison.hashes.items():
-            groups.setdefault(value, []).append(log.member(member_id))
-        sides = " / ".join(" ".join(sorted(names)) for names in groups.values())
-        if len(groups) > 1:
+            members_by_hash.setdefault(value, []).append(log.member(member_id))
+        sides = " / ".join(" ".join(sorted(names)) for names in members_by_hash.values())
+        if len(members_by_hash) > 1:
             pattern = "the corruption check has different hashes of {} at {}: {}"
             log.add(pattern, comparison.component, comparison.position, sides, importance=Importance.NOTABLE)
         else:
-            agreed.append(comparison.component)
+            equal_components.append(comparison.component)
             members = sides
-    if agreed:
+    if equal_components:
         pattern = "the corruption check has equal hashes of {} at {} from {}"
         log.add(
             pattern,
-            agreed[0] if len(agreed) == 1 else f"{len(agreed)} parts in memory",
+            equal_components[0] if len(equal_components) == 1 else f"{len(equal_components)} parts in memory",
             comparisons[-1].position,
             members,
         )

@@ -93,6 +93,7 @@ def _describe(kind: str, value: Any, other: Any) -> str:
         return "absent"
     match kind:
         case "key":
+            # List only the records that the other side lacks.
             own = [version for version in value if version not in (other or ())]
             texts = (
                 f"revision {revision} (created {created}, version {version}, lease {lease})"
@@ -113,7 +114,11 @@ def _describe(kind: str, value: Any, other: Any) -> str:
 
 
 def _compare(log: DecisionLog, verb: str, index: int, state: _State) -> None:
-    """Add a line for each object that differs from the first state that was saved at this index."""
+    """Add a line for each object that differs from the first state that was saved at this index.
+
+    ``verb`` is "loads" or "saves". A process reports each object only once, and at most ``_DIFFERENCES_MAX``
+    in one call.
+    """
     saved: _Saved | None = log.run.memory.get(("states",), {}).get(index)
     if saved is None or saved.state == state:
         return
@@ -157,6 +162,7 @@ def _describe_load(log: DecisionLog, source: str, machine: Machine) -> None:
 
 @_STORAGE.describes(Committer, "_commit")
 def _saving(log: DecisionLog, committer: Committer, node: Node) -> None:
+    """Compare the state that a commit saves with an earlier one at its index, or keep it as the first."""
     state = None if node.applies_in_steps else _state_of(node.machine)
     if state is None:
         return
@@ -170,6 +176,7 @@ def _saving(log: DecisionLog, committer: Committer, node: Node) -> None:
 
 @_STORAGE.describes(Committer, "__init__")
 def _start(log: DecisionLog, committer: Committer, *_: object, **options: object) -> Description:
+    """Describe what a starting member loads from its backend. An empty first start gets no line."""
     outcome = yield
     if outcome.error:
         log.add("cannot load the backend: {}", outcome.error, importance=Importance.MILESTONE)

@@ -102,6 +102,7 @@ def _sender(
 
 @_PEERS.describes(PeerCalls, "serve")
 def _receiver(log: DecisionLog, calls: PeerCalls, method: str, payload: bytes) -> Description:
+    """Describe a forwarded call that fails, is slow, or ends on a member that is not the leader."""
     text, objects = _read_request(log, method, payload)
     if not objects:
         return

@@ -59,6 +59,7 @@ def _read_confirmation(log: DecisionLog, reads: ReadIndexQueue, states: Sequence
     """Describe a read index that no waiting read gets, or that was requested before its read arrived."""
     before = _read_indexes(reads)
     yield
+    # A round without a recorded start was begun by an earlier process of this member.
     starts = [log.memory.get(("round", state.context)) for state in states]
     requested_at = max((start for start in starts if start is not None), default=None)
     after = _read_indexes(reads)
@@ -164,6 +165,7 @@ def _proposal(
     sequence = node._pending._last_sequence + 1
     yield
     data = HEADER.pack(kind, node.member_id, sequence) + payload
+    # Only an accepted proposal takes a sequence number.
     if node._pending._last_sequence >= sequence:
         log.memory["proposal", sequence] = data
         return
@@ -181,6 +183,7 @@ def _proposal(
 
 @_PROPOSALS.describes(PendingProposals, "fail")
 def _failure(log: DecisionLog, pending: PendingProposals, sequences: object, error: RpcError) -> Description:
+    """Describe the proposals that a member gives up, unless it is stopping."""
     before = list(pending)
     yield
     failed = [sequence for sequence in before if sequence not in pending]
@@ -193,6 +196,7 @@ def _failure(log: DecisionLog, pending: PendingProposals, sequences: object, err
 
 @_PROPOSALS.describes(PendingProposals, "complete", "fail")
 def _accounting(log: DecisionLog, pending: PendingProposals, *_: object) -> Description:
+    """Describe each change of the difference between the counted and the real bytes in flight."""
     yield
     size = sum(proposal[2] for proposal in pending._proposals.values())
     if log.has_changed(("miscounted bytes",), pending.total_bytes - size, 0):
@@ -252,7 +256,10 @@ def _result(
 
 @_MACHINES.describes(Sessions, "calls_to_skip")
 def _deduplication(log: DecisionLog, sessions: Sessions, user_name: str, calls: Calls) -> Description:
-    """Describe what a leader does with a call that has a stored outcome, or that a leader has seen."""
+    """Describe what a leader does with a call that has a stored outcome, or that a leader has seen.
+
+    It is notable if a call runs again although this leader has recorded its result.
+    """
     outcome = yield
     for position, sequence in enumerate(() if outcome.error else calls.sequences):
         seen_by = log.run.memory.get(("sequence", calls.session, sequence))

@@ -45,6 +45,7 @@ def _wal_write(
     started: float,
     write_seconds: float,
 ) -> None:
+    """Describe a write to the WAL if it has a new term or vote, or is slow."""
     seconds = log.clock.monotonic() - started
     if hard_state is not None and log.has_changed(("vote",), (hard_state.current_term, hard_state.voted_for)):
         log.add("has written {} and {} to the WAL", _hard_state(log, hard_state), _entries(entries))
@@ -146,6 +147,7 @@ def _survey(log: DecisionLog, turns: DefragTurns) -> Description:
 def _admission(log: DecisionLog, quota: Quota, cost: int, on_rejected: object) -> Description:
     """Describe the quota's decision on a write, when that or the fullness of the backend has changed."""
     outcome = yield
+    # A request without a cost always passes.
     if not cost:
         return
     size, used = quota._database_size()
@@ -191,6 +193,7 @@ def _sending(log: DecisionLog, transfer: _Transfer) -> Description:
 
 @_SNAPSHOTS.describes(SnapshotReceiver, "_check_offer")
 def _offer(log: DecisionLog, receiver: SnapshotReceiver, offer: Any) -> Description:
+    """Describe whether a member accepts a snapshot. The method returns None if it does."""
     staged = _staged(receiver)
     outcome = yield
     index = offer.request.meta.index
