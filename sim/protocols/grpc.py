@@ -144,6 +144,7 @@ def _add_data(stream: Stream, frame: _Frame) -> None:
     while stream.incomplete:
         if stream.message_start is None:
             stream.message_start = frame.start
+        # If the prefix itself is incomplete, this size is wrong, but still more than the bytes so far.
         size = _MESSAGE_PREFIX_BYTES + int.from_bytes(stream.incomplete[1:_MESSAGE_PREFIX_BYTES])
         if len(stream.incomplete) < size:
             return
@@ -163,6 +164,7 @@ def _exchanges(requests: Stream, responses: Stream | None) -> Iterator[Exchange]
             exchange.response = (reply.start, reply.end)
             _add_result(exchange, parse(path, reply, is_request=False))
         elif responses is not None and responses.headers.get(b"grpc-status", b"0") != b"0":
+            # The error is in the trailers, of which only the end is known.
             exchange.response = (responses.headers_end - 1, responses.headers_end)
             exchange.outcome = describe_bytes(responses.headers.get(b"grpc-message", b""), _SUBJECT_CHARS)
             exchange.has_failed = True

@@ -82,6 +82,7 @@ def message_pairs(requests: bytes, responses: bytes) -> Iterator[tuple[Message, 
         if response is None:
             continue
         response_start = response.end
+        # Another protocol follows after Switching Protocols, and in a tunnel.
         if response.status == 101 or request.method == "CONNECT":
             return
 
@@ -141,7 +142,10 @@ def _client_after(request: h11.Request) -> h11.Connection:
 
 
 def _read_message(parser: h11.Connection, stream: bytes, start: int) -> Message | None:
-    """Return the message that begins at ``start``, or None if the stream ends within its head."""
+    """Return the message that begins at ``start``, or None if the stream ends within its head.
+
+    If the stream ends within the body, the message is incomplete, unless its head states no length.
+    """
     head: h11.Request | h11.Response | h11.InformationalResponse | None = None
     body = bytearray()
     parts: list[tuple[int, int]] = []
@@ -155,6 +159,7 @@ def _read_message(parser: h11.Connection, stream: bytes, start: int) -> Message 
             parser.receive_data(piece)
             position += len(piece)
         elif isinstance(event, h11.Request | h11.Response | h11.InformationalResponse):
+            # The final response follows an interim one, such as 100 Continue. Only 101 is itself final.
             if not isinstance(event, h11.InformationalResponse) or event.status_code == 101:
                 head = event
         elif isinstance(event, h11.Data):

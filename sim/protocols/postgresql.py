@@ -93,6 +93,7 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
     """Yield the statements and notifications. Raises ``ValueError`` and others for malformed messages."""
     request_start = 0
     response_start = 0
+    # A request for TLS or GSSAPI has 8 bytes. The server declines it with the single byte N.
     while requests[request_start + 4 : request_start + 8] in _ENCRYPTION_REQUESTS:
         if responses[response_start : response_start + 1] not in (b"N", b""):
             return  # the rest is encrypted
@@ -121,7 +122,12 @@ def _messages(stream: bytes, start: int) -> Iterator[_Message]:
 
 
 class _Session:
-    """The state of one connection, as the server has it."""
+    """The state of one connection, as the server has it.
+
+    The types of the client's messages are Q (Query), P (Parse), B (Bind), D (Describe), E (Execute), C
+    (Close), S (Sync), and c and f, which end a COPY. Those of the server include Z (ReadyForQuery), E
+    (ErrorResponse), R (authentication), A (a notification) and G (CopyInResponse).
+    """
 
     def __init__(self, responses: Iterator[_Message]) -> None:
         """Start outside a transaction. Each message of the client consumes its part of ``responses``."""
@@ -172,7 +178,10 @@ class _Session:
             self._extended_query(message)
 
     def _read_until(self, types: bytes) -> list[_Message]:
-        """Consume responses up to one of these types, and return them. Return [] if there is none."""
+        """Consume responses up to one of these types, and return them. Return [] if there is none.
+
+        Notifications and fatal errors become exchanges of their own. Empty ``types`` consume all responses.
+        """
         responses = []
         for response in self._responses:
             span = (response.start, response.end)
@@ -254,6 +263,7 @@ class _Session:
             ]
             self._portals[name] = _Portal(statement, parameters, fields.numbers("h"))
             return self._portals[name]
+        # Describe and Close begin with S for a statement or P for a portal. Execute always names a portal.
         is_statement = message.type != b"E" and fields.number("B") == ord("S")
         name = fields.string()
         if is_statement or name not in self._portals:  # DECLARE also creates a portal
@@ -287,6 +297,7 @@ class _Session:
 
     def _set_status(self, ready: _Message, last: Exchange | None) -> None:
         """Follow the transaction status of ReadyForQuery. ``last`` is the statement before it, if any."""
+        # I means idle. The other values mean an open transaction, which may have failed.
         if ready.body != b"I":
             if not self._transaction:
                 self._begin_transaction(last)
@@ -321,7 +332,11 @@ def _note_description(statement: _Statement, response: _Message) -> None:
 
 
 def _add_result(exchange: Exchange, portal: _Portal, responses: list[_Message]) -> None:
-    """Fill in the outcome of a statement. A simple query can have several results."""
+    """Fill in the outcome of a statement. A simple query can have several results.
+
+    The response types are D (a row), E (an error), C (CommandComplete) and s (PortalSuspended). The last one
+    has no tag, so it counts as a SELECT of the rows so far.
+    """
     exchange.response = (responses[0].start, responses[-1].end)
     outcomes = []
     counts = []  # of the rows that each statement has returned or changed

@@ -81,6 +81,7 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
                 block = []
         else:
             yield _exchange([command], reply)
+    # Read on without a command, to collect the publications after the last reply.
     replies.next_for([b""])
     yield from replies.take_publications()
 
@@ -96,7 +97,11 @@ def _values(stream: bytes) -> Iterator[_Value]:
 
 
 def _parse(stream: bytes, start: int) -> tuple[Any, int]:
-    """Return the value at ``start``, and its end. A map becomes a flat list. Raises ``EOFError``."""
+    """Return the value at ``start``, and its end. A map becomes a flat list. Raises ``EOFError``.
+
+    The first byte is the type: ``_`` null, ``+,(#`` a value on one line, ``-`` an error, ``:`` an integer,
+    ``$=!`` a string or an error with a length, ``*~>`` a list, and ``%|`` a map.
+    """
     line_end = stream.find(b"\r\n", start)
     if line_end < 0:
         raise EOFError
@@ -152,6 +157,7 @@ class _Replies:
             if not (isinstance(items, list) and items and isinstance(items[0], bytes)):
                 return reply
             if self._has_subscribed and _SUBSCRIPTION.fullmatch(items[0]):
+                # A confirmation has the command, a channel, and the number of subscriptions that remain.
                 self._is_subscribed = items[2] > 0
                 if items[0] == name and command[1:2] in ([], items[1:2]):
                     return reply._replace(value=b"OK")
@@ -173,41 +179,42 @@ class _Replies:
 
 def _exchange(commands: list[_Value], reply: _Value | None) -> Exchange:
     """Return the exchange of one command, or of a whole MULTI block with the reply to its last command."""
-    arguments = [command.value for command in commands]
-    executed = arguments[1:-1] if len(arguments) > 1 else arguments
-    if arguments[-1][0].upper() == b"DISCARD":
+    sent = [command.value for command in commands]
+    # Several commands are a MULTI block. Its reply lists the results of those between MULTI and EXEC.
+    executed = sent[1:-1] if len(sent) > 1 else sent
+    if sent[-1][0].upper() == b"DISCARD":
         executed = []
-    shown = [command for command in arguments if not _is_routine(command)] or arguments
+    shown = [command for command in sent if not _is_routine(command)] or sent
     exchange = Exchange(
         call=abbreviate("; ".join(map(_describe_command, shown)), _CALL_CHARS),
         request=(commands[0].start, commands[-1].end),
         is_write=any(not _READ.fullmatch(command[0].upper()) for command in executed),
         has_unknown_effect=any(map(_is_writing_script, executed)),
         is_routine=all(map(_is_routine, executed)),
-        can_wait=_BLOCKING.fullmatch(arguments[0][0].upper()) is not None,
+        can_wait=_BLOCKING.fullmatch(sent[0][0].upper()) is not None,
     )
     _add_pattern(exchange, executed)
     if reply is None:
         return exchange
-    results = reply.value if len(arguments) > 1 and isinstance(reply.value, list) else [reply.value]
+    results = reply.value if len(sent) > 1 and isinstance(reply.value, list) else [reply.value]
     exchange.response = (reply.start, reply.end)
     exchange.has_failed = any(isinstance(result, _Error) for result in results)
     exchange.is_empty = len(results) == len(executed) and all(map(_is_empty, executed, results))
-    if len(arguments) == 1 and _SCRIPT.fullmatch(arguments[0][0].upper()) and not exchange.has_failed:
+    if len(sent) == 1 and _SCRIPT.fullmatch(sent[0][0].upper()) and not exchange.has_failed:
         exchange.is_negative = is_falsy(reply.value)
         exchange.result_form = form_of(reply.value)
     exchange.outcome = abbreviate(_describe(reply.value), _OUTCOME_CHARS)
-    if len(arguments) > 1 and reply.value is None:
+    if len(sent) > 1 and reply.value is None:
         exchange.has_failed = True
         exchange.outcome = "not executed, because a watched key has changed"
-    elif len(arguments) > 1 and len(results) == len(executed) and not exchange.has_failed:
+    elif len(sent) > 1 and len(results) == len(executed) and not exchange.has_failed:
         kept = [result for command, result in zip(executed, results, strict=True) if command in shown]
         exchange.outcome = abbreviate(_describe(kept), _OUTCOME_CHARS)
     if isinstance(reply.value, _Error) and reply.value.message.startswith(b"NOSCRIPT"):
         exchange.has_failed = False  # the driver loads the script, and repeats the command
         exchange.is_routine = True
         exchange.pattern = ""
-    if exchange.is_routine and arguments[0][0].upper() == b"CLIENT":
+    if exchange.is_routine and sent[0][0].upper() == b"CLIENT":
         exchange.has_failed = False  # drivers try subcommands that older servers lack
     if not exchange.has_failed:
         _note_deliveries(exchange, executed)
@@ -262,6 +269,7 @@ def _is_writing_script(command: list[bytes]) -> bool:
 
 
 def _is_empty(command: list[bytes], result: Any) -> bool:
+    """Return whether the result of a command shows that it has found or changed nothing."""
     name = command[0].upper()
     if name == b"SET" and b"GET" in map(bytes.upper, command[3:]):  # nil is the previous value
         return False
@@ -320,6 +328,7 @@ def _describe(value: Any) -> str:
     if celery_text is not None:
         return describe_bytes(celery_text.encode(errors="replace"), _OUTCOME_CHARS)
     value = shorten_uuids(value.decode("latin-1")).encode("latin-1")
+    # Celery separates the name of a queue from its priority with these two bytes.
     text = describe_bytes(value.replace(b"\x06\x16", b":"), _VALUE_CHARS)
     is_plain = text and (" " not in text or text.startswith(("{", "[", "<")))
     return text if is_plain else f"'{text}'"

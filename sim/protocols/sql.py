@@ -87,12 +87,15 @@ _EPOCH: Final = datetime(2000, 1, 1)
 
 def describe_statement(sql: str, parameters: list[str]) -> Exchange:
     """Return an exchange without positions. Its text has the ``parameters`` instead of $1, $2, ..."""
+    # Remove the comments. The pattern also matches literals, so that it keeps a "--" inside one.
     sql = _LITERAL_OR_COMMENT.sub(lambda match: match[1] or " ", abbreviate(sql, _EXAMINED_CHARS))
     sql = " ".join(sql.split()).rstrip("; ")
+    # The statement is classified without the contents of its literals, which could look like keywords.
     words = re.sub(_LITERAL, "''", sql).upper()
     locks = set(_LOCKED_TABLE.findall(words))
     if _ROW_LOCK.search(words):
         locks.update(_READ_TABLE.findall(words))
+    # An advisory lock has no table, so all of them count as locks in this one.
     if "PG_ADVISORY_XACT_LOCK" in words:
         locks.add("PG_LOCKS")
     is_write = _WRITE.search(words) is not None
@@ -205,6 +208,7 @@ def _describe_binary(value: bytes, type_oid: int) -> str:
 def _describe_numeric(value: bytes) -> str:
     """Decode digits in base 10,000, the first of which has the exponent ``weight``."""
     count, weight, sign, scale = struct.unpack_from("!HhHH", value)
+    # 0 is positive and 0x4000 negative. The other signs stand for special values.
     if sign not in (0, 0x4000):
         return {0xD000: "'Infinity'", 0xF000: "'-Infinity'"}.get(sign, "'NaN'")
     digits = "".join(f"{digit:04}" for digit in struct.unpack_from(f"!{count}H", value, 8))
