@@ -286,6 +286,7 @@ class Cluster:
                     return await run_member(world, current_config, task_status=_Started(self, name))
                 except MemberRemoved:
                     return  # a real process exits with status 0
+                # The other members may be unreachable for a while, so a joining member retries.
                 except BootstrapError:
                     if config.initial_cluster_state == "new":
                         raise
@@ -310,6 +311,7 @@ class Cluster:
         """Return the step hook for a new process on a host, or None if that host is not a member."""
         if name not in self.names:
             return None
+        # The state of the previous process is outdated, and the new one has none before its first step.
         self.states.pop(name, None)
         trace = self._recorder(name) if self._recorder is not None else None
         states = self.states

@@ -196,6 +196,7 @@ class ObjectId(NamedTuple):
         # Imported here, because the model checker needs this module, but none of ``net``.
         from tercet.net.statemachine.table_keys import decode_key
 
+        # Such a group has the fields of a state machine, and the key is a field's name.
         if is_user_data(group) and "." not in group:
             return cls(ObjectKind.ROW, f"{group}.{key_text(key)}")
         try:

@@ -414,6 +414,7 @@ class _Run:
         if not self._has_stalled:
             self._has_stalled = True
             self.simulation.report(Violation(Checker.LIVENESS, "bounded step", detail, "", self.sim.now))
+        # An event for the time 0 is due immediately.
         self.sim.engine.at(0, self.sim.engine.fail, _Stalled())
 
     def result(self, seed: int, nodes: int, cpu_seconds: float) -> Result:
@@ -572,6 +573,8 @@ class _Run:
         probe = _AvailabilityProbe(self.cluster)
         self.sim.start("probe", probe.program)
         has_succeeded = await self._wait(lambda: probe.has_succeeded)
+        # The probe needs a whole round without a failure. At the timeout, it is enough that every member has
+        # served it in the current round.
         is_available = has_succeeded or not probe.errors
         if not is_available:
             members = ", ".join(f"{name} ({error})" for name, error in sorted(probe.errors.items()))
@@ -592,6 +595,7 @@ class _Run:
         Clients are paused during a long wait, because their failing requests cost more CPU than a whole run.
         """
         begun = self.sim.now
+        # The timeout begins only when the slow fsyncs from before the healing have ended.
         deadline = max(begun, self._disks_idle_at) + _HEAL_SECONDS
         paused: list[str] = []
         while not (holds := condition()) and self.sim.now < deadline:
@@ -619,13 +623,14 @@ class _Run:
         return settled
 
     async def _check_quiescence(self) -> bool:
-        """Check that the members finish all their work without further requests, and return if they do."""
+        """Check that the members finish all work without further requests. Return whether they do."""
         quiescence = QuiescenceChecker(self.cluster)
         began = self.sim.now
         while not quiescence.poll() and self.sim.now < began + _HEAL_SECONDS:
             await self.sim.sleep(_POLL_SECONDS)
             if self.sim.now >= began + _HALF_OPEN_SECONDS:
                 quiescence.end_half_open_connections()
+        # Periodic work may just have begun, so only work that has lasted for half of the timeout counts.
         violation = quiescence.violation(_HEAL_SECONDS / 2)
         if violation is not None:
             detail = f"{_HEAL_SECONDS:g} s after the last request, {violation.detail}"

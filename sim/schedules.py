@@ -128,6 +128,7 @@ def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -
 def _trigger_problem(fault: Fault) -> str:
     """Return why a fault's trigger is invalid, or "". A fault without one must not set its fields."""
     if not fault.event:
+        # This copy has the defaults in all fields of a trigger.
         timed = Fault(fault.at, fault.kind, fault.duration, fault.targets, fault.amount)
         if fault != timed or SELF in fault.targets or OTHER in fault.targets:
             return f'it needs an event for host, peer, count, lag, is_before, "{SELF}" or "{OTHER}"'

@@ -163,7 +163,11 @@ class Shrinker(Generic[P, R]):
             one_round()
 
     def attempt(self, candidate: P, accept: Callable[[R], bool] = lambda reproduction: True) -> bool:
-        """Adopt the candidate if it fails and ``accept`` agrees, and return whether it was adopted."""
+        """Adopt the candidate if it fails and ``accept`` agrees, and return whether it was adopted.
+
+        A candidate that was rejected before costs no run. If the budget is spent, this raises an exception
+        that ``run`` catches.
+        """
         candidate = self.normalize(candidate)
         key = msgspec.json.encode(candidate)
         if key in self._rejected or candidate == self.plan:
@@ -271,6 +275,8 @@ class ObservedFaults(msgspec.Struct, frozen=True):
         for event in self.timeline:
             if not isinstance(event, FaultEvent) or event.fault != fault.kind:
                 continue
+            # Round up to whole ms, so that the fault does not start before its trigger did. The inner
+            # rounding removes the error of the floats.
             at = ceil(round((event.at - self.began_seconds) * 1000, 3))
             if at < fault.at:  # it belongs to an earlier fault of the same kind
                 continue
@@ -302,13 +308,13 @@ def simpler_kinds(
         kinds: Those that a new fault may have.
     """
     for fault in faults_of(plan):
-        model = fault
+        template = fault
         if has_trait(fault, Trait.ARMED):  # it has acted later than it started
-            model = observed.as_timed(fault) or fault
+            template = observed.as_timed(fault) or fault
         for kind in _kinds_simpler_than(fault.kind):
             if kind in kinds:
-                for targets in _targets_for(kind, model, hosts):
-                    simpler = replaced(model, kind=kind, targets=targets, amount=0)
+                for targets in _targets_for(kind, template, hosts):
+                    simpler = replaced(template, kind=kind, targets=targets, amount=0)
                     yield with_fault_replaced(plan, fault, simpler)
 
 
@@ -322,6 +328,7 @@ def _targets_for(kind: str, fault: Fault, hosts: Sequence[str]) -> list[tuple[st
         return [(name,) for name in affected]
     peers = [name for name in hosts if name not in fault.targets]
     links: list[tuple[str, ...]] = [(name, peer) for name in affected for peer in peers if peer != name]
+    # A deaf host loses what its peers send to it, so it is the destination of each link.
     if fault.kind == "deaf":
         return [link[::-1] for link in links]
     return links
@@ -339,6 +346,7 @@ def _weaker(fault: Fault) -> Iterator[Fault]:
     if fault.kind not in KINDS:  # a preemption
         if fault.amount or fault.duration:
             yield replaced(fault, kind="preempt", amount=0, duration=0)
+        # The amount is in µs. Halve it, and round it down to whole ms.
         if fault.kind != "preempt" and fault.amount >= 2000:  # a stall, which lasts whole ms
             yield replaced(fault, amount=fault.amount // 2000 * 1000)
         return

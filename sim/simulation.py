@@ -211,6 +211,7 @@ class Simulation:
 
     def destructive_faults(self) -> list[str]:
         """Return the kinds of fault that have fired on a member and may have destroyed acknowledged data."""
+        # The faults of a workload's own proxy have fired too, but are not in ``KINDS``.
         scheduled = self.nemesis.fired.keys() & KINDS.keys()
         destructive = [kind for kind in scheduled if Trait.DESTRUCTIVE in KINDS[kind].traits]
         members = {*self.cluster.names, *self.cluster.nodes}

@@ -711,6 +711,8 @@ class Timeline:
 
     def add_fault(self, event: FaultEvent) -> None:
         """Add a fault that has just been injected, ahead of the crashes that it caused."""
+        # An injector has added its crashes and lost writes before this call. Move back over those of the same
+        # instant, but not over those of an earlier fault.
         position = len(self.events)
         while position > self._explained:
             previous = self.events[position - 1]

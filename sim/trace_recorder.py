@@ -54,6 +54,7 @@ class Recording:
             self._ids[name] = node
             if change := encoder.update(engine.now, self._conditions()):
                 sink(change)
+            # Only now does the member count as up again, so that the trace has it down until its start.
             if event is None and process is not None:
                 self._processes[node] = process
             sink(encoder.record(engine.now, event, effects, state))  # type: ignore[arg-type]

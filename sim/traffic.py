@@ -153,7 +153,10 @@ class RecordedConnection:
         return not self.traffic.is_stopped and self in self.traffic.connections
 
     def grow(self, count: int) -> None:
-        """Account for a call that has stored ``count`` bytes. Recognize the protocol once possible."""
+        """Account for a call that has stored ``count`` bytes. Recognize the protocol once possible.
+
+        This may discard any connection, including this one: for an unknown protocol, or for lack of space.
+        """
         self.size += count + _BYTES_PER_CALL
         self.traffic.size += count + _BYTES_PER_CALL
         if self.protocol is None and (len(self.client.stream) >= GREETING_BYTES or self.server.stream):
