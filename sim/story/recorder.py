@@ -108,8 +108,7 @@ class ClusterRecorder:
         other_step_recorder = sim.step_recorder
 
         def on_connect(client: Endpoint, server: Endpoint) -> None:
-            # Record only the connections from clients to members. ``cluster.nodes`` also has the removed
-            # members.
+            # Record only the connections from clients to members. A removed member still has a node.
             is_to_member = server.process.host.name in (*cluster.names, *cluster.nodes)
             if is_to_member and client.process.host.name not in (*cluster.names, *cluster.nodes):
                 self._traffic.watch(client, server)
