@@ -83,6 +83,7 @@ def _scope(options: dict[str, Any]) -> Scope:
     """Return the scope that the options select. Raise ``ValueError`` if a change or a bound is invalid."""
     changes = tuple([parse_changes(text) for text in options["change"]])
     nodes = options["nodes"] or 3
+    # A change may name a node beyond the initial voters. The scope gets spare nodes up to that ID.
     changed_ids = [node_id for change in changes for _, node_id in change]
     highest_id = max([nodes, *changed_ids])
     return Scope(

@@ -73,6 +73,8 @@ class Disk:
     def add(self, effects: Effects) -> bool:
         """Queue the effects' writes and messages. Return False if the messages can be sent immediately."""
         has_update = effects.hard_state is not None or bool(effects.entries) or effects.install is not None
+        # Messages without an update of their own still wait behind the earlier writes, on which they may
+        # depend.
         if not has_update and self.in_flight is None and self.waiting is None:
             return False
         if self.waiting is None:

@@ -133,6 +133,7 @@ class _Run:
         source = self.sources[message]
         if source is None:
             return
+        # The delivery is inserted only once. After that, the run itself sends the message.
         self.sources[message] = None
         request = source.move.message
         assert request is not None

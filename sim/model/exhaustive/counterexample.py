@@ -107,6 +107,8 @@ class _Cluster:
             self.history = with_read(self.history, move.number)
         steps: Steps = []
         before = self.nodes[move.node]
+        # The search strips rejection reasons. Deliver the message with its reason, as the trace has recorded
+        # it when it was sent.
         if move.message is not None:
             move = msgspec.structs.replace(move, message=self.sent.get(move.message, move.message))
         outcomes = execute_move(self.scope, before, move, steps=steps, only=move.how)

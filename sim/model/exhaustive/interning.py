@@ -158,6 +158,7 @@ class Interner:
                 for table in self.renamed_messages:
                     table.append(-1)  # set below, once all copies have numbers
         numbers = [self._message_numbers[copy] for copy in copies]
+        # ``copies[first]``, renamed by ``second``, is the copy for the composition of the two renamings.
         for first, number in enumerate(numbers):
             for second, table in enumerate(self.renamed_messages):
                 table[number] = numbers[self.composed[second][first]]
@@ -337,12 +338,17 @@ class Interner:
         return normalized
 
     def _compute_normalized_message(self, number: int, node: int) -> int:
-        """Erase the fields of a vote request or reply that can no longer matter to its receiver ``node``."""
+        """Erase the fields of a vote request or reply that can no longer matter to its receiver ``node``.
+
+        Return the number of the resulting message, which is ``number`` if there is nothing to erase.
+        """
         message = self.messages[number]
         receiver = self.model(node)
+        # The tests below read the durable state, which lags behind the core's during a slow write.
         if receiver.pending_writes:
             return number
         if isinstance(message, VoteRequest):
+            # Only ``_without_candidacy`` produces a request of term 0.
             is_erased = message.term == 0
             if not is_erased and _is_obsolete(message, receiver) and self._is_only_rejected(number, node):
                 message = _without_candidacy(message)
@@ -386,12 +392,16 @@ class Interner:
             return responses
 
     def _compute_fixed_responses(self, message: int, node: int, may_crash: bool) -> tuple[int, ...] | None:
-        """Return the responses to a redundant request, if the core confirms that it changes nothing."""
+        """Return the responses to a redundant request, if the core confirms that it changes nothing.
+
+        Return None if the request may still affect its receiver, and () if it is redundant and gets no
+        response.
+        """
         if not _is_redundant_request(self.messages[message], self.model(node), self.scope.terms, may_crash):
             return None
         outcomes = self.outcomes(node, Kind.DELIVER, message)
-        fault_free, *others = [outcome for outcome in outcomes if outcome.io_mode == IoMode.DONE]
-        if others or not is_echo(fault_free, node):
+        fault_free, *further_fault_free = [outcome for outcome in outcomes if outcome.io_mode == IoMode.DONE]
+        if further_fault_free or not is_echo(fault_free, node):
             return None
         return fault_free.sent
 
@@ -434,6 +444,7 @@ def _is_redundant_request(message: Message, receiver: NodeModel, max_term: int, 
     if receiver.pending_writes or not isinstance(message, AppendRequest | HeartbeatRequest):
         return False
     term = receiver.hard_state.current_term
+    # The receiver rejects a request from an earlier term without changing its state.
     if term == max_term and message.term < term:
         return True
     if may_crash:  # after a restart, the request would tell the receiver the leader and the commit index
@@ -458,18 +469,23 @@ def _has_entries(receiver: NodeModel, request: AppendRequest) -> bool:
 
 def _is_dead_reply(message: Message, receiver: NodeModel, may_crash: bool) -> bool:
     """Return whether a message is a reply for an earlier term, or for a role that the receiver has left."""
+    # The durable term, which is compared below, may lag behind the core's during a slow write.
     if not isinstance(message, VoteReply | AppendReply | HeartbeatReply) or receiver.pending_writes:
         return False
     if receiver.state.released_index < receiver.state.commit_index:
         return False  # just restarted: any message makes it apply its committed entries
+    # A PreVote does not raise the term, so the node may start another one in this term, and count the reply
+    # then.
     if isinstance(message, VoteReply) and message.pre_vote:
         return False
     term = receiver.hard_state.current_term
     if message.term != term:
         return message.term < term
     role = receiver.state.role
+    # A node is a candidate only once in a term. But a vote rejection also carries a commit index.
     if isinstance(message, VoteReply):
         return role != Role.CANDIDATE and not _may_raise_commit(message, receiver, may_crash)
+    # Only a leader uses replies to appends and heartbeats. A candidate may still become this term's leader.
     return role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
 
 
@@ -478,6 +494,7 @@ def _is_obsolete(request: VoteRequest, receiver: NodeModel) -> bool:
     hard_state = receiver.hard_state
     if request.term < hard_state.current_term:
         return True
+    # A vote binds the receiver only in a real election, and not in a PreVote.
     has_voted_for_other = hard_state.voted_for not in (0, request.sender)
     return request.term == hard_state.current_term and has_voted_for_other and not request.pre_vote
 

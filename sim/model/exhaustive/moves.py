@@ -30,6 +30,7 @@ def enabled_events(scope: Scope, model: NodeModel) -> tuple[Kind, ...]:
     if is_leader:
         kinds += [Kind.PROPOSE, Kind.BEAT, Kind.READ, Kind.CHANGE, Kind.TRANSFER]
     elif state.leader_id:
+        # A follower forwards a read to its leader.
         kinds.append(Kind.READ)
     if model.pending_writes:
         kinds.append(Kind.SYNC)

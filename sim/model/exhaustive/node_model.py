@@ -111,13 +111,17 @@ def _normalized(state: RaftState) -> RaftState:
     """Reset timers and sort unordered fields, so that states with the same behavior are equal."""
     leadership = state.leadership
     if leadership is not None:
+        # ``active`` records a response since the last quorum check, so it counts as a timer.
         progress = tuple([replace(peer, active=True) for peer in leadership.progress])
         leadership = replace(leadership, progress=progress, heartbeat_elapsed=0, transfer_elapsed=0)
     return replace(
         state,
         election_elapsed=0,
         election_timeout=state.config.election_ticks,
+        # The count only varies the election timeout.
         campaigns=0,
+        # This term only exposes the report of an outdated write, so it is irrelevant once the whole log is
+        # durable.
         conflict_term=0 if state.persisted_index == state.log.last_index else state.conflict_term,
         granted=tuple(sorted(state.granted)),
         refused=tuple(sorted(state.refused)),
@@ -289,6 +293,7 @@ def apply_events(
     """
     execution = _Execution(model, strict=strict, steps=steps)
     try:
+        # The last event's write and apply are left undone, because the outcomes below differ in them.
         effects = execution.step(events[0])
         for event in events[1:]:
             execution.execute(effects)
@@ -297,6 +302,7 @@ def apply_events(
     except RuleViolation as violation:
         return [execution.result(IoMode.DONE, violation)]
     results: list[StepResult] = []
+    # Behind a slow write, the new one is only queued, so it cannot fail or be slow by itself.
     if _needs_write(effects) and not execution.model.pending_writes:
         results += _results_of_faulty_write(execution, effects, only)
     if only in (None, IoMode.DONE):
@@ -408,6 +414,7 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
     """Check that the configuration in ``meta`` follows from the log, and that consecutive quorums overlap."""
     configuration = configuration_of(state.config.voters)
     for entry in state.log.entries(1, meta.index):
+        # Derive the configuration from the log, independently of the one that the core has in effect.
         if entry.kind != EntryKind.NORMAL:
             before = configuration
             configuration = after_change(configuration, entry)

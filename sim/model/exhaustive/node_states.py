@@ -111,6 +111,7 @@ class NodeStates:
             renamed_inbox = tuple(sorted([renamed_message[message] for message in inbox]))
             copies.append(self._add_to_new_class(interner.renamed_node(renaming, node), renamed_inbox))
         self._class_count += 1
+        # ``copies[first]``, renamed by ``second``, is the copy for the composition of the two renamings.
         for first, copy in enumerate(copies):
             for second, table in enumerate(self.renamed):
                 table[copy] = copies[interner.composed[second][first]]
@@ -177,6 +178,8 @@ class NodeStates:
                 responses += fixed_responses
                 continue
             extended.append(message)
+            # Send the responses of an echo now. The message stays, because it may affect a later state of the
+            # receiver.
             if lasting:
                 responses += interner.echo_responses(message, node)
         return tuple(sorted(extended)), responses
@@ -215,6 +218,7 @@ class NodeStates:
             stays = lasting and type(interner.messages[message]) is not ReadIndexRequest
             next_inbox = inbox if stays else inbox[:index] + inbox[index + 1 :]
             for outcome in interner.outcomes(node, Kind.DELIVER, message):
+                # With lasting messages, ``_extended_inbox`` has already sent the responses of an echo.
                 if _is_noop(outcome, node) or (lasting and is_echo(outcome, node)):
                     continue
                 if not _can_afford(budget, outcome.io_mode):
@@ -233,6 +237,7 @@ class NodeStates:
         position = interner.position(node)
         for kind in interner.enabled_events(node):
             cost = _KIND_COSTS.get(kind, 0)
+            # A crash needs budget too, but ``_transition`` subtracts it, as the cost of the I/O mode.
             required = _ONE_CRASH if kind == Kind.CRASH else cost
             if required and not uses_left(budget, required):
                 continue
@@ -268,6 +273,7 @@ class NodeStates:
         budget -= _IO_MODE_COSTS.get(outcome.io_mode, 0)
         may_crash = uses_left(budget, _ONE_CRASH) > 0
         next_node = outcome.next_node
+        # Only a restart reads the commit index on disk. Clearing it merges states that differ only in that.
         if not may_crash:
             next_node = self.interner.without_commit_hint(next_node)
         responses: list[int] = []

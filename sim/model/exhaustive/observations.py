@@ -118,6 +118,7 @@ def update_history(history: History, observation: Observation) -> History:
         leader_by_term[observation.term] = observation.node_id
         elected = tuple(sorted(leader_by_term.items()))
     for entry in observation.commits:
+        # The first node to commit an index defines its entry. Every other node must commit the same one.
         if entry.index > len(committed):
             committed = (*committed, entry)
             commit_terms = (*commit_terms, observation.term)
@@ -137,6 +138,8 @@ def _check_election(history: History, election: Observation) -> None:
         raise RuleViolation("election safety", f"term {election.term} has a second leader")
     for entry, commit_term in zip(history.committed, history.commit_terms, strict=True):
         has_entry = entry.index <= len(election.terms) and election.terms[entry.index - 1] == entry.term
+        # A delayed election of an earlier term may complete after the commit. That leader need not have the
+        # entry.
         if commit_term < election.term and not has_entry:
             raise RuleViolation(
                 "leader completeness",
@@ -159,6 +162,7 @@ def _check_reads(history: History, observation: Observation) -> None:
 
 def logs_agree(log: Log, other: Log) -> bool:
     """Check log matching: logs that share an index and term are identical up to that entry."""
+    # The highest shared entry suffices, because the prefix up to it includes all lower ones.
     for index in range(min(log.last_index, other.last_index), 0, -1):
         if log.term_at(index) == other.term_at(index):
             return log.entries(1, index) == other.entries(1, index)

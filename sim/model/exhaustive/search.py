@@ -335,4 +335,5 @@ class Digests:
                     slot = (slot + 1) & mask
                 shard[slot] = digest
         self._shards[shard_index] = shard
+        # The old shard was 3/4 full, and those digests count toward the limit of the new one.
         self._insertions_left[shard_index] = size * 3 // 4 - len(old) * 3 // 4

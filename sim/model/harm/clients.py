@@ -130,6 +130,8 @@ class Clients:
         for entry in step.effects.committed:
             server.applied.append(entry.data.decode() if entry.kind == EntryKind.NORMAL else "")
         read_indexes = {read.context: read.read_index for read in step.effects.reads}
+        # A read learns its index when ReadIndex confirms it, and a write when its entry is applied. A retried
+        # write may be in the log twice, and the first entry counts.
         for request in tuple(server.pending):
             if request.index is None and not request.is_write:
                 request.index = read_indexes.get(self._context_of(request))
@@ -156,7 +158,11 @@ class Clients:
             self.harm = self._harm_of(request, len(server.applied))
 
     def _harm_of(self, read: Request, last_applied: int) -> Harm | None:
-        """Return the harm if a read lacks a write that was acknowledged before its call, or else None."""
+        """Return the harm if a read lacks a write that was acknowledged before its call, or else None.
+
+        ``last_applied`` is the applied index of the read's member. If that has reached the write's index,
+        another entry has taken the write's place, so the write is lost. Otherwise the read is only stale.
+        """
         for write in self.requests:
             is_earlier = write.returned is not None and write.returned < read.called
             if write.is_write and is_earlier and write.data not in read.result:

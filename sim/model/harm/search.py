@@ -119,6 +119,7 @@ class _Attempt:
             return
         node = self._random.choice(nodes)
         event = self._fill(template, node)
+        # A node that has missed a term must campaign twice to get ahead of the others.
         if event.startswith("campaign") and self._random.random() < _P_CAMPAIGN_TWICE:
             run.apply(event)
         delayed = self._messages_to_delay(node)
@@ -129,12 +130,14 @@ class _Attempt:
     def _deliver_delayed_message(self) -> None:
         """Deliver a random message in flight, and let a group around its link exchange the responses."""
         run = self._run
-        old = list(run.env.in_flight)
-        if not old:
+        delayed = list(run.env.in_flight)
+        if not delayed:
             return
-        position = self._random.randrange(len(old))
+        position = self._random.randrange(len(delayed))
         run.apply(f"deliver {run.delivery_of(position)}")
-        self._exchange(self._group_with({old[position].sender, old[position].to}), old, may_stop=True)
+        self._exchange(
+            self._group_with({delayed[position].sender, delayed[position].to}), delayed, may_stop=True
+        )
 
     def _try_reads(self) -> None:
         """Read from the members that have not applied an acknowledged write, and let the reads complete."""
@@ -205,7 +208,11 @@ class _Shrinker:
         self._rule = rule
 
     def if_harmful(self, events: list[str]) -> list[str] | None:
-        """Return the events that lead to the scope's harm, without those that are skipped, or else None."""
+        """Return the events that lead to the scope's harm, without those that are skipped, or else None.
+
+        The result is also None if a request goes to a follower although the scope forbids that, or if the
+        same events cause harm with the rule enabled.
+        """
         scope = self._scope
         run = replay(scope, self._seed, [*scope.prefix, *events], self._without, self._rule)
         if run.harm is None or run.harm.kind != scope.harm:

@@ -214,6 +214,8 @@ class LabWorld(World):
         self._check_reaction(server, event, before, has_reset_timer=server.timer_reset_count != resets_before)
 
         has_saved = server.save_count != saves_before
+        # A crash between the save and the sending of the messages is the lab's form of a crash during a
+        # write.
         if has_saved and self.in_fault_phase:
             has_crashed = self._maybe_crash_after_save(node)
             if has_crashed:

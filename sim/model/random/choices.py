@@ -9,6 +9,8 @@ priorities change at a few random times.
 
 Times are microseconds. Generated durations are even, because only actions may happen at odd times.
 
+In a run with *churn*, each new leader is deposed while its first entries are in flight.
+
 Source: Groce et al. 2012, "Swarm testing"; Burckhardt et al. 2010, "A randomized scheduler with probabilistic
 guarantees of finding bugs" (PCT).
 """
@@ -80,6 +82,8 @@ class Choices(Protocol):
 def generate_settings(seed: int, nodes: int, seconds: float, strict: bool = True) -> Settings:
     """Generate the settings of a run: mostly the defaults, sometimes with a protection disabled."""
     rng = random.Random(f"{seed}/settings")
+    # ``RandomChoices`` recognizes churn by ``pre_vote``, ``check_quorum`` and ``max_append_entries``.
+    # Latencies are doubled, so that they are even.
     if rng.random() < 0.2:  # churn: leaders fail while their first entries are replicated one by one
         return Settings(
             seed=seed,
@@ -112,23 +116,24 @@ def generate_settings(seed: int, nodes: int, seconds: float, strict: bool = True
 def _with_random_features(base: Settings, rng: random.Random) -> Settings:
     """Randomly enable membership changes, snapshots, leases, slow state machines and limits."""
     nodes = base.nodes
-    changes: dict[str, object] = {}
+    overrides: dict[str, object] = {}
     if nodes > 1 and rng.random() < 0.4:
-        changes["voters"] = max(1, nodes - rng.randint(1, 3))
+        # The other nodes are spares, which enables membership changes.
+        overrides["voters"] = max(1, nodes - rng.randint(1, 3))
     if rng.random() < 0.35:
-        changes["snapshot_every"] = rng.choice((1, 2, 3, 8))
-        changes["snapshot_keep"] = rng.choice((0, 0, 1, 4))
+        overrides["snapshot_every"] = rng.choice((1, 2, 3, 8))
+        overrides["snapshot_keep"] = rng.choice((0, 0, 1, 4))
     if rng.random() < 0.15:
-        changes |= {"lease": True, "check_quorum": True, "election_ticks": rng.choice((5, 10))}
-        changes["drift_permille"] = rng.choice((0, 50, 150))
+        overrides |= {"lease": True, "check_quorum": True, "election_ticks": rng.choice((5, 10))}
+        overrides["drift_permille"] = rng.choice((0, 50, 150))
     if rng.random() < 0.2:
-        changes["apply_us"] = rng.choice((20_000, 150_000))
+        overrides["apply_us"] = rng.choice((20_000, 150_000))
     if rng.random() < 0.15:  # an entry's data is one to three bytes
-        changes["max_inflight_bytes"] = rng.choice((0, 1, 4, 16))
-        changes["max_uncommitted_bytes"] = rng.choice((0, 3, 12))
-    if "lease" in changes and rng.random() < 0.5:
-        changes["mixed_timing"] = True
-    return replace(base, **changes)
+        overrides["max_inflight_bytes"] = rng.choice((0, 1, 4, 16))
+        overrides["max_uncommitted_bytes"] = rng.choice((0, 3, 12))
+    if "lease" in overrides and rng.random() < 0.5:
+        overrides["mixed_timing"] = True
+    return replace(base, **overrides)
 
 
 class RandomChoices:
@@ -159,6 +164,8 @@ class RandomChoices:
         self._message_rate = 1.0 / messages_per_fault if self._message_faults else 0.0
         disk_rate = rng.choice((0.0, 0.02, 0.1))
         self._disk_rate = disk_rate if ActionKind.SLOW_WRITE in acts else 0.0
+        # Subtract the faulty message itself. Without message faults, the result is negative, so the sender's
+        # countdown never reaches 0.
         self.fault_free_messages = self._events_until_fault(self._message_rate) - 1
         self._writes_until_fault = self._events_until_fault(self._disk_rate)
         self._applies_until_fault = self._events_until_fault(self._disk_rate / 2)
@@ -166,6 +173,7 @@ class RandomChoices:
     def _choose_node_faults(self, acts: Collection[int]) -> None:
         """Choose among crashes, partitions, pauses and clock jumps, and how often and where they strike."""
         rng = self._rng
+        # Without proposals, as in the first part of the lab, every action is a fault.
         has_only_faults = ActionKind.PROPOSE not in acts
         faults = [act for act in _FAULTS if (rng.random() < 0.6 or has_only_faults) and act in acts]
         if self.settings.lease:  # leases tolerate clock drift, but not jumps or pauses
@@ -176,8 +184,10 @@ class RandomChoices:
         if has_only_faults:
             self._fault_share = 1.0
         self._action_gap_us = rng.choice((60_000, 120_000, 250_000))  # the mean time between actions
+        # The probability that an action targets the leader.
         self._leader_share = rng.choice((0.2, 0.5, 0.8))
         self._has_long_delays = rng.random() < 0.3  # of the order of election timeouts
+        # The probability that a fault follows an election; see ``elected``.
         self._depose_rate = rng.choice((0.0, 0.0, 0.4, 0.8)) if faults else 0.0
 
     def _choose_requests(self, acts: Collection[int]) -> None:
@@ -226,6 +236,7 @@ class RandomChoices:
         at = now + int(rng.expovariate(1.0) * self._action_gap_us)
         if self._planned and self._planned[-1].at <= at:
             planned = self._planned.pop()
+            # An earlier action may have taken the planned time, or may have been moved beyond it.
             planned = replace(planned, at=self._unique_time(max(now, planned.at)))
             return self._record(planned) if planned.at < self.settings.duration_us else None
         at = self._unique_time(at)
@@ -361,6 +372,8 @@ class RandomChoices:
             fault = self._random_timeout(fault_time)
         else:
             fault = self._random_fault(act, self._unique_time(fault_time), leader)
+            # The ``node`` of a partition is a bit mask, so only the other faults are redirected to the
+            # leader.
             if act != ActionKind.PARTITION:
                 fault = replace(fault, node=leader)
         timeout = self._random_timeout(fault_time + rng.randint(latency_us, 20 * latency_us))
@@ -393,6 +406,7 @@ class RandomChoices:
         nodes = self.settings.nodes
         if act == ActionKind.CRASH:
             downtime_us = 2_000 * rng.choice((10, 100, 400, 900))
+            # ``extra`` selects what survives the crash; see ``World.stop``.
             return Action(act, at, self._random_node(leader), downtime_us, extra=rng.randint(0, 5))
         if act == ActionKind.PAUSE:
             return Action(act, at, self._random_node(leader), amount=2_000 * rng.randint(20, 700))
@@ -474,7 +488,12 @@ class FixedChoices:
         return ()
 
     def _pop_armed(self, group: ActionKind, target: int, now: int, nth: int) -> Action | None:
-        """Remove and return the first action of ``group`` for the link or node ``target``, if it is due."""
+        """Remove and return the first action of ``group`` for the link or node ``target``, if it is due.
+
+        It is due from its time on. At exactly that time, it lets ``extra`` events pass first, and ``nth`` is
+        the number of this event among them. The ``extra`` of a CRASH_WRITE has another meaning: what
+        survives.
+        """
         armed = self._armed.get((group, target))
         if not armed:
             return None

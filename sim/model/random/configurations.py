@@ -81,6 +81,7 @@ class Configurations:
         self._catch_up()
         possible = self._possibly_in_effect(tuple(nodes))
         for node in range(1, size + 1):
+            # The mask of a shrunk schedule may name nodes that the shrinker has removed.
             chosen = [member for member in members_of(mask) if member <= size]
             if all(vote_result(configuration, chosen) == VoteResult.WON for configuration in possible):
                 break
@@ -88,15 +89,24 @@ class Configurations:
         return mask
 
     def _possibly_in_effect(self, nodes: tuple[tuple[Disk, RaftState | None], ...]) -> list[Configuration]:
-        """Return the configurations that some node may use now or later, even without new proposals."""
+        """Return the configurations that some node may use now or later, even without new proposals.
+
+        A node adopts a configuration when it applies the entry. The result may contain duplicates.
+        """
         newest_index, newest = self._chain[-1]
+        # Fast path: no node has seen any change.
         if newest_index == 0 and all(_has_no_changes(disk, state) for disk, state in nodes):
             return [newest]
+        # The node that has applied the least still uses an old configuration, and will pass through each
+        # later committed one.
         lowest_applied = min(_applied_index(disk, state) for disk, state in nodes)
         oldest_in_use = max(index for index, _ in self._chain if index <= lowest_applied)
         possible = [configuration for index, configuration in self._chain if index >= oldest_in_use]
         for disk, state in nodes:
+            # If this node is elected, the uncommitted changes in its log will commit.
             possible += _uncommitted_configurations(newest, _current_log(disk, state), len(self._committed))
+            # Also include what the core itself has in effect. A spare node has no members until it applies
+            # the first change.
             if state is not None and state.configuration.members:
                 possible.append(state.configuration)
         return possible

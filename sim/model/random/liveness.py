@@ -42,6 +42,8 @@ def _keep_majority(world: World) -> tuple[list[Node], bool]:
     """Heal all faults and stop all but a majority. Return it, and whether to test a partial partition."""
     phase = world.choices.liveness_phase(world.now)
     states = [(node.disk, node.state) for node in world.nodes[1:]]
+    # With membership changes, a majority of all nodes need not be a quorum. In the action ``phase``, ``node``
+    # is a bit mask of the nodes to keep, and ``extra`` requests the partial partition.
     mask = world.configurations.extend_to_quorum(phase.node, states, world.settings.nodes)
     world.note(msgspec.structs.replace(phase, node=mask))
     world.in_fault_phase = False
@@ -77,6 +79,7 @@ def _check_commit(world: World, chosen: Sequence[Node], limit_us: int) -> None:
             side = ", ".join(str(node.node_id) for node in chosen)
             waited = f"{limit_us // 1000} ms"
             raise RuleViolation("liveness", f"majority {side} committed nothing in {waited}")
+        # The nodes drop proposals while they have no leader, so propose again in every round.
         for node in chosen:
             world.step(node, Propose((b"final",)))
         world.run_until(world.now + _POLL_INTERVAL_US)

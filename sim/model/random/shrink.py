@@ -129,6 +129,7 @@ def shrink(
     _remove_actions(shrinker)
     _reset_settings(shrinker)
     _remove_nodes(shrinker)
+    # Simpler settings and merged actions may have made further actions unnecessary.
     while shrinker.runs_left > 0:
         length_before = len(shrinker.best.schedule.actions)
         _remove_actions(shrinker)
@@ -209,6 +210,7 @@ def _replacements_for(first: Action, second: Action) -> Iterator[Action]:
     """Yield single actions that may have the effect of two actions of the same kind."""
     if first.act == ActionKind.PROPOSE:
         entry_count = max(1, first.amount) + max(1, second.amount)  # an amount of 0 stands for one
+        # Propose all entries at the time and node of either action.
         yield replace(first, amount=entry_count)
         yield replace(second, amount=entry_count)
     elif first.act == ActionKind.HURRY:

@@ -106,6 +106,8 @@ class ScheduleRecorder:
         nodes = self._world.nodes
         cut_until = self._world.links.cut_until
         node_ids = range(1, len(nodes))
+        # ``incarnation`` counts crashes. It is 0 for a node that has only not been started yet, which does
+        # not count as down.
         down = {
             node_id for node_id in node_ids if nodes[node_id].incarnation and nodes[node_id].state is None
         }

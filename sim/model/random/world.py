@@ -216,6 +216,7 @@ class World:
             now, _, kind, node_id, payload = heappop(heap)
             self.now = now
             node = nodes[node_id]
+            # Schedule the next tick first, because the clock also runs while the node is down or paused.
             if kind == _TICK:
                 heappush(heap, (now + node.tick_us, next_sequence(), _TICK, node_id, _TICK_EVENT))
             if node.paused_until > now and kind < _REACTION:
@@ -246,6 +247,7 @@ class World:
             if incarnation == node.incarnation and self.in_fault_phase:
                 self._crash(node, action)
         elif self.in_fault_phase:  # an action or a reaction
+            # Only one such action is in the heap at a time, so that each can be aimed at the latest leader.
             if kind == _ACTION:
                 self._schedule_next_action()
             self.perform(payload)
@@ -267,6 +269,7 @@ class World:
                 self.recorder.step(self.now, event, Raised.of(error), before)
             raise _violation_from(node.node_id, event, error) from error
         node.state = after
+        # These are the fields that the digest covers. Logs are immutable, so a changed log is another object.
         changed = (
             after.log is not before.log
             or after.commit_index != before.commit_index
@@ -294,6 +297,7 @@ class World:
         """Send a step's messages, start its write and its apply, and check its reads."""
         if effects.send:
             self._send(node.node_id, effects.send)
+        # New entries need no test of their own, because the core emits a hard state with them.
         if effects.send_after_persist or effects.hard_state is not None or effects.install is not None:
             is_queued = node.disk.add(effects)
             if is_queued:
@@ -312,6 +316,7 @@ class World:
         self._leader = node.node_id
         if self.in_fault_phase:
             for reaction in self.choices.elected(self.now, node.node_id):
+                # Sequence 0 puts an action before the nodes' events at its time.
                 heappush(self._heap, (reaction.at, 0, _REACTION, 0, reaction))
 
     def _begin_write(self, node: Node) -> None:
@@ -326,6 +331,7 @@ class World:
             if action is not None:
                 self.note(action)
                 if action.act == ActionKind.CRASH_WRITE:
+                    # The write is scheduled as usual, but the crash ends the incarnation before it completes.
                     halfway = self.now + _even(latency // 2)
                     self._push(halfway, _POWER_CUT, node.node_id, (node.incarnation, action))
                 else:
@@ -359,6 +365,7 @@ class World:
         """Schedule the end of an apply up to ``index``, after the applies that are already in flight."""
         latency = self.settings.apply_us
         if self.in_fault_phase:
+            # Receiver 0 stands for the node's own applies, so this numbers those that start at this instant.
             nth = self.links.begin(link_number(node.node_id, receiver=0), self.now)
             action = self.choices.apply(node.node_id, self.now, nth)
             if action is not None:
@@ -371,6 +378,7 @@ class World:
         """Report an applied index, and periodically take a snapshot and compact the log."""
         state = node.state
         assert state is not None
+        # A snapshot from the leader has overtaken this apply. The core would ignore the report.
         if state.installing is not None or index <= state.applied_index:
             return
         node.applied = index
@@ -383,6 +391,7 @@ class World:
         if not is_snapshot_due or state.installing is not None:
             return
         meta = snapshot_meta(state)
+        # Compact the log up to ``release``. The entries that remain serve members that lag only a little.
         release = max(state.log.base_index, meta.index - self.settings.snapshot_keep)
         node.disk.save(meta, min(release, node.disk.last_index))
         self.step(node, SnapshotReady(meta, release))
@@ -393,6 +402,8 @@ class World:
         duration_us = self.settings.latency_us * _TRANSFER_FACTOR
         is_lost = False
         if self.in_fault_phase:
+            # As in ``_send``, a snapshot counts toward the next message fault. Any fault other than a drop
+            # only delays it.
             nth = self.links.begin(link, self.now)
             if self.choices.fault_free_messages:
                 self.choices.fault_free_messages -= 1
@@ -403,6 +414,7 @@ class World:
                 self.note(action)
                 is_lost = action.act == ActionKind.DROP
                 duration_us += action.amount
+            # A transfer survives a cut that ends within its first half.
             is_lost = is_lost or self.links.cut_until[link] > self.now + duration_us // 2
         arrival = self.now + duration_us
         is_lost = is_lost or self.nodes[message.to].state is None
@@ -437,6 +449,8 @@ class World:
                     self._check_promise(self.nodes[node_id], message)
             link = node_id * ID_LIMIT + to  # ``link_number``
             if in_fault_phase:
+                # Count the message even if the link is cut. ``nth`` is its number among those sent on this
+                # link at this instant, by which a replay finds it again.
                 begun.append(link)
                 if choices.fault_free_messages:
                     choices.fault_free_messages -= 1
@@ -552,6 +566,8 @@ class World:
     def _wipe(self, node: Node, action: Action) -> None:
         """Wipe a node's disk, unless it is a member, was ever a voter, or a leader still tracks it."""
         node_id = node.node_id
+        # Raft assumes that a voter keeps its disk, and a leader assumes that its members keep the entries
+        # that they have acknowledged.
         if self.configurations.was_voter(node_id) or self.configurations.is_member(node_id):
             return
         if any(
@@ -602,6 +618,8 @@ class World:
         )
         if settings.lease and settings.mixed_timing:
             config = _with_individual_timing(config, node)
+            # With another election timeout, a later incarnation must still keep this one's promise not to
+            # vote.
             node.promise_ms = max(node.promise_ms, leader_lease.promise_ms(config))
         disk = node.disk
         try:
@@ -628,7 +646,10 @@ def _even(time_us: int) -> int:
 
 
 def _is_durable(node: Node, reply: AppendReply) -> bool:
-    """Return whether the disk has the acknowledged entries, not merely a log of that length."""
+    """Return whether the disk has the acknowledged entries, not merely a log of that length.
+
+    Entries that a snapshot has replaced on the disk count as durable.
+    """
     disk = node.disk
     state = node.state
     index = reply.match_index

@@ -238,12 +238,14 @@ class Transcript:
         logs = parse_logs({env.name(env.node(part[0])): part[1:] for part in parts})
         logs_by_node = {env.node(log.name): log for log in logs}
         voters = env.peers[env.node(logs[0].name)].config.voters
+        # Whether a majority can have elected each leader is decidable only with the logs of all voters.
         if voters and logs_by_node.keys() >= set(voters):
             check_elections([logs_by_node[voter] for voter in voters])
         writes: dict[tuple[int, int], bytes] = {}  # by index and term, which identify an entry
         for node_id, log in logs_by_node.items():
             entries = []
             for index, term in enumerate(log.terms, 1):
+                # The same entry must have the same data in every log (Log Matching).
                 write = writes.setdefault((index, term), f"x={len(writes) + 1}".encode())
                 entries.append(Entry(term, index, write if has_writes else b""))
             peer = env.peers[node_id]
@@ -267,6 +269,7 @@ class Transcript:
             self._tick_lease_holders([node_id])
 
     def _do_restart(self, args: list[str]) -> None:
+        """Start a node from its disk. If it is still running, it loses its volatile state."""
         node_id = self.env.node(args[0])
         peer = self.env.peers[node_id]
         if peer.paused or peer.held_components():  # neither outlasts the process
@@ -417,6 +420,7 @@ class Transcript:
             links = set(map(self._link, args))
         else:
             sides = self._sides(args)
+            # Without "|", the other side is the whole cluster, which selects all links of the named nodes.
             if len(sides) == 1:
                 sides.append(list(self.env.peers))
             links = set()
@@ -427,6 +431,7 @@ class Transcript:
         return {(sender, to) for sender, to in links if sender != to}
 
     def _do_cut(self, args: list[str]) -> None:
+        """Cut the selected links, in addition to those that are cut already, and record a note."""
         self.env.cut |= self._links(args)
         if "->" in args[0]:
             self.env.note("fault", "")  # the player describes the change
@@ -465,6 +470,8 @@ class Transcript:
             return
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
+        # ``held_applied`` is None unless the state machine is held. Otherwise it is the index up to which
+        # entries wait, or 0 if none do.
         unreported_index = peer.held_applied
         peer.held_applied = 0 if args[0] == "hold" else None
         self._note_hold(args)
@@ -475,6 +482,8 @@ class Transcript:
         """``hold NODE`` delays the installation of snapshots. ``release NODE`` completes a pending one."""
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
+        # ``held_install`` is None unless installations are held. Otherwise it is the index of the snapshot
+        # that waits, or 0 if there is none.
         pending_index = peer.held_install
         peer.held_install = 0 if args[0] == "hold" else None
         self._note_hold(args)
@@ -482,6 +491,7 @@ class Transcript:
             self.env.installed(node_id)
 
     def _do_without(self, args: list[str]) -> None:
+        """Disable a rule for the later commands, unless it is disabled already."""
         rule = " ".join(args)
         with self._without(rule):  # raises if the rule is unknown
             if rule in self.env.disabled_rules:

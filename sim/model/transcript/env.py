@@ -271,6 +271,8 @@ class InteractionEnv:
         self.check_step(node_id, event, effects)
         self.lines += effect_lines(node_id, effects)
         self.in_flight += effects.send
+        # The write, the apply and the installation each complete now, which may step the node again, unless
+        # the transcript holds that component.
         if peer.held is not None:
             peer.held.append((effects, peer.state.current_term))
         else:

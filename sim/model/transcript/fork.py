@@ -43,6 +43,7 @@ def fork(trace: Trace, at: int, without: Without = no_such_rule) -> Transcript:
         for record in past:
             disabled = env.disabled_rules
             replay.add(record)
+            # Each step replays only on a core that lacks the same rules as when it was recorded.
             if env.disabled_rules != disabled:
                 rules.close()
                 rules.enter_context(transcript.context())
@@ -90,9 +91,11 @@ class _Replay:
                 f"this trace does not include the start of {self.env.name(record.node)}, which a replay "
                 "requires; start members with --trace"
             )
+        # The core has raised, which has stopped the node. There are no effects to repeat.
         if record.error:
             self._update_disks()
             return
+        # The event reports that the snapshot is durable. The step clears ``installing``, so save it first.
         if isinstance(event, SnapshotInstalled) and peer.state.installing is not None:
             peer.disk.persist(install=peer.state.installing.meta)
         peer.state, effects = step(peer.state, event)
@@ -104,6 +107,7 @@ class _Replay:
             peer.disk.persist(effects.hard_state, effects.entries)
         else:
             peer.held.append((effects, peer.state.current_term))
+        # The core ignores a snapshot that is outdated, so compact the disk only if it has adopted this one.
         if isinstance(event, SnapshotReady) and peer.state.snapshot == event.meta:
             peer.disk.save(event.meta, peer.state.log.base_index)
 
@@ -155,8 +159,10 @@ class _Replay:
         conditions = self._conditions
         state = self.env.running(node)
         peer.paused = node in conditions.paused
+        # The replay has made these writes durable. ``complete_pending`` will report them to the core.
         if peer.held is None:
             peer.unacknowledged = list(self._messages.writes[node])
+        # A held component stores the index of the work that waits for it, or 0 if there is none.
         if (node, "apply") in conditions.held:
             peer.held_applied = state.released_index if state.applied_index < state.released_index else 0
         if (node, "install") in conditions.held:
@@ -171,6 +177,7 @@ class _Replay:
             self._conditions = self._conditions.after(record)
             self._messages.add(record, self._conditions)
         pending = self._messages.pending(self._conditions)
+        # ``arrived`` and ``lost`` are -1 unless a record has delivered the message or reported its loss.
         return [
             sent.message
             for number, sent in candidates.items()

@@ -111,6 +111,7 @@ class MessageTracker:
         number = self._take(event.message) if isinstance(event, Receive) else -1
         if number >= 0:
             self.sent[number].arrived = self._position
+        # The core has raised, which stops the node and loses its pending writes.
         if record.error:
             self.writes.pop(node, None)
             return number
@@ -119,6 +120,8 @@ class MessageTracker:
         self._send(effects.send)
         if effects.hard_state is not None:
             self._terms[node] = effects.hard_state.current_term
+        # Queue every step, even one that writes nothing, because its messages wait for the earlier writes.
+        # ``_release`` sends them now if there are none.
         self.writes[node].append((effects, self._terms.get(node, 0)))
         self._release(node, conditions)
         return number
@@ -166,7 +169,10 @@ class MessageTracker:
         return number
 
     def _replace_in_flight(self, messages: tuple[Message, ...]) -> None:
-        """Make ``messages`` the only ones in flight, in this order. Known messages keep their numbers."""
+        """Make ``messages`` the only ones in flight, in this order. Known messages keep their numbers.
+
+        From here on, the trace counts as ``complete``, because only a transcript writes such a note.
+        """
         numbers = [self._take(message) for message in messages]
         if self.complete:  # otherwise, the remaining messages were lost at an unknown time
             for number in self.in_flight:
