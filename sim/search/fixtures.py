@@ -72,6 +72,7 @@ class Fixtures:
         The errors of fixtures propagate.
         """
         if not self._are_set_up:
+            # Set the flag first, so that ``discard`` also cleans up after a setup that fails halfway.
             self._are_set_up = True
             self._set_up_again()
         values: dict[str, Any] = self._item.funcargs
@@ -83,6 +84,7 @@ class Fixtures:
         """Empty ``tmp_path``, and let pytest set up all fixtures that were torn down."""
         request = self._item._request
         for name, definition in list(request._fixture_defs.items()):
+            # A teardown clears the cached value. Fixtures of a wider scope still have theirs.
             if definition.cached_result is None:
                 # pytest skips the setup of a fixture that is in either of these dictionaries.
                 del request._fixture_defs[name]
@@ -135,6 +137,8 @@ class Fixtures:
         """Pass the outcome of a run through pytest's hook for reports, and return the run's error or None.
 
         A fixture may read that report in its teardown, and a plugin for soft assertions may make it fail.
+
+        If the run has passed but a plugin has failed its report, the result is a new ``AssertionError``.
         """
 
         def repeat_outcome() -> None:

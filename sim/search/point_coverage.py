@@ -98,7 +98,10 @@ class PointCoverage:
         return [progress for progress in self._progress.values() if not progress.attempt.is_at_request]
 
     def _describe_requests(self) -> str:
-        """Return text such as "3 distinct requests: lost reply 2 of 2, kill 1 of 3"."""
+        """Return text such as "3 distinct requests: lost reply 2 of 2, kill 1 of 3".
+
+        Return "" if the test sends no requests.
+        """
         if not self._requests:
             return ""
         requests = _count(len(self._requests), "distinct request")
@@ -110,37 +113,39 @@ class PointCoverage:
 
     def _describe_file_calls(self) -> str:
         """Return at how many of the points before and after file calls any kind of crash has happened."""
-        possible = set()
+        planned = set()
         crashed = set()
         for progress in self._single_crashes():
             [point] = progress.attempt.points
             if point.is_file_call:
-                possible.add(point.key)
+                planned.add(point.key)
                 if progress.has_hit:
                     crashed.add(point.key)
-        if not possible:
+        if not planned:
             return ""
-        return f"crashed at {len(crashed):,} of {len(possible):,} points before and after writes and syncs"
+        return f"crashed at {len(crashed):,} of {len(planned):,} points before and after writes and syncs"
 
     def _single_crashes(self) -> list[_Progress]:
         others = (progress for progress in self._at_other_points() if len(progress.attempt.points) == 1)
         return [progress for progress in others if progress.attempt.name not in CALL_FAULTS]
 
     def _describe_left_out(self) -> str:
-        """Return how many planned attempts the search has not made."""
-        others = self._at_other_points()
+        """Return a line on how many planned attempts the search has not made, or "" if it has made all."""
+        at_other_points = self._at_other_points()
         groups = {
             "faults at distinct requests": self._at_requests(is_repetition=False),
             "faults at their repetitions": self._at_requests(is_repetition=True),
             "crashes at each send, write and sync": self._single_crashes(),
-            "second crashes": [progress for progress in others if len(progress.attempt.points) > 1],
-            "failed file calls": [progress for progress in others if progress.attempt.name in CALL_FAULTS],
+            "second crashes": [progress for progress in at_other_points if len(progress.attempt.points) > 1],
+            "failed file calls": [
+                progress for progress in at_other_points if progress.attempt.name in CALL_FAULTS
+            ],
         }
         phrases = []
         for name, group in groups.items():
-            left = sum(progress.outcome is Outcome.NOT_MADE for progress in group)
-            if left:
-                phrases.append(f"{left:,} of {len(group):,} {name}")
+            not_made_count = sum(progress.outcome is Outcome.NOT_MADE for progress in group)
+            if not_made_count:
+                phrases.append(f"{not_made_count:,} of {len(group):,} {name}")
         return f"left for lack of time: {', '.join(phrases)}" if phrases else ""
 
     def _describe_misses(self) -> list[str]:
@@ -166,7 +171,11 @@ class PointCoverage:
         return f"only after wait_until_healed, so without faults: {' and '.join(phrases)}" if phrases else ""
 
     def details(self) -> list[str]:
-        """Return the lines for verbose output: each distinct request, and the crashes by kind."""
+        """Return the lines for verbose output: each distinct request, and the crashes by kind.
+
+        A request's line names the faults that have not hit it. The last line lists the user's source lines
+        that write files, but at which no crash has happened.
+        """
         lacking: dict[RequestKey, list[str]] = {}
         for progress in self._at_requests(is_repetition=False):
             request = progress.attempt.points[0].request

@@ -1,6 +1,9 @@
 """The systematic part of a search: inject each kind of fault at each file call and each distinct request.
 
 An *allowance* is a fraction of the budget.
+
+An *attempt* is a run with a fault at a point; see ``fault_points``. A *sweep* makes the attempts of one kind
+of crash. *Required* attempts are made even beyond their allowance, and are then not charged to the budget.
 """
 
 from __future__ import annotations
@@ -101,20 +104,23 @@ class _Attempts:
     def run_while_allowed(
         self, attempts: Iterable[Attempt], allowance: _Allowance, *, share: float = 1.0, required: int = 0
     ) -> Iterator[tuple[Attempt, SimulationResult]]:
-        """Make attempts until ``share`` of the allowance is spent. Yield each with its run.
+        """Make attempts until ``share`` of the allowance is spent, and yield each new run with its attempt.
 
         If ``attempts`` is an iterator, those that were not made remain in it.
+
+        An attempt whose plan has been run before is usually not run again. It then gets the earlier outcome
+        and counts toward ``required``, but is not yielded.
 
         Args:
             required: This many of the first attempts are made even beyond the allowance.
         """
         remaining = iter(attempts)
-        made = 0
-        while made < required or allowance.has_left(share):
+        attempt_count = 0
+        while attempt_count < required or allowance.has_left(share):
             attempt = next(remaining, None)
             if attempt is None:
                 return
-            made += 1
+            attempt_count += 1
             plan = self._plan(attempt.faults, self._seed_for(attempt))
             if self._is_redundant(attempt, plan):
                 self._coverage.add_made(attempt, self._outcomes[plan])
@@ -132,7 +138,11 @@ class _Attempts:
             yield result
 
     def _is_redundant(self, attempt: Attempt, plan: TestPlan) -> bool:
-        """Return whether the plan has been run, as when the kill at a request was also that of its line."""
+        """Return whether an earlier run of the plan can stand for this attempt.
+
+        The kill at a request may also have been that of its line, for example. But with files, a sweep needs
+        the run itself to find the points of the recovery, and only the outcome has been stored.
+        """
         needs_recovery_points = self._baseline.uses_files and not attempt.is_at_request
         return plan in self._outcomes and not needs_recovery_points
 
@@ -156,6 +166,7 @@ class _Attempts:
         return self._seeds.choose(attempt.faults[0].kind, attempt.points)
 
     def _outcome_of(self, attempt: Attempt, result: SimulationResult) -> Outcome:
+        """Return whether the attempt's faults have hit their points, and have lasted as long as planned."""
         if not self._has_hit_points(attempt, result):
             return Outcome.MISSED
         kind = attempt.faults[0].kind
@@ -175,10 +186,13 @@ class _Attempts:
         kind = attempt.faults[0].kind
         if kind not in result.fired:
             return False
+        # With a second crash in the recovery, both faults have the same kind, so count them.
         if sum(event.kind == "fault" for event in result.timeline) < len(attempt.points):
             return False
         first_point = attempt.points[0]
         position = first_point.position if attempt.repeats_until is None else attempt.repeats_until
+        # A run is compared with the baseline only for a request, and only if it has the baseline's seed. The
+        # operation at ``position`` must then be the same in both.
         if first_point.request is None or result.plan.seed != self._baseline.plan.seed:
             return True
         if position >= len(result.activity):
@@ -245,7 +259,12 @@ class PointSearch:
     def _make_runs(
         self, stage: Stage, budget: SearchBudget, left_in_stage: float, try_random_runs: _TryRandomRuns | None
     ) -> Iterator[SimulationResult | None]:
-        """Make and yield the runs of a stage, one at a time. ``left_in_stage`` is a part of ``budget``."""
+        """Make and yield the runs of a stage, one at a time. ``left_in_stage`` is a part of ``budget``.
+
+        The order is: a crash at each source line, the faults at requests, the other crashes, and the failing
+        file calls. A long list of requests is interrupted for some random runs, which yield their first
+        failure, or None if they all pass. The caller makes the remaining random runs.
+        """
         attempts = _Attempts(stage, self._baseline, self._coverage)
         request_attempts = self._plan_request_attempts(stage)
         line_calls, other_calls = self._plan_failing_calls(stage)
@@ -263,6 +282,7 @@ class PointSearch:
             yield from sweeps[0].crash_at_each_line(required)
 
         request_allowance = _Allowance(self._run_and_charge, budget, request_fraction)
+        # The random runs have a budget of their own, so the requests get that part of this one.
         if try_random_runs is None:
             request_allowance.fraction += random_fraction
         first_attempts = request_attempts[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
@@ -276,6 +296,7 @@ class PointSearch:
         file_fraction += max(request_fraction - request_allowance.spent, 0.0) * self._crash_share()
         _divide_among_sweeps(sweeps, file_fraction, has_failing_calls=bool(line_calls))
         for sweep in sweeps:
+            # The first sweep has done this above.
             if sweep is not sweeps[0]:
                 yield from sweep.crash_at_each_line(required)
             yield from sweep.crash_at_other_points()
@@ -417,6 +438,7 @@ class _CrashSweep:
         yield from self._run(self._single_crashes, share=_SINGLE_CRASH_SHARE)
         # The runs so far have collected the points of their recoveries in ``_double_crashes``.
         yield from self._run(map(self._double_crash, most_varied_first(self._double_crashes.values())))
+        # If the second crashes leave some of the allowance, continue where the single ones have stopped.
         yield from self._run(self._single_crashes)
         # Only the runs above have revealed the points at which a second crash is possible.
         self._coverage.add_planned(map(self._double_crash, self._double_crashes.values()))

@@ -104,6 +104,7 @@ class ProgressLine:
         output = self._output
         if output is None:
             return
+        # Erase the progress line, which is in the row that the message will use.
         if output.can_redraw and self._is_shown:
             _write_text(output, _PRINT_BELOW_CURSOR.format(""))
         _write_text(output, self._as_lines(output, message))

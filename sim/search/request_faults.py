@@ -2,6 +2,9 @@
 
 A program that polls sends the same few requests all the time, and the one that matters only once. So equal
 requests (see ``testbed.sent_requests``) count as one *distinct request*, which gets every kind of fault.
+
+An *occurrence* is one of those equal requests. Each attempt has a *rank*, and lower ranks run first. The rank
+is the sum of three numbers: for the request's effect, for the kind of fault, and for the occurrence.
 """
 
 from __future__ import annotations
@@ -126,6 +129,7 @@ def plan_request_faults(
     builder = _FaultBuilder(baseline, kinds, lengths)
     ranked: list[tuple[tuple[int, bool, float], Attempt]] = []
     for group in groups:
+        # Equal requests may differ in their effects. The lowest value is the most important one.
         effect = min(point.request.effect for point in group if point.request is not None)
         rank_by_fault = _RANK_AT_CHANGE if effect is Effect.CHANGE else _RANK_ELSEWHERE
         for occurrence, attempt in _attempts_in_group(builder, group, effect):
@@ -140,7 +144,10 @@ def plan_request_faults(
 def _attempts_in_group(
     builder: _FaultBuilder, points: Sequence[FaultPoint], effect: Effect
 ) -> Iterator[tuple[_Occurrence, Attempt]]:
-    """Yield the attempts at one distinct request, each with its occurrence."""
+    """Yield the attempts at one distinct request, each with its occurrence.
+
+    The pause in a wait chooses its occurrences separately, from those that follow a wait.
+    """
     for occurrence in _occurrences_to_try(points, effect):
         for attempt in builder.attempts_at(occurrence.point):
             yield occurrence, attempt
@@ -162,8 +169,10 @@ def _occurrences_to_try(points: Sequence[FaultPoint], effect: Effect) -> Iterato
     yield _Occurrence(first, rank=0, is_first=True)
     if effect is Effect.ROUTINE or len(points) == 1:
         return
-    repetitions = [point for point in points[1:] if point.io.host == first.io.host]
-    much_later = (point for point in repetitions if point.io.at >= first.io.at + _LATER_SECONDS)
+    # Prefer a repetition that comes well after the program's start. If there is none, take the last
+    # occurrence.
+    repetitions_on_host = [point for point in points[1:] if point.io.host == first.io.host]
+    much_later = (point for point in repetitions_on_host if point.io.at >= first.io.at + _LATER_SECONDS)
     later = next(much_later, points[-1])
     yield _Occurrence(later, _RANK_OF_LATER_OCCURRENCE)
 
@@ -200,6 +209,8 @@ class _FaultBuilder:
         request = point.request
         assert request is not None
         host = point.io.host
+        # One crash suffices, so take the mildest kind that is allowed. The last argument of each ``Attempt``
+        # is the operation up to which its run must repeat the baseline.
         crash_kinds = ["kill-process"] if host in self._baseline.shared_hosts else []
         crash_kind = self._first_allowed([*crash_kinds, "kill", "power-cut"])
         if crash_kind is not None:
@@ -242,6 +253,7 @@ class _FaultBuilder:
     def _network_faults(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
         """Yield the attempts that lose or delay a request or its reply."""
         if "drop-message" in self._kinds:
+            # No fault starts after ``wait_until_healed``, so a later reply cannot be lost.
             if (
                 request.reply is not None
                 and self._activity[request.reply].at <= self._baseline.active_seconds
@@ -260,6 +272,7 @@ class _FaultBuilder:
         partition_kind = self._first_allowed(["isolate", "partition", "cut-link"])
         if partition_kind is not None:
             partition = replace(self._at_send(partition_kind, request.last_send), duration=self._lengths.long)
+            # Only "cut-link" names both ends of a link. The other two kinds cut off the sender.
             if partition_kind != "cut-link":
                 partition = replace(partition, targets=(point.io.host,))
             yield Attempt(_PARTITION, (point,), (partition,), request.last_send)

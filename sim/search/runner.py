@@ -309,6 +309,7 @@ class Runner:
                 checked_names = inspect.signature(self._set_up_function).parameters
             return replace(result, error=fixtures.tear_down(result.error, checked_names))
         finally:
+            # This does nothing after ``tear_down``. It cleans up after a rejected or aborted run.
             fixtures.discard()
 
     def _switch_to_fork_server(self) -> None:
@@ -448,6 +449,7 @@ class Runner:
         if outcome.result is None:
             assert error is not None
             raise error
+        # The child has no Hypothesis example, so repeat its calls of ``target`` for the one in this process.
         target_scores(outcome.result.scores)
         # The error and the output have traveled separately from the result.
         return replace(outcome.result, error=error, output=output)

@@ -250,6 +250,8 @@ def run_in_world(
         records_calls: Also record the programs' file, lock and SQL calls, which is slow.
     """
     list_events = WorldControl(world).record_calls() if records_calls else None
+    # Recording requests takes time, and the search needs them only from the baseline, whose plan is a bare
+    # seed. A world cannot record both requests and calls.
     is_baseline = plan == TestPlan(plan.seed) and not records_calls
     list_requests = WorldControl(world).record_requests() if is_baseline else None
     with observe_hypothesis_calls() as hypothesis_calls, _recording_warnings() as caught_warnings:

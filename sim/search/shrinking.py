@@ -90,7 +90,11 @@ def shrink(
 
 
 def _size(result: SimulationResult) -> Size:
-    """Return the key that orders failing runs, as "Shrinking" in ``docs/testing.md`` states it."""
+    """Return the key that orders failing runs, as "Shrinking" in ``docs/testing.md`` states it.
+
+    The smaller run has fewer faults. Ties are broken by fewer preemptions, simpler faults, a common file
+    system, the ordinary scheduler and shorter faults, in this order.
+    """
     plan = result.plan
     faults = [fault for fault in plan.schedule if not isinstance(fault, Preemption)]
     preemption_count = len(plan.schedule) - len(faults)
@@ -224,7 +228,11 @@ class _Shrinker:
                     self._bisect_duration(fault, step_ms)
 
     def _bisect_duration(self, fault: Fault, step_ms: int) -> None:
-        """Search for the least multiple of ``step_ms`` for which the fault must last."""
+        """Search for the least multiple of ``step_ms`` for which the fault must last.
+
+        The bounds count steps: the test fails with ``failing_steps``, and is assumed to pass with
+        ``passing_steps``. Each shorter duration that fails is adopted.
+        """
         failing_steps = ceil(fault.duration / step_ms)
         passing_steps = 0
         while failing_steps - passing_steps > 1:

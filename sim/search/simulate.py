@@ -390,6 +390,8 @@ class DecoratedTest:
                     raise _set_up_error_with_report(failed_set_up)
                 self._search_and_report(runner, settings, self._create_early_report(runner, arguments))
             except RunStopped as stopped:
+                # The time limit has interrupted a further example, after earlier runs have passed. The test
+                # then passes, and its summary names the stopped run. In any other case it has no verdict.
                 if self._may_end_between_examples():
                     assert self.summary is not None
                     self.summary.stopped_run = str(stopped)
@@ -408,12 +410,16 @@ class DecoratedTest:
     def _apply_time_limit(self, runner: Runner) -> None:
         """Set the time at which the runner stops its runs.
 
+        A replay has no limit. Once an example has failed, the time limit of the search no longer applies, so
+        that Hypothesis can shrink its data.
+
         Raises:
             TimeIsUp: This is a further example of ``@given``, for which no time is left.
         """
         if self.replay_plan_text is not None:
             runner.stop_at = inf
         elif self.search_seconds is not None and not self.has_failed:
+            # With ``@given``, the first example starts the clock for all of them.
             if self.search_ends_at is None:
                 self.search_ends_at = monotonic() + self.search_seconds
             if monotonic() > self.search_ends_at and self._may_end_between_examples():
@@ -440,6 +446,7 @@ class DecoratedTest:
         return nullcontext()
 
     def _create_early_report(self, runner: Runner, arguments: Mapping[str, object]) -> EarlyReport:
+        """Return the object that prints this call's failures before they are shrunk."""
         example = {name: arguments[name] for name in self.generated_names}
         # Many further examples fail while Hypothesis shrinks their data.
         is_further_example = _is_called_by_given() and self.has_failed

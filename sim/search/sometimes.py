@@ -48,6 +48,7 @@ class SituationCounts:
 
     def add(self, runs_by_situation: Mapping[str, int]) -> None:
         """Count further runs: a single one, or those of another shard."""
+        # Names may contain values, so their number is limited. A required or known name is always counted.
         situations_max = len(self.required) + _OTHER_SITUATIONS_MAX
         for name, runs in sorted(runs_by_situation.items()):
             has_room = len(self.runs_by_situation) < situations_max

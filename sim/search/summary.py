@@ -99,6 +99,8 @@ class Summary:
         for name, seconds in self._longest_seconds.items():
             if seconds:
                 phrases.append(f"longest {name} {round(seconds, 0 if seconds >= 10 else 3):g} s")
+        # A period that a request names may be a lease. If no fault has outlasted it, the search has not
+        # tested its expiry, so name the shortest such period.
         longest = max(self._longest_seconds.values())
         longer_periods = [period for period in self._periods if longest <= period <= _PERIOD_SECONDS_MAX]
         if phrases and longer_periods:
