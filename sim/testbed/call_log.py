@@ -115,7 +115,12 @@ class _Topic(NamedTuple):
 
 
 class CallLog:
-    """The most recent calls of all programs in one run. It implements ``kernel.CallRecorder``."""
+    """The most recent calls of all programs in one run. It implements ``kernel.CallRecorder``.
+
+    Each call is recorded as a start and an end. A *minor* call takes or releases a thread's lock, or only
+    reads a file. It is *routine* if a library makes it and nothing unusual happens. The report omits most
+    routine calls.
+    """
 
     def __init__(self, kernel: Kernel, timeline: Timeline) -> None:
         """Start an empty log. It receives calls once it is the kernel's ``call_log``."""
@@ -164,6 +169,8 @@ class CallLog:
         entries += self._wrong_addresses.values()
         entries.sort(key=lambda entry: entry.moment)
 
+        # A moment's ``position`` is the number of timeline events before it. Copy those, and then add the
+        # entry.
         events: list[TimelineEvent] = []
         copied_count = 0
         for entry in entries:
@@ -188,6 +195,8 @@ class CallLog:
         """Return the calls, without the routine ones of hosts that use the network.
 
         Drivers and frameworks take dozens of locks for each request, and read their own files.
+
+        A routine call stays if it reads a file that a program has changed, or uses a contended lock.
         """
         networked_hosts = set(cluster_clients)
         for connection in self.traffic.connections:
@@ -195,14 +204,16 @@ class CallLog:
         networked_hosts.update(entry.event.host for entry in self._wrong_addresses.values())
         # The holder of a lock matters if another thread has waited long for it.
         unusual_uses = (call.event.lock_use for call in self._calls if not call.is_routine)
-        contended = {use.lock for use in unusual_uses if use is not None and use.state != LockState.RELEASED}
+        contended_locks = {
+            use.lock for use in unusual_uses if use is not None and use.state != LockState.RELEASED
+        }
         return [
             call
             for call in self._calls
             if not call.is_routine
             or call.event.host not in networked_hosts
             or call.file_name in self._changed_names
-            or (call.event.lock_use is not None and call.event.lock_use.lock in contended)
+            or (call.event.lock_use is not None and call.event.lock_use.lock in contended_locks)
         ]
 
     # -- connections ------------------------------------------------------------------------------
@@ -270,6 +281,8 @@ class CallLog:
 
     def file_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any:
         """Return ``perform()``, and record it if it acts on a file. ``args[0]`` is a path or descriptor."""
+        # Do not record other calls, calls on something that is no file of the program, or an ``fcntl`` that
+        # does not concern a lock.
         if name not in _FILE_CALLS or not args:
             return perform()
         subject = self._describe_file(args[0])
@@ -286,6 +299,8 @@ class CallLog:
         file_names = [file_name for file_name in map(self._name_of, files) if file_name]
         pattern = without_ids(" ".join([call, *file_names]))
         topic = _Topic(pattern, file_names, lock=self._file_lock(name, args[0], options))
+        # A call that changes no file is minor. Any other call marks its files as changed, which also keeps
+        # the routine reads of those files in the report.
         if call in _READING_CALLS or (name == "open" and options in _READING_MODES):
             file_name = self._name_of(args[0])
             topic = topic._replace(is_incidental=call in ("open", "close"))
@@ -301,6 +316,7 @@ class CallLog:
         options = [_describe_value(value) for value in args[1 : _FILE_CALLS[name]]]
         if len(args) < 2 or type(args[1]) is not int:
             return options
+        # An integer after the file is often a set of flags, a mode or a descriptor. Show it in that form.
         number = args[1]
         if name == "open":
             options[0] = "|".join(_open_flags(number)) or "O_RDONLY"
@@ -327,19 +343,26 @@ class CallLog:
                 return f"the file is now {present_subject}"
         if type(result) is os.stat_result:
             return self._describe_status(result)
+        # The result is a count, so show the bytes that were read into the buffer instead.
         if name == "readinto" and result is not None:
             return _describe_value(bytes(memoryview(args[1]).cast("B")[:result]))
+        # Show the count of bytes only for a short write.
         if name == "write" and type(args[1]) is not str and result == memoryview(args[1]).nbytes:
             return ""
         return "" if result is None or name in ("fcntl", "scandir") else _describe_value(result)
 
     def _file_lock(self, name: str, file: Any, options: list[str]) -> _LockCall | None:
-        """Return the lock that a file call uses: that of its inode, or the existence of the file itself."""
+        """Return the lock that a file call uses: that of its inode, or the existence of the file itself.
+
+        Return None if the call uses no lock. ``options`` is the result of ``_describe_options``.
+        """
         flags = {flag for option in options for flag in option.split("|")}
+        # Creating a file exclusively takes a lock file, and deleting it releases that lock.
         if name == "open" and not flags.isdisjoint(("O_EXCL", "'x'", "'xb'")):
             return _LockCall(self._name_of(file), is_release=False)
         if name in ("unlink", "remove"):
             return _LockCall(self._name_of(file), is_release=True)
+        # The other calls lock an inode. Closing the file counts as a release.
         description = self._description_of(file) if name in ("flock", "lockf", "fcntl", "close") else None
         if description is None:
             return None
@@ -393,7 +416,11 @@ class CallLog:
     # -- SQLite -----------------------------------------------------------------------------------
 
     def sql_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any:
-        """Return ``perform()``, which calls the method ``name`` of the connection or cursor ``args[0]``."""
+        """Return ``perform()``, which calls the method ``name`` of the connection or cursor ``args[0]``.
+
+        This records a connect, a statement, and the end of an open transaction. A fetch only adds its rows to
+        the statement before it. Other methods are not recorded.
+        """
         subject = args[0]
         if name == "connect":
             return self._record(
@@ -402,6 +429,8 @@ class CallLog:
         if name in _FETCHES:
             return self._fetch(name, perform)
         if name in _STATEMENTS and len(args) > 1 and type(args[1]) is str:
+            # Use the descriptors of the real classes, because a program's subclass could override the
+            # attributes, and the log must run none of its code.
             connection = _Cursor.connection.__get__(subject)
             call = abbreviate(" ".join(args[1].split()), _SQL_CHARS)
             if len(args) > 2 and (parameters := _describe_value(args[2])) not in ("()", "[]"):
@@ -413,6 +442,7 @@ class CallLog:
                 return perform()
         else:
             return perform()
+        # A statement runs on a cursor, and the end of a transaction on the connection itself.
         is_statement = connection is not subject
         was_in_transaction = _is_in_transaction(connection)
 
@@ -431,6 +461,7 @@ class CallLog:
         statement = args[1] if name in _STATEMENTS else call
         topic = _Topic(without_ids(statement[:_SQL_CHARS]), tables=tables_in(call))
         result = self._record(f"SQL {call}", perform, describe, topic, is_read=is_query)
+        # ``_record`` skips some calls. If it has recorded this one, let ``_fetch`` add the rows to its event.
         was_recorded = bool(self._calls) and self._calls[-1] is not previous_entry
         if is_statement and was_recorded:
             self._queries[self._kernel.running_thread] = self._calls[-1].event
@@ -456,13 +487,19 @@ class CallLog:
 
     def lock_call(self, name: str, lock: Any, caller: FrameType, perform: Callable[[], Any]) -> Any:
         """Return ``perform()``, and record it unless the standard library uses the lock for itself."""
+        # ``with condition:`` takes the lock inside ``threading``, so the program's frame is one further out.
         is_condition = caller.f_code.co_qualname in ("Condition.__enter__", "Condition.__exit__")
-        user = caller.f_back if is_condition else caller
+        user_frame = caller.f_back if is_condition else caller
         locks = current_locks()
         thread = self._kernel.running_thread
         may_be_contended = thread is not None and self._kernel.preemptor.has_threads
-        if not may_be_contended or user is None or ORIGINS[user.f_globals.get("__name__")] != TESTED:
+        if (
+            not may_be_contended
+            or user_frame is None
+            or ORIGINS[user_frame.f_globals.get("__name__")] != TESTED
+        ):
             return perform()
+        # Locks that one line creates have the same name, so number them from the second on.
         if lock not in self._lock_names:
             assert locks is not None
             lock_name = locks.name_of(lock)
@@ -471,6 +508,7 @@ class CallLog:
             self._lock_names[lock] = lock_name if number == 1 else f"{lock_name} #{number}"
         call = f"{name} {self._lock_names[lock]}"
         topic = _Topic(call, lock=_LockCall(self._lock_names[lock], is_release=name == "release"))
+        # The only result worth showing is the False of an ``acquire`` that has failed.
         return self._record(
             call, perform, lambda result: "False" if result is False else "", topic, is_minor=True
         )
@@ -491,7 +529,18 @@ class CallLog:
         file_name: str = "",
         is_read: bool = False,
     ) -> Any:
-        """Return ``perform()``, and record it. A minor call takes a lock, or reads the file ``file_name``."""
+        """Return ``perform()``, and record its start and its end.
+
+        A call is not recorded if no live process makes it, or if it is part of another recorded call, of an
+        import, or of the start of a command.
+
+        Args:
+            call: The text of the call.
+            describe: Turns the result into the text of the outcome.
+            is_minor: The call uses a thread's lock, or changes no file.
+            file_name: The file of a minor call, without its directory.
+            is_read: The call certainly changes nothing.
+        """
         thread = self._kernel.running_thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is None or not process.alive or thread in self._threads_in_call or is_importing():
@@ -502,12 +551,15 @@ class CallLog:
         _add_topic(event, topic)
         is_by_library = event.line is None or event.library_line is not None
         start = _Entry(self._moment(), event, is_minor and is_by_library, file_name)
+        # A fetch is added to its query only if the thread has made no other call in between.
         self._queries.pop(thread, None)
         self._calls.append(start)
         self._threads_in_call.add(thread)
         try:
             result = perform()
         except BaseException as error:
+            # Libraries often look for files that do not exist, and a kill interrupts any call. Such an error
+            # leaves a call routine.
             is_usual = isinstance(error, FileNotFoundError | NotADirectoryError | ProcessDied)
             self._finish(start, _describe_error(error), has_failed=True, is_refused=True, is_usual=is_usual)
             raise
@@ -520,6 +572,7 @@ class CallLog:
     def _describe_start(self, process: Process, call: str) -> ProgramCallEvent:
         """Return the event for the start of a call, with the user's line and the library's line behind it."""
         line = responsible_line(self._kernel)
+        # If no frame belongs to the code under test, ``tested_frame`` returns this method's own frame.
         caller = source_line(tested_frame(sys._getframe()))
         # Below a Trio task without a line of the user's, the stack continues into the test runner.
         has_caller = caller.function != "_describe_start" and (
@@ -542,6 +595,10 @@ class CallLog:
         """Add the end of a call. Its start stays only if something else has happened in between.
 
         A thread that is preempted in ``open`` may have truncated the file long before the call returns.
+
+        Args:
+            is_refused: If the call has tried to take a lock, it has not got it.
+            is_usual: The outcome is no reason to show a routine call. A long wait still is one.
         """
         moment = self._moment()
         if self._calls[-1] is start and start.moment.position == moment.position:

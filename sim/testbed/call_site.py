@@ -17,12 +17,14 @@ _STACK_FRAMES_MAX: Final = 100
 
 
 def _callers(limit: int = _CALLERS_MAX) -> list[FrameType]:
-    """Return the innermost frames outside the standard library, Trio and Tercet."""
+    """Return up to ``limit`` frames outside the standard library, Trio and Tercet, the innermost first."""
     callers: list[FrameType] = []
+    # Start outside this module: at the caller of the function that has called this one.
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and len(callers) < limit:
         if not is_library(frame.f_globals.get("__name__")):
             callers.append(frame)
+        # This frame has started the task or thread, so the outer ones are not the program's.
         elif frame.f_code.co_name in LAUNCHER_FUNCTIONS:
             break
         frame = frame.f_back

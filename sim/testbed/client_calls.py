@@ -83,7 +83,11 @@ def report_client_calls() -> Iterator[None]:
 
 @contextmanager
 def _reported(text: str) -> Iterator[tuple[CallEvent | None, Callable[[str], None]]]:
-    """Report the start of a call and any error. Yield its event, and the function that reports a success."""
+    """Report the start of a call and any error. Yield its event, and the function that reports a success.
+
+    Outside a simulated test, and inside another call of the client, the event is None and the function does
+    nothing.
+    """
     timeline = current_timeline()
     if timeline is None or _IN_CALL.get():
         yield None, lambda _: None
@@ -110,6 +114,8 @@ def report_call(
     name = getattr(function, "__name__", None) or format_value(function)
     with _reported(format_call(name, args, kwargs)) as reported:
         was_in_call = _IN_CALL.get()
+        # Only a method of the client hides the calls that it makes. Those of any other function are reported
+        # too.
         is_client_method = getattr(function, "__module__", None) == Client.__module__
         _IN_CALL.set(was_in_call or is_client_method)
         try:
@@ -119,6 +125,8 @@ def report_call(
 
 
 def _wrap_request(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an async method of ``Client`` that also reports each call and its result."""
+
     @wraps(method)
     async def request(self: Client, *args: Any, **kwargs: Any) -> Any:
         with report_call(method, args, kwargs) as (event, finish):

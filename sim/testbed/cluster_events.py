@@ -32,44 +32,50 @@ def merge_cluster_events(log: CallLog, recorded: Sequence[TimelineEvent]) -> lis
     A call of Tercet's client has a line already. It gets the objects of its requests, which are left out
     unless they have failed. An uneventful call of a state machine shares the line of its command.
     """
+    # The events from before the start of the test have a negative time.
     recorded = [event for event in recorded if event.at >= 0]
     requests = [event for event in recorded if isinstance(event, RpcEvent) and not event.is_pushed]
     events = log.merged({request.host for request in requests})
     foreground_requests = [
         item for item in requests if item.is_grpc and item.pattern not in _BACKGROUND_PATTERNS
     ]
-    duplicates: set[int] = set()
+    duplicate_ids: set[int] = set()
     for position, event in enumerate(events):
         if isinstance(event, CallEvent):
             parts = _requests_during(event, foreground_requests)
             events[position] = _with_objects(event, parts)
             # The only request of a call adds nothing to the call's own error.
-            duplicates.update(id(part) for part in parts if not part.has_failed or len(parts) == 1)
+            duplicate_ids.update(id(part) for part in parts if not part.has_failed or len(parts) == 1)
         elif isinstance(event, FaultEvent) and not isinstance(event, PreemptionEvent):
             _note_hit_request(event, requests)
     for event in recorded:
         if isinstance(event, CommandEvent):
             event.objects += values_in(f"{event.arguments} {event.outcome}")
-    absorbed = _absorb_calls(events, recorded)
-    events = [event for event in events if id(event) not in absorbed]
-    others = (event for event in recorded if id(event) not in duplicates)
-    return list(heapq.merge(events, others, key=lambda event: event.at))
+    absorbed_ids = _absorb_calls(events, recorded)
+    events = [event for event in events if id(event) not in absorbed_ids]
+    cluster_events = (event for event in recorded if id(event) not in duplicate_ids)
+    return list(heapq.merge(events, cluster_events, key=lambda event: event.at))
 
 
 def _absorb_calls(events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]) -> set[int]:
-    """Name the client of each command that only one call can have caused. Return the ``id`` of each call."""
-    commands: dict[str, list[CommandEvent]] = defaultdict(list)
+    """Name the client in each command of a state machine that only one call can have caused.
+
+    Return the ``id`` of each such call, which then needs no line of its own. A call keeps its line if it is
+    slow, has not succeeded, or is part of a violation.
+    """
+    commands_by_call: dict[str, list[CommandEvent]] = defaultdict(list)
     for event in recorded:
         if isinstance(event, CommandEvent) and not event.timer:
-            commands[event.call].append(event)
+            commands_by_call[event.call].append(event)
+    # Pair each call with the commands of the same text that were executed while it lasted.
     candidates: list[tuple[CallEvent, list[CommandEvent]]] = []
     for event in events:
-        if isinstance(event, CallEvent) and event.call in commands:
-            equal = commands[event.call]
+        if isinstance(event, CallEvent) and event.call in commands_by_call:
+            equal_commands = commands_by_call[event.call]
             end = inf if event.end is None else event.end
-            first = bisect_left(equal, event.at, key=lambda command: command.at)
-            last = bisect_right(equal, end, key=lambda command: command.at)
-            candidates.append((event, equal[first:last]))
+            first = bisect_left(equal_commands, event.at, key=lambda command: command.at)
+            last = bisect_right(equal_commands, end, key=lambda command: command.at)
+            candidates.append((event, equal_commands[first:last]))
     caller_counts = Counter(id(command) for _, during in candidates for command in during)
     absorbed = set()
     for call, during in candidates:
@@ -101,10 +107,11 @@ def _note_hit_request(fault: FaultEvent, requests: Sequence[RpcEvent]) -> None:
     for request in reversed(requests):
         if not fault.targets or not set(fault.targets) <= {request.host, request.server}:
             continue
+        # A fault on one direction of a link can hit only a message that its first target has sent.
         sides = [(request.host, request.at, "at"), (request.server, request.responded, "at the response to")]
-        for sender, time, words in sides:
+        for sender, time, preposition in sides:
             is_other_direction = fault.is_directed and fault.targets[0] != sender
             if time is not None and not is_other_direction and 0 <= fault.at - time <= _SAME_TIME_SECONDS:
-                fault.details += (f"{words} {abbreviate(request.call, _HIT_CHARS)}",)
+                fault.details += (f"{preposition} {abbreviate(request.call, _HIT_CHARS)}",)
                 fault.objects = request.objects
                 return

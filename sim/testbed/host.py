@@ -129,13 +129,18 @@ class Program(Generic[T]):
     def _on_end(self, process: Process) -> None:
         """Wake the waiters if the program has finished. If only its process has ended, plan the restart."""
         self._process = None
+        # A normal exit that stops daemon threads midway also counts as a kill, because they could not clean
+        # up.
         process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
+        # The next process must read a later ``time.time()`` than this one did.
         current_kernel().durations.record_process_end()
         shutdown.disable_finalizers_soon(process)
         if process.fatal_signal:
             self.host.log(f"{self.name} is killed by {process.fatal_signal}")
         if self.exited or isinstance(self._result, outcome.Error):
             self._finished.set()
+        # ``ended`` is set if the whole host was killed, whose next boot restarts the program. If a fault
+        # holds the program, the end of that fault does. Otherwise restart it after a delay.
         if process.ended is None and not self.exited and not self._holds:
             release = self._hold()
             self.host._sim.engine.after(self._restart_ns, lambda _: release())
@@ -149,6 +154,7 @@ class Program(Generic[T]):
             if iscoroutinefunction(self._call):
                 await self._run_on_trio(process, self._call)
             else:
+                # A plain function may return an awaitable, which then runs on Trio.
                 awaitable = await _in_main_thread(partial(self._run_in_thread, process))
                 if awaitable is not None:
                     await self._run_on_trio(process, lambda: awaitable)
@@ -157,6 +163,8 @@ class Program(Generic[T]):
     def _end(self, process: Process) -> None:
         """End the process, whose result has been recorded."""
         process.check()
+        # A program that a signal or a fault has stopped restarts, unless it has raised an error on its way
+        # out.
         self.exited = not self._is_stopping or isinstance(self._result, outcome.Error)
         if not self.exited and not self._has_failed:
             self.host.log(f"{self.name} has shut down")
@@ -177,6 +185,8 @@ class Program(Generic[T]):
         try:
             result: outcome.Outcome[T] = outcome.Value(await signals.run_as_main(function))
         except BaseException as error:  # such as that of ``pytest.fail``, or asyncio's cancellation
+            # Trio's cancellation is no result of the function, and must reach its cancel scope. The wrapping
+            # group lets ``subgroup`` test a single error too.
             contains_cancellation = BaseExceptionGroup("", [error]).subgroup(trio.Cancelled) is not None
             if contains_cancellation:
                 raise
@@ -186,7 +196,11 @@ class Program(Generic[T]):
             await _in_main_thread(partial(shutdown.shut_down, self._on_lingering))
 
     def _record(self, process: Process, result: outcome.Outcome[Any]) -> None:
-        """Note how the function has ended. Raise ``ProcessDied`` if it was killed."""
+        """Store the result, unless the program will restart. Raise ``ProcessDied`` if it was killed.
+
+        An exit with status 0 counts as a return of None, and any other status as ``ProgramExited``. An error
+        of a program that has no waiter fails the test.
+        """
         process.check()
         if isinstance(result, outcome.Error):
             error = only_leaf(result.error)
@@ -195,17 +209,20 @@ class Program(Generic[T]):
                 self._has_failed = True
                 self.host.on_exit(self.name, error, self._last_error_line())
                 return
+            # After a simulated signal, this is how the program shuts down.
             if isinstance(error, KeyboardInterrupt):
                 if not current_kernel().state().has_caught_signal:
                     raise result.error  # the user has interrupted the test
                 self._is_stopping = True
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 result = outcome.Value(None)
+            # A program that is being stopped may exit with any status.
             if isinstance(error, SystemExit) and exit_status(error) and not self._is_stopping:
                 failure = ProgramExited(self._describe_exit(error.code))
                 failure.status = exit_status(error)
                 failure.__cause__ = error
                 result = outcome.Error(failure)
+        # A program that is being stopped will restart, so its return value is not the result.
         if isinstance(result, outcome.Error) or not self._is_stopping:
             self._result = result
         if isinstance(result, outcome.Error) and not self.awaited:
@@ -234,6 +251,7 @@ class CommandProgram(Program[str]):
     """A command that runs on a host with its own modules. Its result is its standard output."""
 
     def __init__(self, host: SimulatedHost, line: CommandLine) -> None:
+        """Parse the command and find its program. ``SimulatedHost.start`` lists the errors."""
         environment = default_environment(host.name) | host._sim.environment | host.env
         self._command = parse_command(line, environment, host.directory)
         reject_launcher(self._command)
@@ -286,6 +304,7 @@ class CommandProgram(Program[str]):
         return self.stdout
 
     def _on_end(self, process: Process) -> None:
+        """Also report a fatal signal that an awaited command has sent itself, and the exit of a service."""
         state = current_kernel().state(process)
         # A program that has handled a signal often raises it again, to end as the sender has intended.
         if self.awaited and state.has_killed_itself and not state.has_caught_signal:
@@ -310,6 +329,11 @@ class CommandProgram(Program[str]):
             self.host.on_output(line)
 
     def _restarts_after(self, process: Process, error: BaseException) -> bool:
+        """Return whether an error counts as a crash. If any fault may excuse it, also set the restart delay.
+
+        A command that has no waiter is a service. Many services exit after a fault and rely on being
+        restarted, so such a command restarts with exponential backoff. A waiter receives the error instead.
+        """
         if super()._restarts_after(process, error):
             return True
         has_succeeded = isinstance(error, SystemExit) and not exit_status(error)
@@ -446,7 +470,10 @@ class SimulatedHost:
         return name if self._names[name] == 1 else f"{name}#{self._names[name]}"
 
     def kill_one(self, position: int) -> Callable[[], None] | None:
-        """Inject the fault ``kill-process``; see ``ServiceManager``."""
+        """Inject the fault ``kill-process``: kill the process at ``position``, modulo their number.
+
+        Return the function that lets its program restart, or None if no process is running.
+        """
         running = self._running()
         if not running:
             return None
@@ -471,7 +498,10 @@ class SimulatedHost:
         return running.index(process) if process in running else None
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
-        """Inject the fault ``terminate``; see ``ServiceManager``."""
+        """Inject the fault ``terminate``: send SIGTERM to all programs, and SIGKILL after ``grace_ns``.
+
+        Return the function that lets them restart, or None if none is running.
+        """
         running = [(program, program._process) for program in self._programs if program._process is not None]
         releases = [program._hold() for program, _ in running]
         for program, process in running:
@@ -487,6 +517,7 @@ class SimulatedHost:
 
     async def _boot(self, _: World) -> None:
         """Start each unfinished program whenever it is not running. Never returns."""
+        # This runs at each start of the host, which ends all delays of restarts.
         for program in self._programs:
             program._holds.clear()
         while True:

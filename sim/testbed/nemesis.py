@@ -88,6 +88,7 @@ class TestbedNemesis(SimNemesis):
         now = self.sim.engine.now
         self._is_recording = True
         for fault in schedule:
+            # The end of a fault with a trigger is known only when that fires.
             if not fault.event:
                 self._note_end_of(fault, now + fault.at * _MS)
         super().play(schedule)
@@ -99,12 +100,15 @@ class TestbedNemesis(SimNemesis):
         """
         if self.waited_at is None:
             self.waited_at = self.timeline.now()
+        # This cancels the faults that wait for the end of a sync; see ``_fire_after_sync``.
         self._wait_count += 1
         self._triggers.clear()
         self._busy_until = max(self._busy_until, self.kernel.preemptor.end_stalls())
         await trio.lowlevel.checkpoint()
+        # The extra nanosecond lets the event that ends the last fault run first.
         while self.sim.engine.now <= self._busy_until:
             await self.sim.sleep((self._busy_until - self.sim.engine.now + 1) / SECOND)
+        # Discard the faults that still wait for a message or a file call.
         links = self.sim.network.links(self.sim.hosts, self.sim.hosts)
         for link in links:
             link.message_faults.clear()
@@ -127,6 +131,10 @@ class TestbedNemesis(SimNemesis):
             host.paused = False
 
     def _begin(self, fault: Fault) -> bool:
+        """Also note the hosts with disk faults, and keep the calling thread from being suspended meanwhile.
+
+        A thread that was suspended and then killed while it injects a fault would never schedule its end.
+        """
         if fault.kind in _DISK_FAULTS:
             self.kernel.hosts_with_disk_faults.update(fault.targets)
         was_injecting = self.kernel.is_injecting_fault
@@ -143,6 +151,7 @@ class TestbedNemesis(SimNemesis):
 
     def on_io(self, host: str, event: str, peer: str) -> None:
         """Record a message, or a member's disk operation, and start the faults that it triggers."""
+        # Triggers count a datagram as a send. Only the recorded operation distinguishes them.
         is_datagram = event == "datagram"
         event = "send" if is_datagram else event
         io = HostIo(self.timeline.now(), host, event, peer, is_datagram)
@@ -238,5 +247,6 @@ class TestbedNemesis(SimNemesis):
                 position = manager.position_of(caller)
                 if position is None:
                     return False  # it has ended in the meantime
+                # The amount counts processes from 1, and the position from 0.
                 fault = replace(fault, amount=position + 1)
         return super()._begin_triggered(fault, cause, caller)

@@ -47,6 +47,8 @@ def _is_own_module(module: str, file: str | None) -> bool:
     if module == "__main__" and Path(file).parent.name == "bin" and not file.endswith(".py"):
         return False  # an installed console script
     package = module.partition(".")[0]
+    # Look on the real disk for a directory that packages are installed into. A module in one is the user's
+    # only if it was built from a local project.
     with harness():
         for directory in Path(file).parents:
             is_parent_of_package = Path(file).relative_to(directory).parts[0].partition(".")[0] == package
@@ -71,6 +73,7 @@ def _installed_from_source(directory: Path) -> frozenset[str]:
             # conda's packages name a directory of the machine that built them.
             if url.startswith("file://") and os.path.exists(unquote(url.removeprefix("file://"))):
                 files = origin.with_name("RECORD").read_text(encoding="utf-8").splitlines()
+                # Each line of RECORD starts with an installed path, such as "shop/app.py" or "shop.py".
                 names.update(file.partition("/")[0].partition(".")[0] for file in files)
     return frozenset(names)
 
@@ -78,6 +81,7 @@ def _installed_from_source(directory: Path) -> frozenset[str]:
 def own_frame(frame: FrameType | None) -> FrameType | None:
     """Return the innermost frame of the user's own code from ``frame`` outward, or None."""
     while frame is not None and not is_own(frame):
+        # The frames from Trio's run loop outward belong to the simulator and the test runner.
         if frame.f_globals.get("__name__") == TRIO_LOOP_MODULE:
             return None
         frame = frame.f_back
@@ -122,6 +126,8 @@ def _await_chain(awaitable: Any) -> list[FrameType]:
     frames = []
     while awaitable is not None:
         if type(awaitable).__name__ == "async_generator_asend":  # as in an ``asynccontextmanager``
+            # This awaitable has no attribute for its generator, but the garbage collector knows the
+            # reference.
             generator = gc.get_referents(awaitable)[0]
             frame = generator.ag_frame
             awaitable = generator.ag_await

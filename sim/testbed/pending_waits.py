@@ -38,7 +38,12 @@ def explain_waits(
     now: float,
     is_cut: Callable[[RecordedConnection], bool],
 ) -> dict[Request, str]:
-    """Return a cause and a remedy for each request that is part of a known wait at ``now``, in seconds."""
+    """Return a cause and a remedy for each request that is part of a known wait at ``now``, in seconds.
+
+    The known waits are a Celery message that stays unacknowledged, a request on a dead connection, a
+    statement that waits for a lock, and an idle transaction that holds locks. ``is_cut`` returns whether a
+    connection's link is blocked.
+    """
     advice = _explain_unacked(requests, now)
     open_transactions = [transaction for transaction in transactions if transaction.ended is None]
     explained: set[RecordedConnection] = set()  # the rest of a pipeline waits for the same reason
@@ -54,6 +59,7 @@ def explain_waits(
             text = _explain_lock_wait(request, open_transactions, is_cut)
         if text:
             advice[request] = text
+    # An idle transaction has no pending request, so its advice goes to its last statement that took a lock.
     for transaction in open_transactions:
         locking = [
             request for request in transaction.statements if request.exchange.locks and request.responded
@@ -109,6 +115,7 @@ def _explain_lock_wait(
         return ""
     # A holder that waits itself is a victim too, so the idle ones come first.
     holders.sort(key=lambda transaction: transaction.statements[-1].responded is None)
+    # Prefer a holder whose client is gone or cut off, because that transaction will not end by itself.
     abandoned = [holder for holder in holders if holder.connection.client.ending or is_cut(holder.connection)]
     holder = (abandoned or holders)[0]
     client = holder.connection.client

@@ -68,6 +68,7 @@ def objects_of(request: Request) -> tuple[ObjectId, ...]:
         objects.append(use.lock)
     if request.transaction is not None and request.transaction.number:
         objects.append(ObjectId.transaction(request.transaction.number))
+    # The hash of a Redis script would look like an ID, so remove it.
     text = shorten_uuids(f"{_SCRIPT.sub('', exchange.call)} {exchange.outcome}")
     identifiers = dict.fromkeys([*_RANDOM_ID.findall(text), *_KEY_COLUMN.findall(text)])
     objects += [ObjectId.value(name) for name in identifiers][:_VALUES_MAX]
@@ -90,7 +91,11 @@ def is_preparation(request: Request) -> bool:
 
 
 def lock_use_of(request: Request) -> LockUse | None:
-    """Return what a request does with an advisory lock of PostgreSQL, or with a lock of ``SET NX``."""
+    """Return what a request does with an advisory lock of PostgreSQL, or with a lock of ``SET NX``.
+
+    Return None if the request concerns no such lock. It is also None without a response, unless the request
+    is still waiting in PostgreSQL for the lock.
+    """
     exchange = request.exchange
     server = request.connection.server.host
     is_refused = exchange.has_failed
@@ -101,12 +106,14 @@ def lock_use_of(request: Request) -> LockUse | None:
         lock = ObjectId.lock(f"{match['key']} (advisory)", server)
         if match["unlock"]:
             return None if request.responded is None else LockUse(lock, LockState.RELEASED)
+        # A function such as ``pg_try_advisory_lock`` returns false if another session has the lock.
         is_refused |= bool(match["try"]) and exchange.is_negative
     elif request.connection.protocol is Protocol.REDIS:
         match = _SET_IF_ABSENT.match(exchange.call)
         if match is None or request.responded is None:
             return None
         lock = ObjectId.lock(match[1] or match[2], server)
+        # ``SET NX`` changes nothing if the key exists.
         is_refused |= exchange.is_empty
     else:
         return None

@@ -54,12 +54,16 @@ def raised_error(error: BaseException) -> RaisedError:
 
 def _message_of(error: BaseException) -> str:
     """Return the text of an exception, without calling a ``__str__`` that is written in Python."""
-    plain = [value for value in error.args if type(value) in _PLAIN_TYPES]
-    if isinstance(type(error).__str__, WrapperDescriptorType) and len(plain) == len(error.args):
+    plain_args = [value for value in error.args if type(value) in _PLAIN_TYPES]
+    # A ``__str__`` in C is safe to call, unless it would format an argument of the program's own class.
+    if isinstance(type(error).__str__, WrapperDescriptorType) and len(plain_args) == len(error.args):
         return str(error)
     # An error that wraps another one often has no text of its own, as with requests.
-    wrapped = [value for value in error.args if isinstance(value, BaseException) and value is not error]
-    texts = [
-        f"{type(value).__name__}{[item for item in value.args if type(item) is str]}" for value in wrapped
+    wrapped_errors = [
+        value for value in error.args if isinstance(value, BaseException) and value is not error
     ]
-    return ", ".join([*map(str, plain), *texts])
+    wrapped_texts = [
+        f"{type(value).__name__}{[item for item in value.args if type(item) is str]}"
+        for value in wrapped_errors
+    ]
+    return ", ".join([*map(str, plain_args), *wrapped_texts])

@@ -49,6 +49,7 @@ def request_events(
     hit: set[Request] = set()
     for fault in faults:
         hit.update(_note_hit_requests(fault, requests))
+    # A request that has advice, or that a fault has hit, is always shown and never folded.
     notable = {*advice, *hit}
     shown = [request for request in requests if request in notable or _is_worth_showing(request)]
     repetitions = _fold_polling(shown, notable)
@@ -61,12 +62,17 @@ def request_events(
             event.count += len(repeats)
             event.last_at = repeats[-1].sent.at
         events += _place(request, event, ended)
+    # A transaction that has ended with its connection has no ROLLBACK, so add a line for it if its first
+    # statement is shown.
     events += [_rollback(item) for item in ended if item.is_abandoned and item.statements[0] in repetitions]
     return events
 
 
 def _note_hit_requests(fault: FaultEvent, requests: list[Request]) -> list[Request]:
-    """Return the requests that were sent or responded to on a fault's hosts when it began, and name them."""
+    """Return the requests that were sent or responded to on a fault's hosts when it began.
+
+    At most one request for each connection counts. Each is also added to ``fault.details``.
+    """
     if isinstance(fault, PreemptionEvent):
         return []
     hits: dict[RecordedConnection, tuple[Request, str]] = {}
@@ -83,9 +89,11 @@ def _note_hit_requests(fault: FaultEvent, requests: list[Request]) -> list[Reque
             if span is None or (fault.is_directed and fault.targets[0] != end.host):
                 continue
             start_offset, end_offset = span
+            # The fault may have begun with the message's first byte or with its last.
             times = (end.sent_at(start_offset + 1).at, end.sent_at(end_offset).at)
             if any(0 <= fault.at - time <= _SAME_TIME_SECONDS for time in times):
-                # One message can hold several requests, as a BEGIN with its first statement.
+                # One message can hold several requests, as a BEGIN with its first statement. Keep the first
+                # that changes state, or else the last.
                 if connection not in hits or not _changes_state(hits[connection][0]):
                     hits[connection] = (request, preposition)
     for request, preposition in hits.values():
@@ -141,14 +149,15 @@ def _fold_polling(requests: list[Request], notable: set[Request]) -> dict[Reques
     precedes_change = _units_before_changes(units.values())
 
     remaining: dict[Request, list[Request]] = {}
+    # For each process, the units into which a repetition can still be folded, by their requests.
     originals_by_process: dict[object, dict[object, list[Request]]] = {}
     for unit in units.values():
         originals = originals_by_process.setdefault(unit[0].connection.client.process, {})
-        calls = tuple(map(_pattern, unit))
-        original = originals.get(calls)
+        patterns = tuple(map(_pattern, unit))
+        original = originals.get(patterns)
         is_plain = all(_is_uneventful(request) and request not in notable for request in unit)
-        is_needed = unit[0] in precedes_change and not unit[0].exchange.is_empty
-        if is_plain and not is_needed and original is not None and _repeats(original, unit, changes):
+        informs_change = unit[0] in precedes_change and not unit[0].exchange.is_empty
+        if is_plain and not informs_change and original is not None and _repeats(original, unit, changes):
             for first, repetition in zip(original, unit, strict=True):
                 remaining[first].append(repetition)
             continue
@@ -156,9 +165,9 @@ def _fold_polling(requests: list[Request], notable: set[Request]) -> dict[Reques
         if any(map(_may_change_state, unit)):
             originals.clear()
         elif is_plain:
-            originals[calls] = unit
+            originals[patterns] = unit
         else:  # the next unit must not be folded across this one, whose outcome may differ
-            originals.pop(calls, None)
+            originals.pop(patterns, None)
     return remaining
 
 
@@ -238,6 +247,7 @@ def _event_of(request: Request, advice: str) -> RequestEvent:
         has_failed=exchange.has_failed,
         line=request.author.line,
         server=connection.server.host,
+        # Outside a transaction, a write that has changed nothing does not count as one.
         is_write=writes and (request.transaction is not None or not exchange.is_empty),
         advice=advice,
         pattern=f"{exchange.pattern or exchange.call} {exchange.subject} {exchange.result_form}",
@@ -252,7 +262,15 @@ def _event_of(request: Request, advice: str) -> RequestEvent:
 
 
 def _place(request: Request, event: RequestEvent, ended: list[Transaction]) -> Iterator[_Placed]:
-    """Complete the event of a request, and yield it with its moment, after its start if it has one."""
+    """Complete the event of a request, and yield it with its moment, after its start if it has one.
+
+    The moment is normally when the server read the request. It is when the server responded for HTTP, and for
+    a single request that has waited in the server. A request without a response stays at the time when it was
+    sent. An event that stands for several repetitions gets no separate start.
+
+    Args:
+        ended: The transactions that have ended, in that order.
+    """
     if request.responded is None:
         event.outcome = "no response"
         _note_missing_response(request, event)
@@ -305,25 +323,36 @@ def _blocker(request: Request, ended: list[Transaction]) -> Transaction | None:
 
 
 def _note_missing_response(request: Request, event: RequestEvent) -> None:
-    """State how far a request has come to which the server has not responded."""
+    """State how far a request has come to which the server has not responded.
+
+    If the server has read a lasting change and the connection has then ended, the outcome is unknown, so the
+    event gets a warning.
+    """
     connection = request.connection
     server = connection.server.host
-    ends = [end for end in (connection.client, connection.server) if end.ending is not None]
-    ends.sort(key=lambda end: end.ending.moment if end.ending else ())
+    # The end that has closed first is the cause.
+    closed_ends = [end for end in (connection.client, connection.server) if end.ending is not None]
+    closed_ends.sort(key=lambda end: end.ending.moment if end.ending else ())
     if request.arrived is None:
-        event.outcome += f", {server} never read it" if ends else f", {server} has not read it yet"
-    elif not ends:
+        event.outcome += f", {server} never read it" if closed_ends else f", {server} has not read it yet"
+    elif not closed_ends:
         event.outcome = f"still waits in {server}"
     elif _takes_effect(request) and not _is_blocking_command(request):
-        event.warning = f"{server} read this request and may have executed it: {describe_ending(ends[0])}"
+        event.warning = (
+            f"{server} read this request and may have executed it: {describe_ending(closed_ends[0])}"
+        )
         return
-    if ends:
-        event.outcome += f": {describe_ending(ends[0])}"
+    if closed_ends:
+        event.outcome += f": {describe_ending(closed_ends[0])}"
 
 
 def _note_lost_response(request: Request, event: RequestEvent) -> None:
-    """State that the client has not read a response, unless it is merely in flight."""
+    """State that the client has not read a response. If it never will, also state why.
+
+    The event gets a warning if the request has made a lasting change, because the client does not know that.
+    """
     client = request.connection.client
+    # The server has sent this message by itself, or the response may merely be in flight.
     if request.exchange.request is None or (client.ending is None and not event.advice):
         event.outcome += " (not received)"
         return

@@ -59,6 +59,8 @@ def trace_requests(traffic: Traffic) -> tuple[list[Request], list[Transaction]]:
         transactions += _transactions_of(connection, its_requests)
     requests.sort(key=lambda request: request.sent)
     transactions.sort(key=lambda transaction: transaction.statements[0].sent)
+    # Only the transactions that a report shows get numbers. The BEGIN and COMMIT of a routine one become
+    # routine too.
     number = 0
     for transaction in transactions:
         if _is_routine(transaction):
@@ -78,6 +80,8 @@ def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
     server = connection.server
     previous: Request | None = None
     for exchange in decode(connection.protocol, bytes(client.stream), bytes(server.stream)):
+        # ``sent_at`` and ``read_at`` take a count of bytes, so ``start + 1`` selects a message's first byte,
+        # and ``end`` its last.
         responded = None
         received = None
         is_partly_received = False
@@ -103,7 +107,8 @@ def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
         request_start, request_end = exchange.request
         sent = client.sent_at(request_start + 1)
         arrived = server.read_at(request_end)
-        if responded is not None and (arrived is None or arrived > responded):  # it ignored the body
+        # The server has responded without reading the whole request, so use the time of the first byte.
+        if responded is not None and (arrived is None or arrived > responded):
             arrived = server.read_at(request_start + 1) or sent
         is_ordered = connection.protocol is not Protocol.GRPC  # whose calls do not wait for each other
         if arrived is not None and is_ordered and previous is not None and previous.responded is not None:

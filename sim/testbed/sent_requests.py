@@ -126,9 +126,12 @@ class _Lister:
             reply = connection.server.sent_at(response_start + 1).position
         if not exchange.is_routine:
             self._used_connections.add(connection)
+        # The routine requests with which a connection begins all count as one distinct request, unless they
+        # name a key or a path.
         is_set_up = connection not in self._used_connections and not exchange.subject
         text = f"{connection.protocol} {_SET_UP if is_set_up else self._pattern_of(exchange)}"
         pattern: tuple[object, ...] = (text,)
+        # Every COMMIT has the same text, so the statements of its transaction distinguish them.
         if exchange.ends_transaction and request.transaction is not None and not exchange.is_routine:
             statements = self._patterns_in(request.transaction)
             pattern = (text, *statements)
@@ -188,7 +191,13 @@ class _Lister:
         self._by_last_send[last_send] = request if earlier is None else _merged(earlier, request)
 
     def add_other_sends(self, connection: RecordedConnection) -> None:
-        """Classify the sends of a connection that have not completed a decoded request."""
+        """Classify the sends of a connection that have not completed a decoded request.
+
+        Up to the end of the last decoded request, the client's sends are parts of requests. Its later sends
+        are routine, unless no request was decoded or the connection is HTTP. In those cases, each is a
+        request that its call stack identifies.
+        """
+        # This is -1 if no request of the connection was decoded.
         decoded_until = self._decoded_until.get(connection, -1)
         client_sends = [moment.position for moment in connection.client.send_moments]
         self._other_parts.update(send for send in client_sends if send < decoded_until)
@@ -237,6 +246,7 @@ def _effect_of(request: Request) -> Effect:
     exchange = request.exchange
     if exchange.is_routine:
         return Effect.ROUTINE
+    # A COMMIT counts as a write, and a ROLLBACK does not.
     if request.transaction is not None and exchange.ends_transaction:
         statements = (statement.exchange for statement in request.transaction.statements)
         is_commit = exchange.is_write and not exchange.has_failed
@@ -260,7 +270,11 @@ def _has_change(exchanges: Iterable[Exchange]) -> bool:
 
 
 def _replies_by_send(connection: RecordedConnection) -> dict[int, int]:
-    """Return the server's next send for each send of the client, unless it has read another one since."""
+    """Return the reply to each send of the client that has one. Both are indexes of the run's activity.
+
+    The reply is the server's next send after it has read the client's. If it has read several sends by then,
+    only the last of them gets the reply.
+    """
     server_sends = connection.server.send_moments
     send_by_reply = {}
     for end, moment in zip(connection.client.send_ends, connection.client.send_moments, strict=True):

@@ -301,6 +301,7 @@ class SimulatedWorld:
         if not cluster.names:
             raise ValueError("there is no cluster to deploy to: create the world with members=3")
         definitions = tuple(map(definition_of, machines))
+        # Configure all members first, so that one that a fault restarts meanwhile gets the new classes.
         for name in cluster.names:
             cluster.reconfigure(name, machines=definitions)
         class_names = ", ".join(machine.__name__ for machine in machines) or "no class"
@@ -310,6 +311,7 @@ class SimulatedWorld:
             if self._sim.running(name):  # otherwise it starts when its fault ends
                 self._sim.kill(name)
                 cluster.start_one(name)
+            # Wait until a new incarnation serves clients, unless the member has left the cluster.
             while name in cluster.names and (
                 cluster.nodes.get(name) is old_node or not cluster.parts[name].gate.is_open
             ):
@@ -430,6 +432,7 @@ class SimulatedWorld:
             leaf = only_leaf(error)
             self._kernel.native_threads.explain_failure(leaf)
             self._simulation.add_to_trace("verdict", f"failed with {type(leaf).__name__}: {leaf}")
+            # Replace the error of asyncio code that ran on Trio with one that names the remedy.
             if (cause := _asyncio_error(error)) is not None:
                 raise Escape(_NO_ASYNCIO).with_traceback(cause.__traceback__) from cause
             raise
@@ -467,9 +470,14 @@ class SimulatedWorld:
             require_valid_schedule(self._schedule, self._names())
 
     def _check_members(self, test_error: BaseException | None) -> None:
-        """Raise ``PropertyViolation`` for a violation or a member's crash. ``test_error`` is its cause."""
+        """Raise ``PropertyViolation`` for a violation or a member's crash. ``test_error`` is its cause.
+
+        ``test_error`` is None if the test has passed. If the test itself has injected a destructive fault,
+        this raises nothing, and only adds the violations to that error as a note.
+        """
         failures = self._sim.failures
         failures[:] = [(when, host, error) for when, host, error in failures if _is_bug_in_tercet(error)]
+        # A member's crash also fails the test with the same error, which the message then need not repeat.
         is_crash = any(error is test_error for _, _, error in failures)
         self._simulation.report_crashes()
         violations = self._simulation.violations()
@@ -498,6 +506,7 @@ class SimulatedWorld:
         for name, relay in relays.items():
             self.host(name, relay.serve)
         await self._simulation.boot()
+        # The test's clock, its schedule and its time limit start only when the members are ready.
         self._timeline.restart_clock()
         self._has_started = True
         self._nemesis.play(self._schedule)
@@ -538,6 +547,7 @@ class SimulatedWorld:
             raise
 
     def _time_out(self, _: object) -> None:
+        """Cancel the test at its virtual time limit, and fail it with the places at which its tasks wait."""
         self._kernel.native_threads.check_at_time_limit()
         stacks = "\n  ".join(["", *blocked_tasks()])
         extension = f", plus {self._fault_seconds():g} s for its faults" if self._fault_seconds() else ""
@@ -704,6 +714,8 @@ class WorldControl:
             for name, host in hosts.items()
             if isinstance(host.disk.mounted, FileSystem)
         }
+        # A later run starts at the next full second after every clock of this one, so that no saved timestamp
+        # lies in its future.
         latest_ns = max(host.clock.wall_ns() for host in hosts.values())
         latest_ns += world._kernel.durations.elapsed_ns
         next_second = latest_ns // SECOND + 1
@@ -726,6 +738,7 @@ class WorldControl:
         world._nemesis.records_senders = True
         order = count()
         traffic = Traffic(
+            # The position of a send is its index in ``activity``.
             moment=lambda: Moment(len(activity), next(order), world.now),
             author=lambda: None,
             keeps_unknown=True,

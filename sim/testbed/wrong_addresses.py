@@ -23,6 +23,7 @@ def explain_refusal(attempt: ConnectionAttempt) -> str | None:
     target = attempt.target.name
     listeners = attempt.network.listeners()
     on_port = [listener for listener in listeners if listener.port == attempt.port]
+    # The target listens on the right port, so it must have bound another address.
     for listener in on_port:
         if listener.process.host.name == target:
             return f"refused ({target} listens only on {listener.ip}, not on {ANY})"
