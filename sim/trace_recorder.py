@@ -48,6 +48,7 @@ class Recording:
         sink = self._sink
 
         def step(event: object, effects: object, state: object) -> None:
+            """Record one step of the member, after any change in the state of the hosts and links."""
             assert isinstance(effects, Effects) and isinstance(state, RaftState)
             node = state.config.node_id
             process = self._sim.hosts[name].process

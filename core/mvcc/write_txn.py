@@ -35,6 +35,7 @@ class WriteTxn:
     )
 
     def __init__(self, store: Store) -> None:
+        """Begin at the store's current revision."""
         self.store = store
         self._base = store.revision
         self.compacted = store.compacted

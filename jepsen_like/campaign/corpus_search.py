@@ -2,7 +2,7 @@
 
 The search runs the stored plans, and then new ones of a default campaign. It needs Python 3.14, whose
 ``sys.monitoring`` reports each direction of a branch once per run, at almost no cost. coverage.py does not
-tell the operands of ``and`` and ``or`` apart, and a bug is often one missing operand. A plan has the same
+distinguish the operands of ``and`` and ``or``, and a bug is often one missing operand. A plan has the same
 order of events on every Python version.
 """
 
@@ -34,14 +34,14 @@ from .plan import Plan, resolve_plan, run_plan
 
 __all__ = ["Branch", "TracedRun", "build_corpus", "select_runs"]
 
-#: A path, a line, and two numbers that tell the line's branches apart. A statement counts as a branch too.
+#: A path, a line, and two numbers that distinguish the line's branches. A statement counts as a branch too.
 Branch: TypeAlias = tuple[str, int, int, int]
 
 _PYTHON_MIN: Final = (3, 14)
 
 
 class TracedRun(NamedTuple):
-    """A run with the branches that it took. ``failure`` says why it is not valid, or is ""."""
+    """A run with the branches that it took. ``failure`` is the reason why it is not valid, or is ""."""
 
     plan: Plan
     cpu_seconds: float

@@ -101,6 +101,7 @@ class BlockingClient:
         self._metadata: tuple[tuple[str, str], ...] = (("token", settings.token),) if settings.token else ()
 
     def __enter__(self) -> BlockingClient:
+        """Log in. If that fails the command, disconnect and raise ``Failure``."""
         try:
             self._log_in()
         except TercetError as error:

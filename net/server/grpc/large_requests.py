@@ -39,6 +39,7 @@ class LargeRequests:
     def __init__(
         self, protocol: ServerConnection, account: RequestAccount, flush: Callable[[], None], common_name: str
     ) -> None:
+        """Track the uploads of one connection, and charge them to ``account``."""
         self.account = account
         self._protocol = protocol
         self._flush = flush

@@ -23,6 +23,7 @@ class ProtobufPrinter:
         self.value_only = False
 
     def show(self, kind: str, response: Any, *more: Any) -> None:
+        """Write the serialized response, or only its header for the kinds in ``_HEADERS``."""
         if kind in _UNSUPPORTED:
             raise unsupported("protobuf")
         message = response.header if kind in _HEADERS else response
