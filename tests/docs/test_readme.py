@@ -183,17 +183,17 @@ def test_make_cluster_prints_its_console_and_serves_etcdctl(banner: str, tmp_pat
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("banner")  # the reader's cluster still runs, so the ports must differ
-def test_service_gives_each_guest_a_seat_and_keeps_it_after_a_restart(project: Path) -> None:
+def test_service_gives_each_person_a_seat_and_keeps_it_after_a_restart(project: Path) -> None:
     def bookings() -> list[str]:
         with _in_terminal(START_SERVICE, project) as terminal:
             return sorted(terminal.readline().strip() for _ in SHOWN[START_SERVICE])
 
-    def guests_and_seats(lines: list[str]) -> list[list[str]]:
+    def people_and_seats(lines: list[str]) -> list[list[str]]:
         pairs = [line.split(" has seat ") for line in lines]
         return [sorted(column) for column in zip(*pairs, strict=True)]
 
     first_bookings = bookings()
-    assert guests_and_seats(first_bookings) == guests_and_seats(SHOWN[START_SERVICE])
+    assert people_and_seats(first_bookings) == people_and_seats(SHOWN[START_SERVICE])
     assert bookings() == first_bookings
 
 
@@ -205,14 +205,14 @@ def test_simulated_test_of_the_service_passes(project: Path) -> None:
 @pytest.mark.costly
 def test_simulated_test_finds_the_crash_that_breaks_the_service_without_its_if(project: Path) -> None:
     service = project / "seats.py"
-    broken, deletions = re.subn(r" +if guest in .*\n.*\n", "", service.read_text())
+    broken, deletions = re.subn(r" +if person in .*\n.*\n", "", service.read_text())
     assert deletions == 1
     service.write_text(broken)
     report = _run(TEST_SERVICE, project).stdout
     assert re.search(r"Fails with 1 injected fault:\n.* (kill|power-cut|terminate)", report), report
     bookings = set(re.findall(r"seats\.book\('(\w+)'\) -> (\d)", report))
-    guests = {guest for guest, _ in bookings}
-    assert len(bookings) > len(guests), report
+    people = {person for person, _ in bookings}
+    assert len(bookings) > len(people), report
     assert "--tercet-replay" in report
 
 
