@@ -314,10 +314,9 @@ def _resident_bytes(settings: Settings, url: str) -> float:
     """Read a member's resident memory from ``/metrics``. Raises ``OSError`` or ``ValueError``."""
     if "://" not in url:
         url = ("https://" if settings.tls else "http://") + url
+    context = _tls_context(settings, url)
     # Fixed: it limits silence, not the transfer.
-    with urllib.request.urlopen(
-        url + "/metrics", timeout=10, context=_tls_context(settings, url)
-    ) as response:
+    with urllib.request.urlopen(url + "/metrics", timeout=10, context=context) as response:
         for line in response.read().decode().splitlines():
             if line.startswith(RESIDENT + " "):
                 return float(line.split()[1])
