@@ -808,15 +808,19 @@ class CompactionRunner:
         probe.count(f"{_COMPACTION_METRICS}_keys_total", dropped)
         probe.observe(f"{_COMPACTION_METRICS}_pause_duration_milliseconds", (now - started) * 1000)
         stall_seconds = probe.point("committer.purge.step" if machine.purging else "committer.purge.done")
+        if not machine.purging:
+            self._finish(store.compacted, total_seconds=now - self._began)
+        # This comes last, because another task may run a step meanwhile.
         await stall(self._world, stall_seconds)
-        if machine.purging:
-            return
-        total_seconds = now - self._began
+
+    def _finish(self, revision: int, total_seconds: float) -> None:
+        """Record the end of the compaction at ``revision``."""
+        probe = self._world.probe
         self._began = None
         probe.observe(f"{_COMPACTION_METRICS}_total_duration_milliseconds", total_seconds * 1000)
-        probe.gauge(f"{_COMPACTION_METRICS}_last", float(int(clock.wall())))
+        probe.gauge(f"{_COMPACTION_METRICS}_last", float(int(self._world.clock.wall())))
         probe.log(
-            "info", "finished scheduled compaction", compact_revision=store.compacted,
+            "info", "finished scheduled compaction", compact_revision=revision,
             took=f"{total_seconds * 1000:.3f}ms", dropped=self._dropped,
         )  # fmt: skip
 

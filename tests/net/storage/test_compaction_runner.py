@@ -1,0 +1,25 @@
+"""The steps of a compaction, which more than one task may run."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from tercet.net.storage.committer import CompactionRunner
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from tests.support.simulated_cluster import in_cluster
+
+
+def test_two_tasks_can_pause_at_the_failpoint_of_the_last_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.sim.world.probe.COMMITTER_PAUSE_MS", 2)
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        runner = CompactionRunner(sim.world_for("c1"), records=10)
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(runner.step, cluster.nodes["n1"].machine)
+        assert sum("finished scheduled compaction" in line for line in sim.host("c1").lines) == 2
+
+    in_cluster(test, members=1)
