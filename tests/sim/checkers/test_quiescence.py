@@ -28,7 +28,7 @@ NOT_PENDING_WORK = {
     "AutoPromoter": "_commits",
     "Backlog": "_totals has_room",
     "Committer": "_progress",
-    "FlightRecorder": "_budget_left _cost _gap _recorded",
+    "FlightRecorder": "_budget_left _cost _has_gap _recorded",
     "KeysHandler": "_files _reads",
     "LeaderChange": "_is_announced",
     "PaceMonitor": "_silent_ticks _waiting_ticks",
