@@ -205,6 +205,10 @@ def _announce_change(revision: str, corpus: Corpus) -> Change:
         f"stored plans enter {len(change.reached)} of these functions",
         err=True,
     )
+    if not lines:
+        click.echo("  the stored plans run in their own order; a new file counts after `git add`", err=True)
+    elif not change.reached:
+        click.echo("  stored plans are preferred only if they reach other code in these files", err=True)
     for name in change.unreached[:_UNREACHED_SHOWN]:
         click.echo(f"  no stored plan enters {name}", err=True)
     if len(change.unreached) > _UNREACHED_SHOWN:

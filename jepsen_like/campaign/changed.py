@@ -15,6 +15,7 @@ __all__ = ["Change", "changed_lines"]
 
 #: These override the user's configuration of Git.
 _DIFF_FORMAT: Final = ("--unified=0", "--no-color", "--no-ext-diff", "--no-relative", "--dst-prefix=b/")
+_USAGE_ERROR: Final = 129  # Git's exit status
 _FILE_HEADER: Final = re.compile(r"\+\+\+ (?:b/((?:core|net)/.*\.py)|.*)")
 _HUNK_HEADER: Final = re.compile(r"@@ -\S+ \+(\d+)(?:,(\d+))? @@.*")
 #: The weight of a branch is 1 on a changed line, and half of that at this distance in lines.
@@ -37,6 +38,8 @@ def changed_lines(revision: str) -> dict[str, list[int]]:
         git = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     except OSError as error:
         raise ValueError(f"cannot run git: {error}") from error
+    if git.returncode == _USAGE_ERROR:  # outside a repository, git diff compares files and has other options
+        raise ValueError("run the command in a Git checkout of Tercet, with Git 2.30 or later")
     if git.returncode:
         first_line = git.stderr.partition("\n")[0]
         raise ValueError(f"git cannot compare with {revision!r}: {first_line}")

@@ -142,6 +142,7 @@ def test_campaign_saves_and_replays_a_guided_run(tmp_path: Path, monkeypatch: py
     invoked = CliRunner().invoke(campaign, ["run", *options.split(), str(tmp_path)])
     assert invoked.exit_code == 1, invoked.output
     assert "changed in core and net since HEAD: 1 file, 0 functions" in invoked.stderr
+    assert "only if they reach other code in these files" in invoked.stderr
     assert json.loads(invoked.stdout.splitlines()[-1])["summary"]["failing"] == [9]
     stored = tmp_path / "hypothetical" / "seed-9"
     assert load_run(stored).outcome.plan.corpus_seed == load_corpus().plans[0].random_seed
@@ -185,6 +186,14 @@ def test_changed_lines_come_from_git(tmp_path: Path, monkeypatch: pytest.MonkeyP
     unknown = CliRunner().invoke(campaign, ["run", "--changed", "no-such-branch"])
     assert unknown.exit_code == 2
     assert "git cannot compare with 'no-such-branch'" in unknown.output
+
+
+def test_changed_needs_a_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
+    invoked = CliRunner().invoke(campaign, ["run", "--changed", "HEAD"])
+    assert invoked.exit_code == 2
+    assert "in a Git checkout of Tercet" in invoked.output
 
 
 @pytest.mark.parametrize("option", ["--faults crash", "--nodes 3", "--workload txn", "--seconds 3"])
