@@ -2,7 +2,7 @@
 
 An *allowance* is a fraction of the budget.
 
-An *attempt* is a run with a fault at a point; see ``fault_points``. A *sweep* makes the attempts of one kind
+The points of the attempts come from ``fault_points``. A *sweep* makes the attempts of one kind
 of crash. *Required* attempts are made even beyond their allowance, and are then not charged to the budget.
 """
 

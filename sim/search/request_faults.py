@@ -36,7 +36,7 @@ _PAUSE_IN_WAIT: Final = "long pause in the wait"
 _SHORT_PAUSE: Final = "short pause"
 _PARTITION: Final = "long partition"
 
-# The attempts run in the order of their *rank*, which is the sum of the following numbers.
+# The attempts run in the order of their rank, which is the sum of the following numbers.
 #: At a change, an unknown outcome and a stale actor expose the most bugs.
 _RANK_AT_CHANGE: Final = {
     _LOST_REPLY: 0,
