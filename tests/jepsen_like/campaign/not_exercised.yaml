@@ -39,13 +39,10 @@ Not exercised yet; it affects only logs, metrics and traces: >
   --metrics --trace --warning-apply-duration --warning-unary-request-duration
 
 Not exercised yet: >
-  --auto-compaction-mode --auto-defrag --compaction-sleep-interval --cors --enable-grpc-gateway
-  --enable-lease-checkpoint-persist --enable-ui --grpc-keepalive-interval --grpc-keepalive-min-time
-  --grpc-keepalive-timeout --host-whitelist --initial-cluster-token --listen-client-http-urls
-  --machine-call-timeout --max-apply-version --max-concurrent-streams --max-learners --max-txn-ops
-  --reject-cross-origin --set-member-localaddr --socket-reuse-port --stop-grpc-service-on-defrag --wal-dir
-  /etcdserverpb.Maintenance/Downgrade /etcdserverpb.Maintenance/Hash /grpc.health.v1.Health/Check
-  /grpc.health.v1.Health/List /grpc.health.v1.Health/Watch
-  /grpc.reflection.v1.ServerReflection/ServerReflectionInfo
+  --auto-compaction-mode --cors --enable-grpc-gateway --enable-ui --host-whitelist --initial-cluster-token
+  --listen-client-http-urls --machine-call-timeout --max-apply-version --max-learners --max-txn-ops
+  --reject-cross-origin --set-member-localaddr --socket-reuse-port /etcdserverpb.Maintenance/Downgrade
+  /etcdserverpb.Maintenance/Hash /grpc.health.v1.Health/Check /grpc.health.v1.Health/List
+  /grpc.health.v1.Health/Watch /grpc.reflection.v1.ServerReflection/ServerReflectionInfo
   /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo /tercetpb.Traffic/Top Job.check
   LeaderHandle.check SyncClient.close SyncTransaction.delete SyncTransaction.range connect_sync
