@@ -168,6 +168,13 @@ def test_plans_that_take_the_changed_branch_come_first_and_most_often() -> None:
 
 
 @pytest.mark.usefixtures("sample_source")
+def test_nearer_branch_of_a_changed_function_comes_first() -> None:
+    corpus = Corpus([SMALL_PLAN] * 2, {PATH: {"first": [Reach("1", (3,)), Reach("2", (25,))]}})
+    assert first_positions(Change({PATH: [2 + 4]}, corpus), 1) == [0]
+    assert first_positions(Change({PATH: [2 + 24]}, corpus), 1) == [1]
+
+
+@pytest.mark.usefixtures("sample_source")
 def test_change_that_no_plan_reaches_keeps_the_order_of_the_corpus() -> None:
     change = Change({PATH: [1, 40], "net/gone.py": [3]}, Corpus([SMALL_PLAN] * 3, {}))
     assert (change.reached, change.unreached) == ([], [f"{PATH}:Box.second"])
