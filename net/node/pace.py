@@ -36,7 +36,7 @@ class PaceMonitor:
 
     def tick(self, state: RaftState) -> None:
         """Sample the commit index. On a leader, count the ticks without a response and without a commit."""
-        has_committed = state.commit_index != self._commits[-1]
+        has_committed = self._has_committed_since_tick(state)
         self._commits.append(state.commit_index)
         if state.leadership is None:
             self._silent_ticks.clear()
@@ -58,10 +58,15 @@ class PaceMonitor:
         """The index that a member that keeps up has reached."""
         return self._commits[0]
 
-    @property
-    def is_commit_stalled(self) -> bool:
-        """Whether this member leads, and has waited too long to commit an entry."""
+    def is_commit_stalled(self, state: RaftState) -> bool:
+        """Return whether this member leads, and has waited too long to commit an entry."""
+        # A stall can end between two ticks. A client whose write has just succeeded must not be told of it.
+        if state.leadership is None or self._has_committed_since_tick(state):
+            return False
         return self._waiting_ticks >= self._stall_ticks
+
+    def _has_committed_since_tick(self, state: RaftState) -> bool:
+        return state.commit_index != self._commits[-1]
 
     def silent(self, state: RaftState) -> list[int]:
         """Return the members that have not responded to this leader lately; none on another member."""

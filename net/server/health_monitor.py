@@ -59,7 +59,7 @@ class HealthMonitor:
             is_behind=is_behind or not self._gate.is_open,
             silent=node.pace.silent(node.state),
             lagging=node.pace.lagging(node.state),
-            is_commit_stalled=node.pace.is_commit_stalled,
+            is_commit_stalled=node.pace.is_commit_stalled(node.state),
         )
 
     async def gather(self) -> list[MemberReport]:

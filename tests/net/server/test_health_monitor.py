@@ -133,3 +133,21 @@ def test_leader_whose_followers_store_nothing_is_stalled() -> None:
         assert (health.state, health.accepts_writes) == (State.STALLED, False)
 
     with_healthy_cluster(test)
+
+
+def test_leader_is_not_stalled_from_the_moment_at_which_it_commits() -> None:
+    async def test(harness: Harness) -> None:
+        harness.inject("no-appends", harness.first)
+        harness.inject("no-appends", harness.last)
+        harness.start_write()
+        await harness.sim.sleep(4)
+        leader = harness.cluster.nodes[harness.leader]
+        monitor = harness.cluster.services[harness.leader].health_monitor
+        assert monitor.own_report().is_commit_stalled
+        stalled_at_index = leader.state.commit_index
+        harness.simulation.nemesis.heal()
+        while leader.state.commit_index == stalled_at_index:
+            await harness.sim.sleep(0.001)  # much less than a tick
+        assert not monitor.own_report().is_commit_stalled
+
+    with_healthy_cluster(test)
