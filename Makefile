@@ -320,7 +320,7 @@ bench: $(VENV)/.dev-installed debian $(TOOLS)/bin/etcd37
 	PATH="$(abspath $(TOOLS))/bin:$$PATH" $(BIN)/tercet bench --kubernetes
 
 zoo: $(VENV)/.run-installed
-	$(BIN)/tercet campaign zoo
+	$(BIN)/tercet campaign zoo --jobs 2 $(ZOO_ARGS)
 
 hypothesis-zoo: $(VENV)/.run-installed
 	$(BIN)/python -m tercet.jepsen_like.zoo.hypothesis_search $(ZOO_ARGS)

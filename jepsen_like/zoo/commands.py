@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import partial
 
 import click
@@ -24,6 +24,10 @@ _TITLES = {
     "simulated": "\nsimulated world: members, disks, sockets and clients",
 }
 
+#: The default number of replays. One takes milliseconds in the explored world, and seconds in the simulator.
+_EXPLORED_REPLAYS = 100
+_SIMULATED_REPLAYS = 2
+
 
 def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
     for name in names:
@@ -42,13 +46,14 @@ def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]
               help="Test only this bug; '?' lists them. May be repeated.")  # fmt: skip
 @click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
 @click.option("--minutes", type=click.FloatRange(min=0.0), default=2.0, show_default=True,
-              help="Time limit for each bug in each world.")  # fmt: skip
+              help="CPU time limit of the search for each bug in each world.")  # fmt: skip
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
-              help="Processes.")  # fmt: skip
+              help="How many bugs to test at the same time.")  # fmt: skip
 @click.option("--starts", type=click.IntRange(1, 1000), default=1, show_default=True,
               help="Search from this many start seeds in the explored world; report median and worst "
                   "time.")  # fmt: skip
-@click.option("--replays", type=click.IntRange(min=1), default=100, show_default=True,
+@click.option("--replays", type=click.IntRange(min=1),
+              show_default=f"{_EXPLORED_REPLAYS} explored, {_SIMULATED_REPLAYS} simulated",
               help="How many times to replay each shrunk schedule.")  # fmt: skip
 @click.option("--exhaustive", is_flag=True,
               help="Also search every interleaving of each bug's small scope.")  # fmt: skip
@@ -60,7 +65,7 @@ def zoo(
     minutes: float,
     jobs: int,
     starts: int,
-    replays: int,
+    replays: int | None,
     exhaustive: bool,
     as_json: bool,
 ) -> None:
@@ -79,31 +84,27 @@ def zoo(
             search_model,
             first_seed=seed,
             cpu_seconds=minutes * 60,
-            replays=replays,
+            replays=replays or _EXPLORED_REPLAYS,
             exhaustive=exhaustive,
             starts=starts,
         )
         in_core = [name for name in names if MUTATIONS[name].world == "both"]
         shown["explored"] = _show("explored", parallel_map(search, in_core, jobs), as_json)
     if world != "explored":
-        results = _simulated_results(names, seed, minutes, jobs, replays)
-        shown["simulated"] = _show("simulated", results, as_json)
+        search = partial(
+            search_simulator,
+            first_seed=seed,
+            seeds=100_000,
+            cpu_seconds=minutes * 60,
+            replays=replays or _SIMULATED_REPLAYS,
+        )
+        shown["simulated"] = _show("simulated", parallel_map(search, names, jobs), as_json)
     # The result of the explored world replaces that of the simulated world for the same bug.
     results_by_bug = {result.mutation: result for result in shown.get("simulated", ())}
     results_by_bug.update({result.mutation: result for result in shown.get("explored", ())})
     is_confirmed = all(result.confirmed for result in results_by_bug.values())
     lacks_run = any(result.lacks_concrete_run for result in shown.get("simulated", ()))
     sys.exit(0 if is_confirmed and not lacks_run else 1)
-
-
-def _simulated_results(
-    names: tuple[str, ...], seed: int, minutes: float, jobs: int, replays: int
-) -> Iterator[MutationResult]:
-    for name in names:
-        click.echo(f"searching for {name} in the simulated world", err=True)
-        yield search_simulator(
-            name, first_seed=seed, seeds=100_000, minutes=minutes, jobs=jobs, replays=replays
-        )
 
 
 def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> list[MutationResult]:
@@ -114,6 +115,9 @@ def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> list
             results.append(result)
             if as_json:
                 echo_json({"world": world, "row": result})
+            else:
+                verdict = "found" if result.found else "not found"
+                click.echo(f"{world} world, bug {len(results)}: {result.mutation} {verdict}", err=True)
     finally:  # also after Ctrl-C
         if results and not as_json:
             click.echo(f"{_TITLES[world]}\n{format_results(results)}")

@@ -7,7 +7,6 @@ that are checked at every step.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
@@ -138,8 +137,7 @@ def search_simulator(
     *,
     first_seed: int = 0,
     seeds: int = 500,
-    jobs: int = 1,
-    minutes: float = 5.0,
+    cpu_seconds: float = 300.0,
     shrink_runs: int = 80,
     seconds: float | None = None,
     replays: int = 1,
@@ -151,24 +149,23 @@ def search_simulator(
     Args:
         mutation: The name of the planted bug.
         seeds: The search gives up after this many seeds, starting at ``first_seed``.
-        minutes: It also gives up after this much real time.
+        cpu_seconds: It also gives up once its runs have used this much CPU time.
         shrink_runs: The number of runs that the shrinking may use.
         seconds: The virtual length of each run. None uses that of the hint.
         replays: How often the shrunk plan is run again, >= 1.
     """
-    started = time.monotonic()
     seeds_tried = 0
-    cpu_seconds = 0.0
+    used_seconds = 0.0
     failure: RunResult | None = None
-    outcomes = run_campaign(_plans(mutation, first_seed, seeds, seconds), jobs=jobs)
+    outcomes = run_campaign(_plans(mutation, first_seed, seeds, seconds))
     for outcome in outcomes:
         seeds_tried += 1
-        cpu_seconds += outcome.cpu_seconds + outcome.check_seconds
+        used_seconds += outcome.cpu_seconds + outcome.check_seconds
         # A run that also fails without the planted bug has found something else.
         if outcome.verdict == "invalid" and _passes_without_mutation(outcome.plan):
             failure = outcome
             break
-        if time.monotonic() - started > minutes * 60:
+        if used_seconds > cpu_seconds:
             break
     outcomes.close()
 
@@ -176,8 +173,8 @@ def search_simulator(
         mutation=mutation,
         found=failure is not None,
         seeds_tried=seeds_tried,
-        cpu_seconds=cpu_seconds,
-        worst_seconds=cpu_seconds,
+        cpu_seconds=used_seconds,
+        worst_seconds=used_seconds,
     )
     if failure is None:
         return result

@@ -82,5 +82,5 @@ def test_table_lists_bugs_in_the_requested_order() -> None:
     bugs = "--mutation double-vote --mutation ack-before-fsync"
     done = CliRunner().invoke(zoo, f"--world explored {bugs} --jobs 2 --replays 2")
     assert done.exit_code == 0, done.output
-    rows = [line.split() for line in done.output.splitlines()[2:4]]
+    rows = [line.split() for line in done.stdout.splitlines()[2:4]]
     assert [(row[0], row[-2]) for row in rows] == [("double-vote", "2/2"), ("ack-before-fsync", "2/2")]
