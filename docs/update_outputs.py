@@ -14,7 +14,7 @@ PAGE = Path(__file__).with_name("campaigns.md")
 _EXCERPTS = {
     "search": r"^a hypothetical check .*?^tried [^\n]*",
     "failure": r"^seed \d+: invalid .*?^  report: [^\n]*",
-    "summary": r"^\d+ runs: .*?^coverage: [^\n]*",
+    "summary": r"^\d+ runs?: .*?^coverage: [^\n]*",
     "timeline": r"^The story of .*?VIOLATION: [^\n]*",
 }
 _LINE_CHARACTERS = 116

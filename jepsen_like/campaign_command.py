@@ -676,6 +676,6 @@ def list_(folder: Path, as_json: bool) -> None:
         if as_json:
             echo_json({"campaign": str(path), "runs": summary.runs, "failing": summary.failing})
         else:
-            click.echo(f"{path}  {summary.runs} runs, {len(summary.failing)} failed")
+            click.echo(f"{path}  {counted(summary.runs, 'run')}, {len(summary.failing)} failed")
     if not campaigns and not as_json:
         click.echo(f"no campaigns in {folder}")

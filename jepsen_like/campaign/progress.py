@@ -166,6 +166,8 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
     if len(reason) > _MAX_REASON:
         reason = f"{reason[:_MAX_REASON]} ..."
     click.echo(f"  {reason}")
+    if outcome.plan.corpus_seed is not None:
+        click.echo("  the run follows a stored plan, so its seed alone does not repeat it")
     arguments = [str(folder / f"seed-{outcome.seed}"), *trust_options(outcome.plan)]
     click.echo(f"  replay: {command('tercet', 'campaign', 'replay', *arguments)}")
     if can_shrink(outcome):
@@ -176,7 +178,8 @@ def summary_lines(summary: Summary) -> list[str]:
     """Return the summary of a campaign in 4 or 5 lines."""
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
     features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
-    runs = f"{summary.runs} runs: {summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
+    verdicts = f"{summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
+    runs = f"{counted(summary.runs, 'run')}: {verdicts}"
     operations = f"{summary.operations} operations"
     if summary.real:
         operations += f" on real processes in {summary.virtual_seconds:.0f} s"

@@ -18,6 +18,7 @@ from tercet.jepsen_like.campaign.corpus import Corpus, Reach, functions_of, load
 from tercet.jepsen_like.campaign.corpus_search import TracedRun, build_corpus, select_runs
 from tercet.jepsen_like.campaign.guided import UNGUIDED_EVERY, mutated, with_guided_runs
 from tercet.jepsen_like.campaign.plan import Plan, resolve_plan, run_plan
+from tercet.jepsen_like.campaign.progress import show_failure
 from tercet.jepsen_like.campaign.store import load_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
@@ -134,7 +135,9 @@ def test_mutations_of_stored_plans_can_run_and_differ() -> None:
 
 
 @pytest.mark.costly
-def test_campaign_saves_and_replays_a_guided_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_campaign_saves_and_replays_a_guided_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.chdir(tmp_path)
     commit_files("core/edited.py")
     Path("core/edited.py").write_text("")
@@ -147,6 +150,8 @@ def test_campaign_saves_and_replays_a_guided_run(tmp_path: Path, monkeypatch: py
     stored = tmp_path / "hypothetical" / "seed-9"
     assert load_run(stored).outcome.plan.corpus_seed == load_corpus().plans[0].random_seed
     assert "digest matches" in CliRunner().invoke(campaign, ["replay", str(stored)]).output
+    show_failure(load_run(stored).outcome, tmp_path)
+    assert "its seed alone does not repeat it" in capsys.readouterr().out
 
 
 # -- --changed ------------------------------------------------------------------------------------

@@ -201,7 +201,7 @@ def test_real_failure_is_stored_reported_and_replayed(tmp_path: Path) -> None:
     )
     assert shown.exit_code == 1, shown.output
     assert "the key exists" in shown.output
-    assert shown.output.index("1 runs: 0 valid") < shown.output.index("shrinking 0 faults")
+    assert shown.output.index("1 run: 0 valid") < shown.output.index("shrinking 0 faults")
     kept = tmp_path / "seed-5"
     assert load_run(kept).trace == b""
     page = write_report(kept).read_text()
@@ -302,7 +302,7 @@ def test_summary_is_printed_if_a_later_run_fails_to_start(
     options = ["--against", "true", "--seeds", "1..3", "--folder", str(tmp_path)]
     shown = CliRunner().invoke(campaign, ["run", *options])
     assert shown.exit_code == 2, shown.output
-    assert "1 runs: 1 valid" in shown.output
+    assert "1 run: 1 valid" in shown.output
     assert "n1 does not serve" in shown.output
 
 
