@@ -261,14 +261,7 @@ class History:
                 f"the history could not be checked: {finding.reason}; use fewer concurrent calls, or fewer "
                 f"with unknown outcomes. No order that was tried explains this call:\n{unexplained}"
             )
-        # No order exists, but the model may be to blame, for example because it is random. In that case, do
-        # not report a bug in the system under test.
-        if model.limitation:
-            raise ValueError(
-                f"the history cannot be checked against {model.name}, because {model.limitation}. "
-                "Let a plain class allow several results with tercet.History.choose(options), or "
-                "record calls whose results do not depend on this"
-            )
+        model.require_suitable()  # no order exists, but a random model, for example, would be to blame
         raise self._class_violation(model, operations, unexplained, excerpt=finding.context)
 
     def _operations_to_order(self, model: _ClassModel) -> list[Operation]:
@@ -353,19 +346,20 @@ def _probable_readers(calls: list[_Call]) -> dict[int, int]:
     if all(call.outcome == "ok" for call in calls):
         return {}
     writer_of_word = _unique_argument_words(calls)
-    readers: dict[int, int] = {}
+    reader_index_by_writer_index: dict[int, int] = {}
     returns = [(call.returned, index) for index, call in enumerate(calls) if call.returned is not None]
-    for returned, reader_index in sorted(returns):
-        reader = calls[reader_index]
-        for word in _WORD.findall(repr(reader.result)):
-            writer_index = writer_of_word.get(word)
-            if writer_index is None:
-                continue
+    for reader_returned, reader_index in sorted(returns):
+        for writer_index in _writers_of_result(calls[reader_index].result, writer_of_word):
             writer = calls[writer_index]
             # Only an unknown outcome needs a hint, and a call cannot read a write that began after it ended.
-            if writer.outcome == "info" and writer.invoke < returned:
-                readers.setdefault(writer_index, reader_index)
-    return readers
+            if writer.outcome == "info" and writer.invoke < reader_returned:
+                reader_index_by_writer_index.setdefault(writer_index, reader_index)
+    return reader_index_by_writer_index
+
+
+def _writers_of_result(result: object, writer_of_word: dict[str, int]) -> list[int]:
+    """Return the indexes of the calls whose arguments are the only source of some word in ``result``."""
+    return [writer_of_word[word] for word in _WORD.findall(repr(result)) if word in writer_of_word]
 
 
 def _unique_argument_words(calls: list[_Call]) -> dict[str, int]:
@@ -503,11 +497,11 @@ class _HashableInstance:
     Two wrappers are equal if their instances have equal keys, and so behave alike.
     """
 
-    __slots__ = ("_hash", "key", "value")
+    __slots__ = ("_hash", "instance", "key")
 
-    def __init__(self, value: object) -> None:
-        self.value = value
-        self.key = _comparison_key(value)
+    def __init__(self, instance: object) -> None:
+        self.instance = instance
+        self.key = _comparison_key(instance)
         self._hash = hash(self.key)
 
     def __hash__(self) -> int:
@@ -538,7 +532,7 @@ class _ClassModel:
         #: The last exception that a method raised, as text, or "".
         self.last_error = ""
         #: Why the model may be unable to explain a correct history, or "".
-        self.limitation = ""
+        self.why_unsuitable = ""
         #: The instance before any call. Calls run only on copies.
         self._initial = factory()
         #: The calls that ``add_call`` has stored.
@@ -549,22 +543,22 @@ class _ClassModel:
         self._argument_copiers: list[Callable[[], Any]] = []
         #: The indexes of the calls that ``_detect_randomness`` has examined.
         self._checked_for_randomness: set[int] = set()
-        #: ``_intern`` charges the memory of each new instance to this budget.
+        #: ``_wrap_and_deduplicate`` charges the memory of each new instance to this budget.
         self._budget = budget
-        #: Interns the instances, so that equal ones share their memory.
-        self._interned: dict[_HashableInstance, _HashableInstance] = {}
+        #: Maps each instance to the first equal one, so that equal ones share their memory.
+        self._known_instances: dict[_HashableInstance, _HashableInstance] = {}
         #: Caches ``_create_copier``.
         self._copier_for = lru_cache(maxsize=_CACHED_COPIERS)(_create_copier)
-        #: Caches ``_compute_key_of_copy``.
-        self._key_of_copy = lru_cache(maxsize=_CACHED_COPIERS)(self._compute_key_of_copy)
+        #: Caches ``_compute_key_of_untouched_copy``.
+        self._key_of_untouched_copy = lru_cache(maxsize=_CACHED_COPIERS)(self._compute_key_of_untouched_copy)
 
-    def _compute_key_of_copy(self, state: _HashableInstance) -> Hashable:
+    def _compute_key_of_untouched_copy(self, original: _HashableInstance) -> Hashable:
         """Return the comparison key of an untouched copy of an instance.
 
         A call runs on a copy, and copying alone can change the key, because it may reorder the items of a
         set. If the copy still has this key after the call, the call has changed nothing.
         """
-        make_copy = self._copier_for(state)
+        make_copy = self._copier_for(original)
         return _comparison_key(make_copy())
 
     def add_call(self, call: _Call) -> Operation:
@@ -574,7 +568,7 @@ class _ClassModel:
         all get the index of the first one, so the search treats them as interchangeable.
         """
         key = _HashedByRepr((call.name, call.args, call.kwargs, call.result))
-        index = self._first_index_of_call.setdefault(key, len(self._calls))
+        call_index = self._first_index_of_call.setdefault(key, len(self._calls))
         self._calls.append(call)
         # The search runs a call many times, and the model may change its arguments, so each run gets a copy.
         self._argument_copiers.append(copier([list(call.args), dict(call.kwargs)]))
@@ -584,7 +578,7 @@ class _ClassModel:
             invoke=call.invoke,
             returned=call.returned,
             outcome=call.outcome,
-            value=index,
+            value=call_index,
         )
 
     def validate(self, operation: Operation) -> None:
@@ -593,6 +587,15 @@ class _ClassModel:
             raise ValueError(f"the model {self.name} has no method {operation.f!r}")
         if inspect.iscoroutinefunction(getattr(self._initial, operation.f)):
             raise ValueError(f"{self.name}.{operation.f} is async, but a model's methods must be synchronous")
+
+    def require_suitable(self) -> None:
+        """Raise ``ValueError`` if the search has found that the model depends on randomness or the time."""
+        if self.why_unsuitable:
+            raise ValueError(
+                f"the history cannot be checked against {self.name}, because {self.why_unsuitable}. "
+                "Let a plain class allow several results with tercet.History.choose(options), or "
+                "record calls whose results do not depend on this"
+            )
 
     def initial(self) -> State:
         return frozenset([_HashableInstance(self._initial)])
@@ -604,18 +607,18 @@ class _ClassModel:
         of all instances of that class that are possible after the operations so far.
         """
         assert isinstance(state, frozenset)
-        possible: set[State] = set()
+        possible_instances: set[State] = set()
         outcome_count = 0
-        for before in state:
+        for instance_before in state:
             # ``explore`` runs the call once for each combination of its choices.
-            for after in explore(partial(self._apply_to_copy, before, operation)):
+            for instance_after in explore(partial(self._apply_to_copy, instance_before, operation)):
                 outcome_count += 1
                 if outcome_count > 1:  # this call or an earlier one has used ``History.choose``
                     # This raises for a ``StateMachine``, or if there are too many outcomes.
                     self._require_choices_allowed(operation, outcome_count)
-                if after is not IMPOSSIBLE:
-                    possible.add(after)
-        return frozenset(possible) if possible else IMPOSSIBLE
+                if instance_after is not IMPOSSIBLE:
+                    possible_instances.add(instance_after)
+        return frozenset(possible_instances) if possible_instances else IMPOSSIBLE
 
     def _require_choices_allowed(self, operation: Operation, outcome_count: int) -> None:
         """Raise an error unless the model may use ``History.choose`` to give a call this many outcomes."""
@@ -629,112 +632,106 @@ class _ClassModel:
                 f"{_OUTCOMES_PER_CALL_MAX:,} possible outcomes; use fewer options"
             )
 
-    def _detect_randomness_once(self, state: _HashableInstance, index: int) -> None:
+    def _detect_randomness_once(self, original: _HashableInstance, call_index: int) -> None:
         """Test whether the model's method for a call is nondeterministic, unless that has already been done.
 
-        If it is, ``_detect_randomness`` records that in ``limitation``. If the method raises in this
-        ``state``, the test is inconclusive, and is repeated when the search next makes the call.
-
-        Args:
-            index: The position of the call in ``_calls``.
+        If it is, ``_detect_randomness`` records that in ``why_unsuitable``. If the method raises on
+        ``original``, the test is inconclusive, and is repeated when the search next makes the call.
         """
-        if index not in self._checked_for_randomness:
+        if call_index not in self._checked_for_randomness:
             with suppress(Exception):  # the search gets the same exception when it makes the call
-                self._detect_randomness(state, index)
-                self._checked_for_randomness.add(index)
+                self._detect_randomness(original, call_index)
+                self._checked_for_randomness.add(call_index)
 
-    def _detect_randomness(self, state: _HashableInstance, index: int) -> None:
-        """Set ``limitation`` if a call is nondeterministic other than through ``History.choose``.
+    def _detect_randomness(self, original: _HashableInstance, call_index: int) -> None:
+        """Set ``why_unsuitable`` if a call is nondeterministic other than through ``History.choose``.
 
-        This runs the call several times on copies of ``state``, and compares the outcomes. That does not
+        This runs the call several times on copies of ``original``, and compares the outcomes. That does not
         reveal ``set.pop``, which returns the same arbitrary item each time, and reveals a random choice only
         by chance. So a profiler also watches the first run for calls of such built-in functions.
-
-        Args:
-            index: The position of the call in ``_calls``.
         """
-        make_copy = self._copier_for(state)
+        make_copy = self._copier_for(original)
 
-        def set_limitation() -> None:
-            self.limitation = f"{self._calls[index].name} is not deterministic"
+        def mark_as_nondeterministic() -> None:
+            self.why_unsuitable = f"{self._calls[call_index].name} is not deterministic"
 
         # An outcome is the call's result and, for a ``StateMachine``, its attributes after the call.
         def run_on_copy() -> object:
             instance = make_copy()
-            result = self._invoke(instance, index)
+            result = self._make_call(instance, call_index)
             attributes = vars(instance) if isinstance(instance, StateMachine) else None
             return result, attributes
 
-        with _watching_for_nondeterministic_builtins(on_call=set_limitation):
+        with _watching_for_nondeterministic_builtins(on_call=mark_as_nondeterministic):
             first_outcome = next(explore(run_on_copy))  # takes the first option of each ``History.choose``
         for _ in range(_RANDOMNESS_CHECK_RUNS):
             outcome = next(explore(run_on_copy))
             if outcome != first_outcome:
-                set_limitation()
+                mark_as_nondeterministic()
                 return
 
     def _apply_to_copy(
-        self, state: _HashableInstance, operation: Operation
+        self, original: _HashableInstance, operation: Operation
     ) -> _HashableInstance | Impossible:
         """Run an operation on a copy of an instance.
 
-        The search tries many orders from one instance, so ``state`` itself must not change. This also sets
-        ``last_error`` if the model raises, and ``limitation`` if the call is random or uses the time.
+        The search tries many orders from one instance, so ``original`` itself must not change. This also sets
+        ``last_error`` if the model raises, and ``why_unsuitable`` if the call is random or uses the time.
 
         Returns:
             The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
         """
-        index = operation.value  # an operation of this model has only the index of its recorded call
-        assert isinstance(index, int)
-        call = self._calls[index]
-        make_copy = self._copier_for(state)
+        call_index = operation.value  # an operation of this model has only the index of its recorded call
+        assert isinstance(call_index, int)
+        call = self._calls[call_index]
+        make_copy = self._copier_for(original)
         instance = make_copy()
-        self._detect_randomness_once(state, index)
+        self._detect_randomness_once(original, call_index)
         try:
-            result = self._invoke(instance, index)
+            result = self._make_call(instance, call_index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.last_error = f"{error!r} in {call.name}"
             # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
-            return state if operation.outcome == "info" else IMPOSSIBLE
+            return original if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
             return IMPOSSIBLE
         is_query = self.is_read_only(operation)
         if is_query:  # it cannot change the instance, so skip the cost of hashing and comparing the copy
-            return state
-        return self._intern(instance, before=state)
+            return original
+        return self._wrap_and_deduplicate(instance, original=original)
 
-    def _intern(self, instance: object, *, before: _HashableInstance) -> _HashableInstance:
+    def _wrap_and_deduplicate(self, instance: object, *, original: _HashableInstance) -> _HashableInstance:
         """Wrap an instance that a call has just run on. Reuse the wrapper of an equal one, to save memory.
 
         Args:
-            before: The state of which ``instance`` was a copy before the call.
+            original: The instance from which ``instance`` was copied before the call.
         """
-        after = _HashableInstance(instance)
+        wrapped = _HashableInstance(instance)
         # Wrappers are compared by ``key``, a fingerprint of the instance. Copying alone can reorder a set and
         # thus change that key. So also compare with a copy on which no call has run.
-        is_unchanged = after == before or after.key == self._key_of_copy(before)
+        is_unchanged = wrapped == original or wrapped.key == self._key_of_untouched_copy(original)
         if is_unchanged:
-            return before
-        if after not in self._interned:
-            self._interned[after] = after
+            return original
+        if wrapped not in self._known_instances:
+            self._known_instances[wrapped] = wrapped
             # The search limits its memory by counting cached states. Count the new instance as the number of
             # states that take about as much memory.
             self._budget.states += _STATES_PER_INSTANCE + _count_items(instance) // _ITEMS_PER_STATE
-        return self._interned[after]
+        return self._known_instances[wrapped]
 
-    def _invoke(self, instance: object, index: int) -> object:
+    def _make_call(self, instance: object, call_index: int) -> object:
         """Make the recorded call with this index on an instance, and return its result.
 
-        Set ``limitation`` if the call uses the time or timers of a state machine.
+        Set ``why_unsuitable`` if the call uses the time or timers of a state machine.
         """
-        args, kwargs = self._argument_copiers[index]()
+        args, kwargs = self._argument_copiers[call_index]()
         try:
-            method = getattr(instance, self._calls[index].name)
+            method = getattr(instance, self._calls[call_index].name)
             return method(*args, **kwargs)
         finally:
             # A method that has raised may have used the time too.
             if isinstance(instance, StateMachine) and has_used_time(instance):
-                self.limitation = "it uses the replicated time or timers, which a history does not record"
+                self.why_unsuitable = "it uses the replicated time or timers, which a history does not record"
 
     def is_read_only(self, operation: Operation) -> bool:
         """Return whether the operation is known to be read-only, which only a state machine's query is."""
@@ -746,18 +743,19 @@ class _ClassModel:
         return False
 
 
-def _create_copier(state: _HashableInstance) -> Callable[[], Any]:
+def _create_copier(original: _HashableInstance) -> Callable[[], Any]:
     """Return a function that makes a new copy of the wrapped instance each time it is called."""
-    return copier(state.value)
+    return copier(original.instance)
 
 
 def _matches_recorded_result(instance: object, result: object, call: _Call) -> bool:
     """Return whether the result that an instance of the model has produced is that of the recorded call."""
-    if result != call.result:
-        # A cluster sends a state machine's results as JSON, so a tuple arrives as a list unless the method's
-        # return type declares it. The model's result has not been sent, so compare both as JSON.
-        return isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
-    return True
+    is_different = result != call.result
+    if not is_different:
+        return True
+    # A cluster sends a state machine's results as JSON, so a tuple arrives as a list unless the method's
+    # return type declares it. The model's result has not been sent, so compare both as JSON.
+    return isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
 
 
 @contextmanager

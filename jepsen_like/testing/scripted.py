@@ -106,7 +106,8 @@ def _map_targets_to_existing_hosts(faults: Iterable[Fault], members: int, client
         mapped_targets = [existing_host.get(name, name) for name in fault.targets]
         distinct_targets = tuple(dict.fromkeys(mapped_targets))
         is_on_link = fault.kind in KINDS and KINDS[fault.kind].targets == "pair"
-        if is_on_link and len(distinct_targets) < len(mapped_targets):
+        has_merged_targets = len(distinct_targets) < len(mapped_targets)
+        if is_on_link and has_merged_targets:
             continue
         yield replace(fault, targets=distinct_targets)
 
@@ -134,7 +135,7 @@ class Run:
         #: The summary of the run. ``check`` reports its violations.
         self._outcome = outcome
         #: The simulator's observations, such as the number of members and the faults.
-        self._result = record.result
+        self._sim_result = record.result
         timeline = timeline_of(outcome, record.history, record.verdict)
         #: The events and the history's verdict, with times relative to the start of the workload.
         self._timeline = replace(timeline, origin=record.result.began)
@@ -174,10 +175,11 @@ class Run:
 
     def _describe(self, timeline: FailureTimeline) -> str:
         """Return the size of the run, its faults and this timeline as text."""
+        member_count = self._sim_result.nodes
         lines = [
-            f"Members: {self._result.nodes}. Faults: {len(self.faults)}. Operations: {len(self.operations)}.",
+            f"Members: {member_count}. Faults: {len(self.faults)}. Operations: {len(self.operations)}.",
             *describe_schedule(self.faults),
-            *timeline.lines(self._result, self._recorded_events()),
+            *timeline.lines(self._sim_result, self._recorded_events()),
         ]
         return "\n".join(lines)
 

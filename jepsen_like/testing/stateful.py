@@ -129,7 +129,8 @@ class ClusterMachine(RuleBasedStateMachine):
         """
         if self._has_ended:
             raise RuntimeError("the simulation has ended")
-        if self._thread.ident is None:  # it has not started yet
+        has_started = self._thread.ident is not None
+        if not has_started:
             self._thread.start()
         # Hand the function to the simulation's thread, and block until it responds. ``unwrap`` returns the
         # function's result or raises its error.
@@ -144,7 +145,7 @@ class ClusterMachine(RuleBasedStateMachine):
         self._has_ended = True
         self._outcomes.put(result)
 
-    def _next_function(self) -> Any:
+    def _next_function(self) -> Callable[[], Awaitable[object]] | None:
         """Block until a rule calls ``run``, and return its function. Return None when it is time to stop."""
         with harness():  # blocks the event loop on purpose, so the watchdog must not count it
             return self._functions_to_run.get()
@@ -152,8 +153,11 @@ class ClusterMachine(RuleBasedStateMachine):
     async def _serve(self, _: SimulatedWorld) -> None:
         """As the world's main task, run each function from ``run`` and send back its result or error."""
         async with trio.open_nursery() as self._nursery:
-            # This blocks the whole event loop, so that no virtual time passes between rules.
-            while function := self._next_function():
+            while True:
+                # This blocks the whole event loop, so that no virtual time passes between rules.
+                function = self._next_function()
+                if function is None:
+                    break
                 result: outcome.Outcome[object]
                 try:
                     result = outcome.Value(await function())
@@ -249,7 +253,8 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def _stop(self) -> None:
         """Stop the simulation if it has started, and raise its error if it has failed."""
-        if self._thread.ident is not None:
+        has_started = self._thread.ident is not None
+        if has_started:
             self._functions_to_run.put(None)  # asks the thread to stop
             self._thread.join()
             # The queue has the outcome of the simulation, unless ``run`` has already taken it. ``unwrap``
