@@ -141,7 +141,7 @@ net/statemachine/attempts.py:
   Attempts.decide: A second request must repeat a call whose leader stays down, which few runs draw.
   Attempts._decide_after_unfinished_attempt: A second request must repeat a call whose leader stays down, which few runs draw.
   Attempts._attempt_for_all_requests: A second request must repeat a call whose leader stays down, which few runs draw.
-  Attempts._store: An abandoned attempt expires only after ten minutes.
+  Attempts._delete_other_expired_attempts: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
   _check_name_and_version: The classes of the workloads are valid.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
@@ -187,7 +187,7 @@ net/statemachine/evaluator/call_runner.py:
 net/statemachine/evaluator/quota.py:
   _net_growth: A command must clear a table while the database is full, which is rare.
 net/statemachine/evaluator/timer_runner.py:
-  TimerRunner._fire_timer: A timer must end two leaders, which few runs draw.
+  TimerRunner._hold_back_suspect: A timer must end two leaders, which few runs draw.
   TimerRunner._finish_timer: A timer must lack a thread right after an election, which few runs draw.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
@@ -196,7 +196,7 @@ net/statemachine/idempotency.py:
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/lifecycle.py:
-  Lifecycle._import_rows: The database must fill up between two requests of an import, which is rare.
+  _check_rows_fit_quota: The database must fill up between two requests of an import, which is rare.
   Lifecycle._check_can_replace: The workload finishes a renaming before it deletes the old name.
 net/statemachine/operations.py:
   operation_log_lines: No entry ends and starts an operation on one name.
@@ -223,7 +223,7 @@ net/statemachine/table_keys.py:
   _encoder_for: No workload has an invalid key type.
   _encoder_of_values: No workload has an invalid key type.
 net/statemachine/transaction.py:
-  Transaction.emit: No workload uses Pydantic, which is optional.
+  Transaction._check_subscribers_can_decode: No workload uses Pydantic, which is optional.
   Transaction._expired_events: Events must reach their limit without any subscription, which few runs draw.
 net/storage/committer.py:
   Committer.view: A snapshot follows a commit, so it has a meta row.

@@ -1,8 +1,7 @@
 """Make a class the active one. This changes metadata: ``rewrite`` converts the stored values afterward.
 
-The ``Plan`` tells what becomes of each stored field. ``before`` and ``after`` describe how it is stored. A
-*moved* field changes between a dict and a table. An *unreadable* one was removed or does not fit its new
-type, so only ``upgrade`` can carry its data over.
+The ``Plan`` tells what becomes of each stored field. A *moved* field changes between a dict and a table. An
+*unreadable* one was removed or does not fit its new type, so only ``upgrade`` can carry its data over.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class Activation(Transaction):
 
     previous_schema: Schema | None = None  # the one that is active so far; None: the state machine is new
     plan: Plan | None = None  # what becomes of each stored field; set by ``execute``
-    read_fields: tuple[str, ...] = ()  # the fields that ``upgrade`` has read with ``former_value``
+    fields_read_by_upgrade: tuple[str, ...] = ()  # through ``former_value``
 
     @property
     def new_schema(self) -> Schema:
@@ -75,32 +74,32 @@ class Activation(Transaction):
 
     def _new_active_schema(self, plan: Plan) -> Schema:
         """Return the schema to store: the types that the new class declares, and what old values need."""
-        declared = self.scope.definition.schema
-        old = self.previous_schema
+        declared_schema = self.scope.definition.schema
+        previous_schema = self.previous_schema
         # For each field: the name of its rows, its stored type, and the conversions that its values need.
-        stored = dict(plan.after)
-        if old is None:
+        stored = dict(plan.new_fields)
+        if previous_schema is None:
             # A new state machine has no history: only the declared events and commands can be stored.
             return replace(
-                declared,
+                declared_schema,
                 stored=stored,
                 past_conversions=(),
-                stored_events=declared.events,
-                stored_commands=declared.commands,
+                stored_events=declared_schema.events,
+                stored_commands=declared_schema.commands,
             )
 
-        contents = contents_of(self.scope.rows, self.scope.definition.name, old)
+        contents = contents_of(self.scope.rows, self.scope.definition.name, previous_schema)
         # Add such an entry for the existing events, and one for the timers, if they need conversions too.
-        stored |= _stored_events_and_timers(declared, old, contents)
+        stored |= _stored_events_and_timers(declared_schema, previous_schema, contents)
         return replace(
-            declared,
+            declared_schema,
             stored=stored,
             # The conversions of all earlier classes, so that a later deployment can recognize a new one.
-            past_conversions=tuple(sorted({*old.conversions, *old.past_conversions})),
+            past_conversions=tuple(sorted({*previous_schema.conversions, *previous_schema.past_conversions})),
             # The types of all events and timer arguments that may be stored, whichever class wrote them. A
             # later class must be able to read these.
-            stored_events=merged_events(declared, old, contents),
-            stored_commands=merged_commands(declared, old, contents),
+            stored_events=merged_events(declared_schema, previous_schema, contents),
+            stored_commands=merged_commands(declared_schema, previous_schema, contents),
         )
 
     def _restart_changed_rewrites(self, schema: Schema) -> list[Write]:
@@ -141,7 +140,7 @@ class Activation(Transaction):
         """Add to an instance's ``fields`` the old values that the new class cannot load from their rows."""
         # A field that changes between a dict and a table needs other rows, so read all of its items now.
         for name, migrations in plan.moved.items():
-            fields[name] = self._read_moved_field(name, plan.before[name], migrations)
+            fields[name] = self._read_moved_field(name, plan.old_fields[name], migrations)
         # A field whose new type does not fit its stored value starts with that value as plain dicts and
         # lists. The user's ``upgrade`` must replace it with a value of the new type, or the activation fails.
         for name in plan.unreadable:
@@ -157,12 +156,12 @@ class Activation(Transaction):
         class with another initial value would change the state.
         """
         for name in self.scope.definition.schema.fields:
-            is_new_and_unused = name not in plan.before and name not in fields
+            is_new_and_unused = name not in plan.old_fields and name not in fields
             if is_new_and_unused:
                 self._check_not_renamed(name, plan)
                 fields[name] = self.load(name)
 
-    def _check_not_renamed(self, added: str, plan: Plan) -> None:
+    def _check_not_renamed(self, new_name: str, plan: Plan) -> None:
         """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
 
         The user has then probably renamed the field and forgotten ``formerly``. The deployment accepts any
@@ -170,24 +169,23 @@ class Activation(Transaction):
         version. Without this check, the data of the old field would be deleted silently.
 
         Args:
-            added: A new field that ``upgrade`` has neither read nor assigned.
+            new_name: A new field that ``upgrade`` has neither read nor assigned.
         """
-        for name in plan.unreadable:  # the old fields whose data only ``upgrade`` can carry over
-            kinds = {plan.before[name].shape.kind, plan.after[added].shape.kind}
-            # The two fields have the same kind of type, or one is a dict and the other a table.
-            is_similar = len(kinds) == 1 or kinds == {"dict", TABLE}
-            was_read_by_upgrade = name in self.read_fields
+        for old_name in plan.unreadable:  # the old fields whose data only ``upgrade`` can carry over
+            is_similar = _are_similar_types(plan.old_fields[old_name].shape, plan.new_fields[new_name].shape)
+            was_read_by_upgrade = old_name in self.fields_read_by_upgrade
             if is_similar and not was_read_by_upgrade:
                 raise TypeError(
-                    f"the field {name} would be deleted, and {added} is new. For a rename, write "
-                    f'tercet.field(formerly="{name}"). Otherwise assign or clear self.{added} in upgrade'
+                    f"the field {old_name} would be deleted, and {new_name} is new. For a rename, write "
+                    f'tercet.field(formerly="{old_name}"). Otherwise assign or clear self.{new_name} '
+                    "in upgrade"
                 )
 
-    def _read_moved_field(self, name: str, stored: Stored, migrations: Sequence[Migration]) -> Any:
+    def _read_moved_field(self, name: str, old_field: Stored, migrations: Sequence[Migration]) -> Any:
         """Return the items of a field that changes between a dict and a table, as a dict of the new types.
 
         Args:
-            stored: How the field is stored so far.
+            old_field: How the field is stored so far.
             migrations: The conversions that its items may need.
 
         Raises:
@@ -195,41 +193,41 @@ class Activation(Transaction):
         """
         definition = self.scope.definition
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
-        # An activation that moves a field may write several times as much as a command, because items take
-        # more space as rows. The dict must fit the normal limit. A ``writes_max`` of 0 means no limit.
-        raised_limit = inf if self.scope.writes_max == 0 else self.scope.writes_max
-        normal_limit = raised_limit / _MOVE_WRITE_LIMIT_FACTOR
+        # ``_switch_to_schema`` has multiplied ``writes_max`` for this activation. Undo that to get the limit
+        # of the later commands, which must write the dict. A ``writes_max`` of 0 means no limit.
+        activation_bytes_max = inf if self.scope.writes_max == 0 else self.scope.writes_max
+        command_bytes_max = activation_bytes_max / _MOVE_WRITE_LIMIT_FACTOR
 
         # Reject a table that is far too large without reading it. If the field is a dict so far, this group
         # of rows is empty.
-        table_rows = self.scope.rows[f"{definition.name}.{stored.row}"]
-        if table_rows.size > raised_limit:
+        table_rows = self.scope.rows[f"{definition.name}.{old_field.row}"]
+        if table_rows.size > activation_bytes_max:
             raise ValueError(too_large)
-        data = encode(self._read_plain(stored, migrations))
+        encoded_items = encode(self._read_plain(old_field, migrations))
         becomes_dict = name not in definition.tables
-        if becomes_dict and len(data) > normal_limit:
+        if becomes_dict and len(encoded_items) > command_bytes_max:
             raise ValueError(too_large)
 
         decode = Codec(definition.dict_type(name), name).decode
         # The items are stored values, so the validators of their Pydantic models must not reject them now.
-        self.stored_models.record_read(decode, data)
-        return decode(data)
+        self.stored_models.record_read(decode, encoded_items)
+        return decode(encoded_items)
 
     def former_value(self, name: str) -> Any:
         """Return what the previous class has stored in a field as plain data, for ``upgrade``."""
         assert self.plan is not None
-        if name not in self.plan.before:
-            available = ", ".join(self.plan.before) or "none"
+        if name not in self.plan.old_fields:
+            available = ", ".join(self.plan.old_fields) or "none"
             raise KeyError(f"no field {name!r} is stored; available: {available}")
         # Record the read. It shows that ``upgrade`` handles this field, so ``_check_not_renamed`` need not
         # suspect a forgotten rename.
-        self.read_fields += (name,)
-        stored = self.plan.before[name]
+        self.fields_read_by_upgrade += (name,)
+        stored = self.plan.old_fields[name]
         # Apply only the pending migrations of earlier deployments, and none of the new class. The value then
         # has the form that the previous class saw.
         return self._read_plain(stored, stored.migrations)
 
-    def _read_plain(self, stored: Stored, migrations: Sequence[Migration]) -> Any:
+    def _read_plain(self, field: Stored, migrations: Sequence[Migration]) -> Any:
         """Return a stored field as plain data, with ``migrations`` applied. A table becomes a dict."""
         machine = self.scope.definition.name
         rows = self.scope.rows
@@ -237,25 +235,30 @@ class Activation(Transaction):
 
         def convert_row(row: bytes) -> Any:
             # The stamp at the start of a row tells which of the migrations it has already had.
-            stamp, data = split_stamp(row)
-            return converter.apply(stamp, as_plain(data))
+            stamp, encoded_value = split_stamp(row)
+            return converter.apply(stamp, as_plain(encoded_value))
 
-        if stored.shape.kind != TABLE:
+        if field.shape.kind != TABLE:
             # The row exists, because the activation that added the field has stored its initial value.
-            return convert_row(rows[machine][stored.row.encode()])
-        table = rows[f"{machine}.{stored.row}"]
+            return convert_row(rows[machine][field.row.encode()])
+        table = rows[f"{machine}.{field.row}"]
         return {decode_key(key): convert_row(row) for key, row in table.scan()}
 
 
-def _is_same_rewrite(before: Stored | None, after: Stored | None) -> bool:
+def _are_similar_types(first: Shape, second: Shape) -> bool:
+    """Return whether two types are of one kind, such as two lists, or are a dict and a table."""
+    return first.kind == second.kind or {first.kind, second.kind} == {"dict", TABLE}
+
+
+def _is_same_rewrite(old: Stored | None, new: Stored | None) -> bool:
     """Return whether an unfinished rewrite can continue under a new schema, because its work is the same.
 
     A rewrite converts the stored values of one field, or the events or the timers, in the background. The
     arguments describe these values in the old and the new schema, and are None if that schema lacks them.
     """
-    if before is None or after is None:
+    if old is None or new is None:
         return False
-    return before.row == after.row and before.migrations == after.migrations
+    return old.row == new.row and old.migrations == new.migrations
 
 
 def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
@@ -266,7 +269,7 @@ def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
     """
     writes: list[Write] = []
     for field in (*plan.unreadable, *plan.moved):
-        row = plan.before[field].row
+        row = plan.old_fields[field].row
         # The field is stored in one of two forms, and deleting the other has no effect. The value None
         # deletes a row, and the key None a whole group.
         writes.append((machine, row.encode(), None))  # an ordinary field
@@ -274,8 +277,10 @@ def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
     return writes
 
 
-def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> dict[str, Stored]:
-    """Describe the conversions that stored events and timers need when the schema ``new`` replaces ``old``.
+def _stored_events_and_timers(
+    new_schema: Schema, old_schema: Schema, contents: Contents
+) -> dict[str, Stored]:
+    """Describe the conversions that stored events and timers need once ``new_schema`` is active.
 
     The result is added to ``Schema.stored``, which makes the leader convert them in the background. It has
     the key ``EVENTS`` only if events may need a conversion, and likewise ``TIMERS``.
@@ -283,20 +288,22 @@ def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> d
     Args:
         contents: Tells which classes of event are retained.
     """
-    retained_events = {name: shape for name, shape in new.events.items() if name in contents.events}
-    entries = {}
-    for target, shapes in ((EVENTS, retained_events), (TIMERS, new.commands)):
-        migrations = _migrations_after_activation(old, target, shapes, new.version)
+    retained_events = {name: shape for name, shape in new_schema.events.items() if name in contents.events}
+    stored_by_target = {}
+    for target, shapes in ((EVENTS, retained_events), (TIMERS, new_schema.commands)):
+        migrations = _migrations_after_activation(old_schema, target, shapes, new_schema.version)
         if migrations:
-            # ``migrations`` has the conversions, with their own shapes. So ``shape`` is only a placeholder
-            # here. Each event and timer records the version that wrote it, so the version serves as the
-            # stamp.
-            entries[target] = Stored(row=target, shape=Shape("any"), stamp=new.version, migrations=migrations)
-    return entries
+            stored_by_target[target] = Stored(
+                row=target,
+                shape=Shape("any"),  # a placeholder, because each migration has its own shape
+                stamp=new_schema.version,  # an event or a timer stores a version in place of a stamp
+                migrations=migrations,
+            )
+    return stored_by_target
 
 
 def _migrations_after_activation(
-    old: Schema, target: str, shapes: Mapping[str, Shape], version: int
+    old_schema: Schema, target: str, new_shapes: Mapping[str, Shape], new_version: int
 ) -> tuple[Migration, ...]:
     """Return the migrations that the stored events or timers need once a new class is active.
 
@@ -304,20 +311,22 @@ def _migrations_after_activation(
     migrations, plus a new one if the new class has further conversions.
 
     Args:
-        old: The schema that is active so far.
+        old_schema: The schema that is active so far.
         target: ``EVENTS`` or ``TIMERS``.
-        shapes: The new shape of each class of event, or of the arguments of each command.
-        version: The version of the new class.
+        new_shapes: The new shape of each class of event, or of the arguments of each command.
+        new_version: The version of the new class.
     """
-    unfinished_migrations = old.stored[target].migrations if target in old.stored else ()
+    unfinished_migrations = old_schema.stored[target].migrations if target in old_schema.stored else ()
     shapes_to_convert = {}
-    for name, shape in shapes.items():
-        has_new_conversion = any(to_version > old.version for to_version in shape.conversion_versions())
+    for name, shape in new_shapes.items():
+        has_new_conversion = any(
+            to_version > old_schema.version for to_version in shape.conversion_versions()
+        )
         if has_new_conversion:
-            shapes_to_convert[name] = shape.with_conversions_after(old.version)
+            shapes_to_convert[name] = shape.with_conversions_after(old_schema.version)
     if not shapes_to_convert:
         return unfinished_migrations
     # The migration applies to the events or timers that a version below ``stamp`` has written. Its "record"
     # only serves as a container, with one part for each class of event or each command.
-    new_migration = Migration(stamp=version, shape=Shape("record", parts=shapes_to_convert))
+    new_migration = Migration(stamp=new_version, shape=Shape("record", parts=shapes_to_convert))
     return (*unfinished_migrations, new_migration)

@@ -166,12 +166,16 @@ class Attempts:
         self.unanswered_tokens: set[str] = set()
         self._rows = rows
         self._member = member  # the ID of this leader
-        self._has_written = False  # an attempt was written since the last ``take_written``
-        self._own_rows: set[tuple[str, bytes]] = set()  # group and key of the attempts that this leader wrote
+        self._has_written_attempt = False  # an attempt was written since the last ``take_written``
+        #: The group and the key of each attempt that this leader has written.
+        self._own_attempt_rows: set[tuple[str, bytes]] = set()
 
     def is_recorded(self, suspect: CrashSuspect) -> bool:
         """Return whether a suspect has an attempt without an outcome."""
         return suspect.key in self._rows[suspect.group]
+
+    def _is_recorded_by_this_leader(self, suspect: CrashSuspect) -> bool:
+        return (suspect.group, suspect.key) in self._own_attempt_rows and self.is_recorded(suspect)
 
     def token(self, suspect: CrashSuspect) -> str:
         """Return a hash that names the stored attempt of a suspect when the leader asks a member about it."""
@@ -185,21 +189,21 @@ class Attempts:
         an attempt and returns ``AWAIT_ENTRY``. The leader asks again, and gets ``RUN`` once that log entry
         has taken effect.
         """
-        row = (suspect.group, suspect.key)
-        is_recorded_by_this_leader = row in self._own_rows and self.is_recorded(suspect)
-        if is_recorded_by_this_leader:
+        if self._is_recorded_by_this_leader(suspect):
             is_still_replicating = self.token(suspect) == self.replicating_token
             return Decision.AWAIT_ENTRY if is_still_replicating else Decision.RUN
 
-        last = self._load(suspect, now)
-        if last is None:
-            return self._attempt_or_give_up(suspect, now, count=0, failures=suspect.initial_failures)
-        if not last.is_given_up:
-            return self._decide_after_unfinished_attempt(suspect, last, now)
+        last_attempt = self._load_last_attempt(suspect, now)
+        if last_attempt is None:
+            return self._attempt_or_give_up(
+                suspect, now, attempt_count=0, crash_count=suspect.initial_failures
+            )
+        if not last_attempt.is_given_up:
+            return self._decide_after_unfinished_attempt(suspect, last_attempt, now)
         # The call was given up. All requests with an equal call share this row. But if the row blames only
         # one request, and this is another, the call gets a new attempt.
-        if last.blames_other_request(suspect):
-            return self._attempt_for_all_requests(suspect, last, now)
+        if last_attempt.blames_other_request(suspect):
+            return self._attempt_for_all_requests(suspect, last_attempt, now)
         return Decision.GIVE_UP
 
     def _decide_after_unfinished_attempt(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
@@ -219,15 +223,15 @@ class Attempts:
             self.members_to_ask[token] = last.member
             return Decision.AWAIT_MEMBER
 
-        failures = last.failures
+        crash_count = last.failures
         has_crashed_member = self.crash_reports[token]
         if has_crashed_member:
-            failures += 1
+            crash_count += 1
         # If the call is now given up, a member's own report justifies rejecting all equal calls. Silence may
         # have an unrelated cause, so it counts only against the request that the member was running.
         blamed_request = last.request if is_member_silent else _ALL_REQUESTS
         return self._attempt_or_give_up(
-            suspect, now, count=last.count, failures=failures, blamed_request=blamed_request
+            suspect, now, attempt_count=last.count, crash_count=crash_count, blamed_request=blamed_request
         )
 
     def _attempt_for_all_requests(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
@@ -239,46 +243,56 @@ class Attempts:
         too, the call is the likely cause, and the failure counts for every ``reset()``.
         """
         for_all_requests = replace(suspect, request=_ALL_REQUESTS)
-        failures = suspect.initial_failures
-        return self._attempt_or_give_up(for_all_requests, now, count=last.count, failures=failures)
+        crash_count = suspect.initial_failures
+        return self._attempt_or_give_up(
+            for_all_requests, now, attempt_count=last.count, crash_count=crash_count
+        )
 
     def _attempt_or_give_up(
         self,
         suspect: CrashSuspect,
         now: float,
         *,
-        count: int,
-        failures: int,
+        attempt_count: int,
+        crash_count: int,
         blamed_request: bytes = _ALL_REQUESTS,
     ) -> Decision:
         """Record one more attempt to run code that may crash the leader, or give up after too many.
 
         Args:
-            count: The number of attempts that the log has recorded so far.
-            failures: The number of attempts that have stopped a member so far.
+            attempt_count: The number of attempts that the log has recorded so far.
+            crash_count: The number of attempts that have stopped a member so far.
             blamed_request: Giving up rejects only this request, or by default all with an equal call.
         """
-        if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
+        if crash_count >= FAILURES_MAX or attempt_count >= ATTEMPTS_MAX:
             # Store the rejection, so that retries get it too.
             rejection = Attempt(
-                count,
-                failures,
+                count=attempt_count,
+                failures=crash_count,
                 member=_NO_MEMBER,
                 time=now,
                 is_upgrade=suspect.is_upgrade,
                 request=blamed_request,
             )
-            self._store(suspect, rejection)
+            self._store_attempt(suspect, rejection)
             return Decision.GIVE_UP
-        if self.replicating_token:
-            # Another attempt is being replicated, so wait. If this leader crashed and stayed down with
-            # several unfinished attempts in the log, the harmless ones would count as failures too.
+        is_replicating_other_attempt = bool(self.replicating_token)
+        if is_replicating_other_attempt:
+            # If this leader crashed and stayed down with several unfinished attempts in the log, the harmless
+            # ones would count as failures too.
             return Decision.AWAIT_TURN
 
-        attempt = Attempt(count + 1, failures, self._member, now, suspect.is_upgrade, suspect.request)
-        self._store(suspect, attempt)
-        self._own_rows.add((suspect.group, suspect.key))
-        self._has_written = True
+        attempt = Attempt(
+            count=attempt_count + 1,
+            failures=crash_count,
+            member=self._member,
+            time=now,
+            is_upgrade=suspect.is_upgrade,
+            request=suspect.request,
+        )
+        self._store_attempt(suspect, attempt)
+        self._own_attempt_rows.add((suspect.group, suspect.key))
+        self._has_written_attempt = True
         # The suspect must not run before this attempt is in the log, or a crash in it would go uncounted.
         self.replicating_token = self.token(suspect)
         return Decision.AWAIT_ENTRY
@@ -289,16 +303,16 @@ class Attempts:
         A suspect may run only once its attempt is replicated. So the leader calls this method for each log
         entry that it proposes, to learn whether the entry contains an attempt.
         """
-        has_written = self._has_written
-        self._has_written = False
+        has_written = self._has_written_attempt
+        self._has_written_attempt = False
         return has_written
 
     def forget(self, suspect: CrashSuspect) -> None:
         """Delete the row of a suspect, in the entry that has its outcome."""
-        self._own_rows.discard((suspect.group, suspect.key))
+        self._own_attempt_rows.discard((suspect.group, suspect.key))
         self._rows.write(suspect.group, suspect.key, value=None)
 
-    def _load(self, suspect: CrashSuspect, now: float) -> Attempt | None:
+    def _load_last_attempt(self, suspect: CrashSuspect, now: float) -> Attempt | None:
         """Return the last recorded attempt of a call that may have crashed a leader; None if there is none.
 
         Once the cluster has given up on such a call, it rejects the call for a limited time. After that, the
@@ -307,21 +321,25 @@ class Attempts:
         data = self._rows[suspect.group].get(suspect.key)
         if data is None:
             return None
-        last = _decode(data)
-        if last.is_given_up and _has_expired(last, now):
+        last_attempt = _decode(data)
+        if last_attempt.is_given_up and _has_expired(last_attempt, now):
             return None
-        return last
+        return last_attempt
 
-    def _store(self, suspect: CrashSuspect, attempt: Attempt) -> None:
+    def _store_attempt(self, suspect: CrashSuspect, attempt: Attempt) -> None:
         """Store the latest attempt to run ``suspect``, a call that may have crashed an earlier leader.
 
         Each such call has one row. This also deletes the expired rows of the same state machine.
         """
-        for key, data in list(self._rows[suspect.group].items()):
-            if key != suspect.key and _has_expired(_decode(data), attempt.time):
+        self._delete_other_expired_attempts(suspect, now=attempt.time)
+        self._rows.write(suspect.group, suspect.key, msgspec.msgpack.encode(attempt))
+
+    def _delete_other_expired_attempts(self, suspect: CrashSuspect, now: float) -> None:
+        """Delete the expired attempts in the state machine of ``suspect``, except its own."""
+        for key, row in list(self._rows[suspect.group].items()):
+            if key != suspect.key and _has_expired(_decode(row), now):
                 expired = CrashSuspect(suspect.group, key, is_upgrade=False)  # an upgrade never expires
                 self.forget(expired)
-        self._rows.write(suspect.group, suspect.key, msgspec.msgpack.encode(attempt))
 
 
 _decode: Final = msgspec.msgpack.Decoder(Attempt).decode

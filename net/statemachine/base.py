@@ -300,16 +300,16 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
     setattr(cls, name, Field(name, default, options.formerly))
 
 
-def _empty_container(cls: type, field: str, kind: Any) -> Any:
-    """Return the initial value of a field without a default, whose annotation is ``kind``.
+def _empty_container(cls: type, field: str, annotation: Any) -> Any:
+    """Return the initial value of a field that is declared without a default.
 
     Only a dict, list, set or ``Table`` can do without a default. Any other type raises ``TypeError``. For a
     ``Table``, the result is None, which stands for an empty one.
     """
     # The annotation may be a string that cannot be evaluated yet, so its text is matched.
-    match = _CONTAINER_ANNOTATION.match(str(kind))
+    match = _CONTAINER_ANNOTATION.match(str(annotation))
     if match is None:
-        raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
+        raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {annotation} = ...")
     container_name = match[1]
     return _CONTAINER_FACTORIES[container_name]()
 

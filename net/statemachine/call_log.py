@@ -31,20 +31,20 @@ class CallLog:
 
     def __init__(self) -> None:
         #: The arguments of each ``record_metrics``: state machine, method, calls, errors and seconds.
-        self._counts: list[tuple[str, str, int, int, float]] = []
-        self._failures: list[dict[str, Any]] = []  # the fields of each log line
+        self._call_metrics: list[tuple[str, str, int, int, float]] = []
+        self._failure_log_fields: list[dict[str, Any]] = []  # one dict for each log line
         #: Ordinary fields that have become large, as ``shop.orders``, with their sizes in bytes.
         self.large_fields: list[tuple[str, int]] = []
 
     def record_metrics(self, machine: str, method: str, calls: int, errors: int, seconds: float) -> None:
         """Record calls of a method that exists."""
-        self._counts.append((machine, method, calls, errors, seconds))
+        self._call_metrics.append((machine, method, calls, errors, seconds))
 
     def record_error(self, call: str, error: str) -> None:
         """Record an error of the method ``call``, which has the form ``counter.add``."""
-        if len(self._failures) < _LOGGED_MAX:
+        if len(self._failure_log_fields) < _LOGGED_MAX:
             machine, _, method = call.partition(".")
-            self._failures.append({"machine": machine, "method": method, "error": error})
+            self._failure_log_fields.append({"machine": machine, "method": method, "error": error})
 
     def log_and_return_failure(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
         """Return the failure of a call; None if it has succeeded.
@@ -61,7 +61,7 @@ class CallLog:
 
     def publish(self, probe: Probe) -> None:
         """Update the metrics and write the log lines."""
-        for machine, method, calls, errors, seconds in self._counts:
+        for machine, method, calls, errors, seconds in self._call_metrics:
             probe.count("tercet_machine_calls_total", calls, machine=machine, method=method)
             probe.count("tercet_machine_call_seconds_total", seconds, machine=machine, method=method)
             if errors:
@@ -69,5 +69,5 @@ class CallLog:
         for field, size in self.large_fields:
             text = "a large field is rewritten whole by each change: declare it as a tercet.Table"
             probe.log("warning", text, field=field, bytes=size)
-        for fields in self._failures:
+        for fields in self._failure_log_fields:
             probe.log("error", "a state machine method failed", **fields)

@@ -69,24 +69,29 @@ def _is_descriptor(value: Any) -> bool:
     return hasattr(type(value), "__get__")
 
 
-def _check_member(base: type, name: str, value: Any, members: Mapping[str, Any]) -> None:
+def _check_member(defining_class: type, name: str, value: Any, members: Mapping[str, Any]) -> None:
     """Raise ``TypeError`` if the attribute ``name`` of a class keeps state that would not be replicated.
 
     Args:
-        base: The state machine class, or the base class of it, that defines the attribute as ``value``.
+        defining_class: The state machine class, or a base of it, that defines the attribute as ``value``.
         members: All attributes of the state machine class, including the inherited ones.
     """
-    where = f"{base.__name__}.{name}"
+    where = f"{defining_class.__name__}.{name}"
     for function in _functions_of(value):
-        _reject_cache_and_mutable_defaults(function, where)
+        _reject_cache(function, where)
+        _reject_mutable_defaults(function, where)
         has_self = not isinstance(value, staticmethod | classmethod)
         if has_self:
             _check_assignments_to_self(function, where, members)
 
-    is_used_by_python = name == _ABC_CACHE_ATTRIBUTE or (name.startswith("__") and name.endswith("__"))
     # A name that ends up as a field is replicated, even if a base class has a plain value for it.
-    if not is_used_by_python and not isinstance(members[name], Field):
+    if not _is_used_by_python(name) and not isinstance(members[name], Field):
         _reject_mutable_class_variable(value, where)
+
+
+def _is_used_by_python(name: str) -> bool:
+    """Return whether a class attribute is a special one, such as ``__annotations__``."""
+    return name == _ABC_CACHE_ATTRIBUTE or (name.startswith("__") and name.endswith("__"))
 
 
 def _reject_constructor_and_slots(base: type) -> None:
@@ -137,13 +142,13 @@ def _is_immutable(value: Any) -> bool:
     return all(_is_immutable(getattr(value, name)) for name in names)
 
 
-def _is_frozen(kind: Any) -> bool:
+def _is_frozen(cls: Any) -> bool:
     """Return whether a class is a frozen Struct, dataclass or Pydantic model."""
     for attribute in ("__struct_config__", "__dataclass_params__"):
-        options = getattr(kind, attribute, None)
+        options = getattr(cls, attribute, None)
         if options:
             return bool(options.frozen)
-    pydantic_config = getattr(kind, "model_config", {})
+    pydantic_config = getattr(cls, "model_config", {})
     return bool(pydantic_config.get("frozen"))
 
 
@@ -166,8 +171,8 @@ def _has_cache(function: Any) -> bool:
     return hasattr(function, "cache_info")
 
 
-def _reject_cache_and_mutable_defaults(function: Any, where: str) -> None:
-    """Raise ``TypeError`` if a function keeps state between calls, in a cache or in a mutable default."""
+def _reject_cache(function: Any, where: str) -> None:
+    """Raise ``TypeError`` if a method, which the message calls ``where``, has a ``functools`` cache."""
     # The cache may be beneath other decorators, so remove those until one with a cache appears, or none is
     # left.
     cached_or_innermost = unwrap(function, stop=_has_cache)
@@ -176,6 +181,10 @@ def _reject_cache_and_mutable_defaults(function: Any, where: str) -> None:
             f"{where} has a cache, which would not be replicated and would outlive changes of the state: "
             "remove it, or cache a function outside the class that does not take self"
         )
+
+
+def _reject_mutable_defaults(function: Any, where: str) -> None:
+    """Raise ``TypeError`` if a method, which the message calls ``where``, has a default such as ``[]``."""
     # Only a Python function has defaults to check.
     if not isinstance(function, FunctionType):
         return
@@ -235,11 +244,19 @@ def _check_assignments_to_self(function: Any, where: str, members: Mapping[str, 
 
     This only reports mistakes early. An assignment that it misses, such as by ``setattr``, fails its command.
     """
+    for name in _assigned_attributes_of_self(function):
+        _check_assignment(name, where, members)
+
+
+def _assigned_attributes_of_self(function: Any) -> Iterator[str]:
+    """Yield ``name`` for each ``self.name = ...`` or ``self.name += ...`` in the bytecode of a method."""
     for first, second, *_ in _instructions_after_self(function):
-        if first.opname == "STORE_ATTR":  # as in self.name = 1
-            _check_assignment(first.argval, where, members)
-        elif (first.opname, second.opname) == ("COPY", "LOAD_ATTR"):  # as in self.name += 1
-            _check_assignment(second.argval, where, members)
+        is_plain_assignment = first.opname == "STORE_ATTR"
+        is_augmented_assignment = first.opname == "COPY" and second.opname == "LOAD_ATTR"
+        if is_plain_assignment:
+            yield first.argval
+        elif is_augmented_assignment:
+            yield second.argval
 
 
 def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None:
@@ -271,16 +288,16 @@ def event_classes(machine: type) -> dict[str, type]:
         NameError: An event refers to a class that is not defined yet.
     """
     classes: dict[str, type] = {}
-    for kind in _declared_or_emitted_classes(machine):
-        name = kind.__name__
-        if name in classes and classes[name] is not kind:
+    for event_class in _declared_or_emitted_classes(machine):
+        name = event_class.__name__
+        if name in classes and classes[name] is not event_class:
             raise TypeError(
                 f"{machine.__name__} has two events with the name {name}, from the modules "
-                f"{classes[name].__module__} and {kind.__module__}: events are stored by name, so rename one "
-                "of them"
+                f"{classes[name].__module__} and {event_class.__module__}: events are stored by name, so "
+                "rename one of them"
             )
-        _check_event_is_json(machine, kind)
-        classes[name] = kind
+        _check_event_is_json(machine, event_class)
+        classes[name] = event_class
     return classes
 
 
@@ -317,14 +334,19 @@ def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
         if isinstance(value, staticmethod | classmethod):
             continue
         for function in _functions_of(value):
-            # In the bytecode, ``self`` is followed by the access to ``emit``, and then by the instructions
-            # that compute its argument. Those start by loading the class.
-            for attribute_access, *argument_instructions in _instructions_after_self(function):
-                if attribute_access.argval != "emit":
-                    continue
-                kind = _first_loaded_object(unwrap(function), argument_instructions)
-                if is_record_class(kind):
-                    yield kind
+            yield from _classes_emitted_by(function)
+
+
+def _classes_emitted_by(function: Any) -> Iterator[type]:
+    """Yield the class ``Name`` for each ``self.emit(Name(...))`` in the bytecode of a method."""
+    # In the bytecode, ``self`` is followed by the access to ``emit``, and then by the instructions that
+    # compute its argument. Those start by loading the class.
+    for attribute_access, *argument_instructions in _instructions_after_self(function):
+        if attribute_access.argval != "emit":
+            continue
+        loaded_object = _first_loaded_object(unwrap(function), argument_instructions)
+        if is_record_class(loaded_object):
+            yield loaded_object
 
 
 def _first_loaded_object(function: FunctionType, instructions: Sequence[dis.Instruction]) -> Any:
@@ -337,7 +359,8 @@ def _first_loaded_object(function: FunctionType, instructions: Sequence[dis.Inst
     value = _loaded_global_or_nonlocal(function, first)
     # Follow a dotted name through its modules.
     for instruction in following:
-        if not isinstance(value, ModuleType) or instruction.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+        is_attribute_access = instruction.opname in ("LOAD_ATTR", "LOAD_METHOD")
+        if not isinstance(value, ModuleType) or not is_attribute_access:
             break
         value = getattr(value, instruction.argval, None)
     return value

@@ -21,20 +21,20 @@ TOLERANCE_SECONDS: Final = 3.0  # Fixed: a slower response only makes the time l
 _SLEW_RATE: Final = 0.99
 
 
-def agreed_offset(own: float, offsets: Collection[float], quorum: int) -> float:
+def agreed_offset(leader_offset: float, voter_offsets: Collection[float], quorum: int) -> float:
     """Choose the wall clock that the leader follows, so that one wrong clock cannot move the time.
 
     The result is the latest clock that a majority has reached, or the leader's own if that is close to it.
     Each clock is given as an offset: the wall clock minus the monotonic clock of the leader.
 
     Args:
-        own: The leader's clock.
-        offsets: The clocks of at least ``quorum`` voters.
+        leader_offset: The leader's clock.
+        voter_offsets: The clocks of at least ``quorum`` voters.
         quorum: The size of a majority.
     """
-    reached_by_majority = sorted(offsets)[-quorum]
-    if abs(own - reached_by_majority) <= TOLERANCE_SECONDS:
-        return own
+    reached_by_majority = sorted(voter_offsets)[-quorum]
+    if abs(leader_offset - reached_by_majority) <= TOLERANCE_SECONDS:
+        return leader_offset
     return reached_by_majority
 
 
@@ -58,14 +58,14 @@ class LeaderClock:
         # An entry can arrive late and then shows an old time, so keep the observation that is furthest ahead.
         self._slewed_offset = max(self._slewed_offset, observed_offset)
 
-    def next_entry_time(self, last: Time, monotonic: float) -> Time:
+    def next_entry_time(self, previous_time: Time, monotonic: float) -> Time:
         """Return the replicated time for the next entry.
 
         It normally follows the wall clock on which the members agree. If that is behind or unknown, it
         continues on this member's monotonic clock. It is never before the time of the previous entry.
 
         Args:
-            last: The time of the previous entry.
+            previous_time: The time of the previous entry.
             monotonic: The current value of this member's monotonic clock.
         """
         # Extrapolate from the replicated times that ``observe`` has recorded in ``_slewed_offset``. The rate
@@ -77,6 +77,6 @@ class LeaderClock:
             unix_time = self.offset + monotonic  # the agreed wall clock
             # ``Time.elapsed`` never decreases. When an operator sets the time back, it stays ahead of Unix
             # time from then on, and ``shift`` records by how much.
-            by_wall_clock = unix_time + last.shift
-        elapsed = max(last.elapsed, by_wall_clock, by_monotonic_clock)
-        return Time(elapsed, last.shift)
+            by_wall_clock = unix_time + previous_time.shift
+        elapsed = max(previous_time.elapsed, by_wall_clock, by_monotonic_clock)
+        return Time(elapsed, previous_time.shift)

@@ -95,13 +95,13 @@ def _equality_key(value: Any, model_keys: set[Hashable] | None = None) -> Hashab
     if parts is None:
         return repr(value)  # unlike the values themselves, the ``repr`` of 1, 1.0 and True differ
     part_keys = [_equality_key(part, model_keys) for part in parts]
-    kind: Any = type(value)
+    value_class: Any = type(value)
     key: Hashable
     if isinstance(value, set | frozenset):
-        key = (kind, frozenset(part_keys))  # equal sets may iterate in different orders
+        key = (value_class, frozenset(part_keys))  # equal sets may iterate in different orders
     else:
-        key = (kind, tuple(part_keys))
-    if model_keys is not None and is_model(kind):
+        key = (value_class, tuple(part_keys))
+    if model_keys is not None and is_model(value_class):
         model_keys.add(key)
     return key
 
@@ -122,23 +122,23 @@ class Codec:
         "primitive_type",
     )
 
-    def __init__(self, kind: Any, name: str) -> None:
-        """Build the decoders for the type ``kind``, and determine which checks its values need."""
+    def __init__(self, annotation: Any, name: str) -> None:
+        """Build the decoders for a type, and determine which checks its values need."""
         self.name = name
         #: Decodes a stored value without running validators.
-        self.decode: Callable[[bytes], Any] = create_decoder(msgspec.msgpack.Decoder, kind)
+        self.decode: Callable[[bytes], Any] = create_decoder(msgspec.msgpack.Decoder, annotation)
         #: Whether the type contains a Pydantic model.
-        self.has_models = has_models(kind)
+        self.has_models = has_models(annotation)
         #: Like ``decode``, but runs the validators of the models; None if the type has no model.
         self._decode_with_validators = (
-            create_decoder(msgspec.msgpack.Decoder, kind, validate=True) if self.has_models else None
+            create_decoder(msgspec.msgpack.Decoder, annotation, validate=True) if self.has_models else None
         )
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._may_have_extra_attributes = any(
-            _accepts_extra_attributes(part) for part in component_types(kind)
+            _accepts_extra_attributes(part) for part in component_types(annotation)
         )
         #: The type itself if it is a primitive that needs no check; otherwise None.
-        self.primitive_type = kind if kind in (int, str, bytes, bool, float) else None
+        self.primitive_type = annotation if annotation in (int, str, bytes, bool, float) else None
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value. Raises ``TypeError`` if it has no encoding.
@@ -160,17 +160,17 @@ class Codec:
             self._check_round_trip(value, data)
         return data
 
-    def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
+    def check(self, value: Any, data: bytes, stored_models: StoredModels | None = None) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``.
 
         The validators of the Pydantic models in the value must also accept it.
 
         Args:
-            stored: The models that the call has read from the state, which are exempt from validation.
+            stored_models: The models that the call has read from the state, which are exempt from validation.
         """
         self._check_round_trip(value, data)
         if self._decode_with_validators is not None:
-            check_models(value, data, self._decode_with_validators, self.name, stored)
+            check_models(value, data, self._decode_with_validators, self.name, stored_models)
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
@@ -196,25 +196,30 @@ def _accepts_extra_attributes(info: types.Type) -> bool:
 
 
 def check_models(
-    value: Any, data: bytes | str, validate: Callable[..., Any], what: str, stored: StoredModels | None
+    value: Any,
+    encoded: bytes | str,
+    decode_and_validate: Callable[..., Any],
+    what: str,
+    stored_models: StoredModels | None,
 ) -> None:
     """Raise ``TypeError`` unless the validators of the models in ``value`` accept it and leave it unchanged.
 
     Args:
-        data: The encoding of ``value``.
-        validate: ``validate(data, exempt)`` decodes ``data``, and validates the models that are not exempt.
+        encoded: The encoding of ``value``.
+        decode_and_validate: Decodes its first argument. It validates all models except those in its optional
+            second argument.
         what: Names the value in messages.
-        stored: The models that the call has read from the state. They are exempt, because their validators
-            may have become stricter since they were stored.
+        stored_models: The models that the call has read from the state. They are exempt, because their
+            validators may have become stricter since they were stored.
     """
-    exempt = None
-    if stored:
+    exempt_models = None
+    if stored_models:
         # Looking up an exempt model is slow, and most values are valid anyway.
-        if _is_valid_without_exemptions(value, data, validate):
+        if _is_valid_without_exemptions(value, encoded, decode_and_validate):
             return
-        exempt = stored
+        exempt_models = stored_models
     try:
-        validated = validate(data, exempt)
+        validated = decode_and_validate(encoded, exempt_models)
     except msgspec.ValidationError as problem:
         raise TypeError(f"{what} is invalid: {problem}") from None
     difference = _first_difference(value, validated, may_change_type=False, levels_left=NESTING_MAX)
@@ -227,14 +232,16 @@ def check_models(
         )
 
 
-def _is_valid_without_exemptions(value: Any, data: bytes | str, validate: Callable[..., Any]) -> bool:
-    """Return whether all validators accept ``value``, whose encoding is ``data``, and leave it unchanged.
+def _is_valid_without_exemptions(
+    value: Any, encoded: bytes | str, decode_and_validate: Callable[..., Any]
+) -> bool:
+    """Return whether all validators accept ``value``, whose encoding is ``encoded``, and leave it unchanged.
 
     This also validates the models in ``value`` that the call has read from the state. Those are normally
     exempt, because an earlier release with other validators may have stored them.
     """
     try:
-        validated = validate(data)
+        validated = decode_and_validate(encoded)
         return _first_difference(value, validated, may_change_type=False, levels_left=NESTING_MAX) is None
     except Exception:  # a validator may raise anything for a value of an earlier release
         return False
@@ -257,15 +264,16 @@ def check_round_trip(value: Any, decoded: Any, what: str, *, may_change_type: bo
 
 def _describe_difference(difference: _Difference) -> str:
     """Return the end of an error message: how a value would change when it is read back, and the remedy."""
-    kind = type(difference.original)
-    decoded_kind = type(difference.decoded)
+    original_class = type(difference.original)
+    decoded_class = type(difference.decoded)
     # A record that has kept its class may have lost an attribute, which has a more specific remedy.
-    if kind is decoded_kind:
-        lost = _lost_attribute(difference.original, difference.decoded)
-        if lost:
-            return f"would lose the attribute {lost}: declare it as a field of {kind.__name__}"
-    before = f"{_abbreviated(difference.original)} ({kind.__name__})"
-    after = f"{_abbreviated(difference.decoded)} ({decoded_kind.__name__})"
+    if original_class is decoded_class:
+        lost_attribute = _lost_attribute(difference.original, difference.decoded)
+        if lost_attribute:
+            remedy = f"declare it as a field of {original_class.__name__}"
+            return f"would lose the attribute {lost_attribute}: {remedy}"
+    before = f"{_abbreviated(difference.original)} ({original_class.__name__})"
+    after = f"{_abbreviated(difference.decoded)} ({decoded_class.__name__})"
     return (
         f"holds {before}, which would be read back as {after}: declare its exact type, "
         "or convert it to the declared type"
@@ -294,11 +302,11 @@ def _first_difference(
         may_change_type: A built-in value may be decoded as another type, such as a tuple as a list.
         levels_left: How deep the value may be nested. A deeper one raises ``RecursionError``.
     """
-    kind = type(value)
-    if kind is not type(decoded):
+    value_class = type(value)
+    if value_class is not type(decoded):
         is_allowed = _is_allowed_type_change(value, decoded, may_change_type)
         return None if is_allowed else _Difference(value, decoded)
-    if kind in EXACT_IN_JSON:  # a shortcut for None, bool, int and str
+    if value_class in EXACT_IN_JSON:  # a shortcut for None, bool, int and str
         return None if value == decoded else _Difference(value, decoded)
     parts = _parts_of(value)
     if parts is None:
@@ -310,7 +318,7 @@ def _first_difference(
     decoded_parts = _parts_of(decoded)
     if decoded_parts is None or len(parts) != len(decoded_parts):
         return _Difference(value, decoded)
-    is_builtin_collection = kind in _CONVERTIBLE_BUILTINS
+    is_builtin_collection = value_class in _CONVERTIBLE_BUILTINS
     if not is_builtin_collection and _lost_attribute(value, decoded):
         return _Difference(value, decoded)
     if isinstance(value, set | frozenset):
@@ -363,8 +371,9 @@ def _non_field_attributes(value: Any) -> list[str]:
     if not attributes:
         return []
     declared = field_names(value)
-    if declared is None or tuple(attributes) == declared:
-        # Either this is not a record, or it has exactly its fields, which is the usual case.
+    if declared is None:  # the value is not a record
+        return []
+    if tuple(attributes) == declared:  # a shortcut for the usual case
         return []
     undeclared = []
     for name in attributes:
@@ -466,7 +475,8 @@ def fill_defaults(value: Any) -> None:
         return
     if is_dataclass(value):
         own_attributes = getattr(value, "__dict__", None)  # None for a class with slots, which lacks nothing
-        if own_attributes is not None and len(own_attributes) < len(parts):
+        inherits_some_default = own_attributes is not None and len(own_attributes) < len(parts)
+        if inherits_some_default:
             names = field_names(value) or ()
             for name, field_value in zip(names, parts, strict=True):
                 object.__setattr__(value, name, field_value)  # also works on a frozen class

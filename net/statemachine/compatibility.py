@@ -8,7 +8,7 @@ while some are stored, so a class of event or a command can change freely once t
 
 Terms:
 
-- ``schema`` describes the class that is being deployed, and ``active`` the class that it would replace.
+- ``incoming`` is the schema of the class that is being deployed, and ``active`` the one it would replace.
 - ``Schema.commands`` and ``Schema.events`` have the shapes that a class itself declares. ``stored_commands``
   and ``stored_events`` also cover what earlier classes have left in timers and events.
 - ``contents`` summarizes the rows: which classes of event are retained, and which commands have timers.
@@ -61,22 +61,22 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
         active: The schema under which the state is stored.
         contents: The summary of the state, from ``contents_of``.
     """
-    schema = candidate.schema
-    if schema == active:
+    incoming = candidate.schema
+    if incoming == active:
         return ""  # the class declares the same version and types as the active one
     # Report the first problem. Each function returns "" if it finds none.
     reason = (
-        _rollback_problem(schema, active)
-        or _missing_conversion_problem(schema, active)
-        or _late_conversion_problem(schema, active)
-        or _ignored_rename_problem(schema, active)
+        _rollback_problem(incoming, active)
+        or _missing_conversion_problem(incoming, active)
+        or _late_conversion_problem(incoming, active)
+        or _ignored_rename_problem(incoming, active)
         or _field_problem(candidate, active, contents)
-        or _event_or_timer_problem(schema, active, contents)
+        or _event_or_timer_problem(incoming, active, contents)
     )
     if not reason:
         return ""
     return (
-        f"class {candidate.class_name} (version {schema.version}) cannot read version {active.version} of "
+        f"class {candidate.class_name} (version {incoming.version}) cannot read version {active.version} of "
         f"the state machine {machine}: {reason}"
     )
 
@@ -130,9 +130,9 @@ def _estimate_bytes_as_dict(table: Group) -> int:
     return table.size * sample_bytes_as_dict // sample_bytes_as_rows
 
 
-def _new_version_advice(schema: Schema, active: Schema) -> str:
+def _new_version_advice(incoming: Schema, active: Schema) -> str:
     """Return "declare version=N and ", to start an error's advice; "" if the class has a new version."""
-    if schema.version > active.version:
+    if incoming.version > active.version:
         return ""
     return f"declare version={active.version + 1} and "
 
@@ -140,9 +140,9 @@ def _new_version_advice(schema: Schema, active: Schema) -> str:
 # ---- fields
 
 
-def _rollback_problem(schema: Schema, active: Schema) -> str:
+def _rollback_problem(incoming: Schema, active: Schema) -> str:
     """Return the reason to reject a class that is older than the active one; "" if it is not."""
-    if schema.version >= active.version:
+    if incoming.version >= active.version:
         return ""
     return (
         f"a version cannot be rolled back. Deploy the class of version {active.version}, or deploy this "
@@ -150,13 +150,13 @@ def _rollback_problem(schema: Schema, active: Schema) -> str:
     )
 
 
-def _missing_conversion_problem(schema: Schema, active: Schema) -> str:
+def _missing_conversion_problem(incoming: Schema, active: Schema) -> str:
     """Return the reason to reject a class that lacks a conversion which stored values still need; else "".
 
     A class must keep each conversion until the leader has rewritten all older values in the background.
     """
     for name, stored in active.stored.items():
-        missing = _pending_conversions(stored) - set(schema.conversions)
+        missing = _pending_conversions(stored) - set(incoming.conversions)
         if missing:
             version, function = min(missing)
             values = name.lstrip("/")  # the name is that of a field, "/events" or "/timers"
@@ -167,13 +167,13 @@ def _missing_conversion_problem(schema: Schema, active: Schema) -> str:
     return ""
 
 
-def _late_conversion_problem(schema: Schema, active: Schema) -> str:
+def _late_conversion_problem(incoming: Schema, active: Schema) -> str:
     """Return the reason to reject a class that adds a conversion to an already deployed version; else "".
 
     A conversion applies only to the values of earlier versions, so such a conversion would never run.
     """
     deployed_before = {*active.conversions, *active.past_conversions}
-    added = set(schema.conversions) - deployed_before
+    added = set(incoming.conversions) - deployed_before
     for version, function in sorted(added):
         if version <= active.version:
             return (
@@ -183,12 +183,12 @@ def _late_conversion_problem(schema: Schema, active: Schema) -> str:
     return ""
 
 
-def _ignored_rename_problem(schema: Schema, active: Schema) -> str:
+def _ignored_rename_problem(incoming: Schema, active: Schema) -> str:
     """Return the reason to reject a class whose ``tercet.field(formerly=...)`` would be ignored; else "".
 
     A rename cannot happen if the new and the former name both have stored data already.
     """
-    for new_name, former_name in schema.formerly.items():
+    for new_name, former_name in incoming.formerly.items():
         is_already_renamed = active.formerly.get(new_name) == former_name
         if new_name == former_name or is_already_renamed:
             continue
@@ -222,24 +222,24 @@ def _pending_conversions(stored: Stored) -> set[tuple[int, str]]:
 
 def _field_problem(candidate: Candidate, active: Schema, contents: Contents) -> str:
     """Return why a class can neither read nor convert the stored fields; "" if it can."""
-    schema = candidate.schema
-    plan = Plan(schema, active)  # tells what becomes of each stored field
+    incoming = candidate.schema
+    plan = Plan(incoming, active)  # tells what becomes of each stored field
     # The activation moves a table into a dict before it runs ``upgrade``, so this check applies even to a
     # class that has one.
     reason = _oversized_dict_problem(plan, contents, candidate.writes_max)
     if reason:
         return reason
-    will_run_upgrade = candidate.has_upgrade and schema.version > active.version
+    will_run_upgrade = candidate.has_upgrade and incoming.version > active.version
     if will_run_upgrade:
         return ""  # the user's ``upgrade`` can convert anything
     if plan.unreadable:
         reasons = "; ".join(f"the field {reason}" for reason in plan.unreadable.values())
         return (
-            f"{reasons}. Deploy a class that has the stored types, or {_new_version_advice(schema, active)}"
+            f"{reasons}. Deploy a class that has the stored types, or {_new_version_advice(incoming, active)}"
             "convert them: with @tercet.convert for the values of a class, with "
             "tercet.field(formerly=...) for a renamed field, or else in upgrade"
         )
-    return _skipped_version_problem(schema, active)
+    return _skipped_version_problem(incoming, active)
 
 
 def _oversized_dict_problem(plan: Plan, contents: Contents, writes_max: int) -> str:
@@ -249,7 +249,7 @@ def _oversized_dict_problem(plan: Plan, contents: Contents, writes_max: int) -> 
     larger one. The typical case is a rollback to a class with a dict after the table has grown.
     """
     for name in plan.moved:  # the tables that become dicts, and the dicts that become tables
-        row = plan.before[name].row
+        row = plan.old_fields[name].row
         size_as_dict = contents.table_bytes.get(row, 0)  # only tables are listed
         if size_as_dict > writes_max:
             return (
@@ -259,14 +259,14 @@ def _oversized_dict_problem(plan: Plan, contents: Contents, writes_max: int) -> 
     return ""
 
 
-def _skipped_version_problem(schema: Schema, active: Schema) -> str:
+def _skipped_version_problem(incoming: Schema, active: Schema) -> str:
     """Return the reason to reject a class without ``upgrade`` that skips a version; else "".
 
     It may skip the versions to which it has a conversion. For any other, it might omit a migration that the
     ``upgrade`` of that version would have done.
     """
-    versions_with_conversions = {version for version, _ in schema.conversions}
-    for skipped in range(active.version + 1, schema.version):
+    versions_with_conversions = {version for version, _ in incoming.conversions}
+    for skipped in range(active.version + 1, incoming.version):
         if skipped not in versions_with_conversions:
             return f"it has no conversion to version {skipped} and no upgrade. Deploy version {skipped} first"
     return ""
@@ -275,55 +275,55 @@ def _skipped_version_problem(schema: Schema, active: Schema) -> str:
 # ---- events and timers
 
 
-def _event_or_timer_problem(schema: Schema, active: Schema, contents: Contents) -> str:
+def _event_or_timer_problem(incoming: Schema, active: Schema, contents: Contents) -> str:
     """Return why a class cannot read the retained events or the pending timers; "" if it can."""
     # Only the exceptions matter here. The activation computes the merged shapes again, and stores them.
     try:
-        merged_events(schema, active, contents)
-        merged_commands(schema, active, contents)
+        merged_events(incoming, active, contents)
+        merged_commands(incoming, active, contents)
     except Mismatch as reason:
         return str(reason)
     return ""
 
 
-def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
-    """Return the shape of each class of event that may be stored once ``schema`` replaces ``active``.
+def merged_events(incoming: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
+    """Return the shape of each class of event that may be stored once ``incoming`` replaces ``active``.
 
     These are the events that the new class declares, plus the retained events of earlier classes. The result
     becomes ``Schema.stored_events``. Raises ``Mismatch`` if retained events would be unreadable.
     """
-    shapes = dict(schema.events)
+    shapes = dict(incoming.events)
     for name, stored in active.stored_events.items():
         has_retained_events = name in contents.events
         if not has_retained_events:
             continue
-        if name in schema.events:
-            shapes[name] = _merge_event(name, schema, active)
+        if name in incoming.events:
+            shapes[name] = _merge_event(name, incoming, active)
         else:
-            _check_omitted_event(name, schema, active)
+            _check_omitted_event(name, incoming, active)
             shapes[name] = stored  # a later class may declare this event again, and must match it
     return shapes
 
 
-def _merge_event(name: str, schema: Schema, active: Schema) -> Shape:
+def _merge_event(name: str, incoming: Schema, active: Schema) -> Shape:
     """Check that the new class can read the retained events of the class ``name``. Raises ``Mismatch``.
 
     Return the shape that the new class declares, plus the stored attributes that it lacks.
     """
-    merger = Merger(is_same_version=schema.version == active.version)
+    merger = Merger(is_same_version=incoming.version == active.version)
     # ``merge`` accepts a changed type if there is a conversion for it. Only a conversion to a version above
     # the active one may count, because the others were written for earlier changes.
-    declared = schema.events[name].with_conversions_after(active.version)
+    declared = incoming.events[name].with_conversions_after(active.version)
     try:
         return merger.merge(name, active.stored_events[name], declared)
     except Mismatch as reason:
         raise Mismatch(
             f"the event {reason}. Deploy a class that has the stored types, or "
-            f"{_new_version_advice(schema, active)}convert them with @tercet.convert"
+            f"{_new_version_advice(incoming, active)}convert them with @tercet.convert"
         ) from None
 
 
-def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
+def _check_omitted_event(name: str, incoming: Schema, active: Schema) -> None:
     """Raise ``Mismatch`` unless the new class may omit the event ``name``, although some are retained.
 
     Omitting an event is normally allowed, so that the release which has added it can be rolled back. It is
@@ -331,15 +331,15 @@ def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
     events might need a conversion, which requires their class.
     """
     remedy = f"List {name} in the attribute events of the class while they are retained"
-    added = [other for other in schema.events if other not in active.stored_events]
+    new_events = [other for other in incoming.events if other not in active.stored_events]
     # If the active class already lacks the event, the events that are added now are not new names for it.
-    looks_like_rename = bool(added) and name in active.events
+    looks_like_rename = bool(new_events) and name in active.events
     if looks_like_rename:
         raise Mismatch(
-            f"events of the class {name} are retained, but the class has the new event {added[0]} instead. "
-            f"{remedy}, and subscribe to both. A subscriber of only {added[0]} would skip them"
+            f"events of the class {name} are retained, but the class has the new event {new_events[0]} "
+            f"instead. {remedy}, and subscribe to both. A subscriber of only {new_events[0]} would skip them"
         )
-    if _is_event_being_converted(name, active) or _has_new_conversion(schema, active):
+    if _is_event_being_converted(name, active) or _has_new_conversion(incoming, active):
         raise Mismatch(
             f"events of the class {name} are retained, and cannot be converted without that class. {remedy}"
         )
@@ -353,40 +353,40 @@ def _is_event_being_converted(name: str, active: Schema) -> bool:
     return any(name in migration.shape.parts for migration in active.stored[EVENTS].migrations)
 
 
-def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
-    """Return the shape of the arguments that timers may hold once ``schema`` replaces ``active``, by command.
+def merged_commands(incoming: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
+    """Return by command the shape of the arguments that timers may hold once ``incoming`` is active.
 
     These are the parameters that the new class declares, plus what the pending timers of earlier classes
     hold. The result becomes ``Schema.stored_commands``. Raises ``Mismatch`` if a timer would be unreadable.
     """
-    shapes = dict(schema.commands)
+    shapes = dict(incoming.commands)
     for command, stored in active.stored_commands.items():
         has_pending_timers = command in contents.timers_by_position or command in contents.timers_by_name
         if not has_pending_timers:
             continue
-        if command in schema.commands:
-            shapes[command] = _merge_command(command, schema, active, contents)
+        if command in incoming.commands:
+            shapes[command] = _merge_command(command, incoming, active, contents)
         else:
-            _check_omitted_command(command, schema, active)
+            _check_omitted_command(command, incoming, active)
             # The timers fail but stay stored. A later class may have the command again, and must match them.
             shapes[command] = stored
     return shapes
 
 
-def _merge_command(command: str, schema: Schema, active: Schema, contents: Contents) -> Shape:
+def _merge_command(command: str, incoming: Schema, active: Schema, contents: Contents) -> Shape:
     """Check that the new class can run the pending timers of ``command``. Raises ``Mismatch``.
 
     Return the shape of the arguments that the timers of this command may hold from now on.
     """
-    merger = Merger(is_same_version=schema.version == active.version)
+    merger = Merger(is_same_version=incoming.version == active.version)
     # A type that has a conversion may change in any way. So ignore the conversions up to the active version:
     # they were written for earlier changes, and must not excuse a new one.
-    declared = schema.commands[command].with_conversions_after(active.version)
+    declared = incoming.commands[command].with_conversions_after(active.version)
     try:
         return _merge_parameters(
             merger,
-            old=active.stored_commands[command],
-            new=declared,
+            stored=active.stored_commands[command],
+            declared=declared,
             is_called_by_position=command in contents.timers_by_position,
             is_called_by_name=command in contents.timers_by_name,
         )
@@ -394,18 +394,18 @@ def _merge_command(command: str, schema: Schema, active: Schema, contents: Conte
         raise Mismatch(
             f"{command} has pending timers, and its parameter {reason}. Keep the command as it is until "
             "those timers have fired or are cancelled, and add another command for new timers. To change "
-            f"the class of an argument, {_new_version_advice(schema, active)}use @tercet.convert"
+            f"the class of an argument, {_new_version_advice(incoming, active)}use @tercet.convert"
         ) from None
 
 
-def _check_omitted_command(command: str, schema: Schema, active: Schema) -> None:
+def _check_omitted_command(command: str, incoming: Schema, active: Schema) -> None:
     """Raise ``Mismatch`` unless a class may lack a command that has pending timers.
 
     That is allowed unless the class brings a new conversion that might apply to the arguments of those
     timers. Without the command, the types of its parameters are unknown, so the arguments could not be
     converted.
     """
-    if not _has_new_conversion(schema, active):
+    if not _has_new_conversion(incoming, active):
         return
     parameters = active.stored_commands[command].parts.values()
     if any(_has_convertible_class(parameter) for parameter in parameters):
@@ -420,17 +420,17 @@ def _has_convertible_class(shape: Shape) -> bool:
     return any(part.is_record or part.kind == "enum" for part in shape.nested())
 
 
-def _has_new_conversion(schema: Schema, active: Schema) -> bool:
-    return any(version > active.version for version, _ in schema.conversions)
+def _has_new_conversion(incoming: Schema, active: Schema) -> bool:
+    return any(version > active.version for version, _ in incoming.conversions)
 
 
 def _merge_parameters(
-    merger: Merger, old: Shape, new: Shape, *, is_called_by_position: bool, is_called_by_name: bool
+    merger: Merger, stored: Shape, declared: Shape, *, is_called_by_position: bool, is_called_by_name: bool
 ) -> Shape:
-    """Check that timers which were set for the ``old`` parameters of a command can call the ``new`` ones.
+    """Check that timers which were set for a command's ``stored`` parameters fit the ``declared`` ones.
 
-    Return ``new``, followed by the optional parameters that only ``old`` has. Those are marked as hidden,
-    which means that timers may still pass them although the class has removed them.
+    Return ``declared``, followed by the optional parameters that only ``stored`` has. Those are marked as
+    hidden, which means that timers may still pass them although the class has removed them.
 
     Args:
         is_called_by_position, is_called_by_name: Whether any pending timer passes its arguments in that way.
@@ -438,27 +438,27 @@ def _merge_parameters(
     Raises:
         Mismatch: A timer could not call the command.
     """
-    merged = _parameters_by_name(new)
-    new_names = list(merged)
-    always_given = set()  # the new parameters for which every timer has an argument
-    for position, (old_name, old_parameter) in enumerate(_parameters_by_name(old).items()):
+    merged_by_name = _parameters_by_name(declared)
+    declared_names = list(merged_by_name)
+    passed_by_every_timer = set()  # names of declared parameters
+    for position, (old_name, old_parameter) in enumerate(_parameters_by_name(stored).items()):
         if is_called_by_position:
             # Another name at this position is a harmless rename, unless a timer passes the old name, or an
             # earlier class has already removed the old parameter.
             can_rename = not is_called_by_name and not old_parameter.is_hidden
-            new_name = _name_at_position(new_names, old_name, position, can_rename)
+            new_name = _name_at_position(declared_names, old_name, position, can_rename=can_rename)
         else:
             new_name = old_name
 
-        if new_name in new_names:
-            merged[new_name] = merger.merge(new_name, old_parameter, merged[new_name])
+        if new_name in declared_names:
+            merged_by_name[new_name] = merger.merge(new_name, old_parameter, merged_by_name[new_name])
             if not old_parameter.is_optional:
-                always_given.add(new_name)
+                passed_by_every_timer.add(new_name)
         else:
-            merged[old_name] = _hide_removed_parameter(old_name, old_parameter)
+            merged_by_name[old_name] = _hide_removed_parameter(old_name, old_parameter)
 
-    _check_required_parameters(merged, always_given)
-    return replace(new, parts=_with_positional_keys(merged))
+    _check_required_parameters(merged_by_name, passed_by_every_timer)
+    return replace(declared, parts=_with_positional_keys(merged_by_name))
 
 
 def _hide_removed_parameter(name: str, parameter: Shape) -> Shape:
@@ -472,14 +472,14 @@ def _hide_removed_parameter(name: str, parameter: Shape) -> Shape:
     return replace(parameter, is_hidden=True)
 
 
-def _check_required_parameters(parameters: dict[str, Shape], always_given: set[str]) -> None:
+def _check_required_parameters(parameters: dict[str, Shape], passed_by_every_timer: set[str]) -> None:
     """Raise ``Mismatch`` if a required parameter is not among those that every pending timer passes."""
     for name, parameter in parameters.items():
-        if not parameter.is_optional and name not in always_given:
+        if not parameter.is_optional and name not in passed_by_every_timer:
             raise Mismatch(f"{name} is required, but stored values may lack it")
 
 
-def _name_at_position(new_names: list[str], old_name: str, position: int, can_rename: bool) -> str:
+def _name_at_position(new_names: list[str], old_name: str, position: int, *, can_rename: bool) -> str:
     """Return the new name of the parameter ``old_name``, to which timers pass an argument at ``position``.
 
     If the new class has kept the name, or has no parameter at that position, the result is ``old_name``.

@@ -57,15 +57,15 @@ def stamp_prefix(stamp: int) -> bytes:
     return _STAMP_MARKER + stamp.to_bytes(_STAMP_BYTES)
 
 
-def split_stamp(data: bytes) -> tuple[int, bytes]:
+def split_stamp(row: bytes) -> tuple[int, bytes]:
     """Split a stored value into its stamp and its msgpack.
 
     The stamp counts the migrations that the value has had. A stamp of 0 is not stored.
     """
-    if not data.startswith(_STAMP_MARKER):
-        return 0, data
-    stamp = int.from_bytes(data[len(_STAMP_MARKER) : _PREFIX_BYTES])
-    return stamp, data[_PREFIX_BYTES:]
+    if not row.startswith(_STAMP_MARKER):
+        return 0, row
+    stamp = int.from_bytes(row[len(_STAMP_MARKER) : _PREFIX_BYTES])
+    return stamp, row[_PREFIX_BYTES:]
 
 
 class Converter:
@@ -98,7 +98,8 @@ class Converter:
         ``data`` may be changed in place. Raises ``TypeError`` if a conversion fails.
         """
         for migration, versions in self._migrations_with_versions:
-            if stamp >= migration.stamp:
+            has_had_migration = stamp >= migration.stamp
+            if has_had_migration:
                 continue
             for version in versions:
                 data = self._convert(migration.shape, data, version, enclosing=_TOP_LEVEL)
@@ -180,20 +181,21 @@ def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: in
     has_named_attributes = shape.is_record and not shape.is_array and isinstance(new, dict)
     if not has_named_attributes:
         return ""
-    omitted = [name for name in shape.parts if name not in new]
-    if not omitted:
+    omitted_names = [name for name in shape.parts if name not in new]
+    if not omitted_names:
         return ""
     is_last_conversion = version == max(shape.conversions)
-    for name in omitted:
-        if name in old and not _is_default(old[name], attribute=shape.parts[name]):
+    for name in omitted_names:
+        had_own_value = name in old and not _is_default(old[name], attribute=shape.parts[name])
+        if had_own_value:
             advice = "" if is_last_conversion else ". Return it even if a later conversion replaces it"
             return f"does not return the attribute {name}, whose value would be lost{advice}"
 
     # A new name that the class does not declare is probably a misspelling of an omitted one. This holds only
     # for the last conversion: an earlier one returns the names of its own version, which may differ.
-    misspelled = [name for name in _unknown_attributes(shape, new) if name not in old]
-    if is_last_conversion and misspelled:
-        return f"returns the unknown attribute {misspelled[0]}, but not {omitted[0]}"
+    invented_names = [name for name in _unknown_attributes(shape, new) if name not in old]
+    if is_last_conversion and invented_names:
+        return f"returns the unknown attribute {invented_names[0]}, but not {omitted_names[0]}"
     return ""
 
 
@@ -275,24 +277,28 @@ def _normalize_array_record(shape: Shape, record: list[Any]) -> None:
         record.append(as_plain(part.default))
 
 
-def needs_conversion(migrations: Sequence[Migration], name: str, version: int) -> bool:
+def needs_conversion(migrations: Sequence[Migration], name: str, writer_version: int) -> bool:
     """Return whether a stored event or timer still needs one of ``migrations``.
 
     Args:
         migrations: Those of all events or of all timers.
         name: The name of the event's class, or of the timer's command.
-        version: The version of the state machine that wrote the event or the timer.
+        writer_version: The version of the state machine that wrote the event or the timer.
     """
     for migration in migrations:
         deployed_version = migration.stamp
         converted_names = migration.shape.parts  # of event classes or commands
-        if version < deployed_version and name in converted_names:
+        if writer_version < deployed_version and name in converted_names:
             return True
     return False
 
 
 def convert_json(
-    migrations: Sequence[Migration], functions: ConversionsByName, name: str, version: int, text: str
+    migrations: Sequence[Migration],
+    functions: ConversionsByName,
+    name: str,
+    writer_version: int,
+    stored_json: str,
 ) -> str:
     """Return the JSON of an event, or of the arguments of a timer, in the form of the active class.
 
@@ -300,7 +306,7 @@ def convert_json(
         migrations: Those of all events or of all timers. The stamp of each is the deployed version, and its
             ``shape.parts`` has an entry for each name that it converts.
         name: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote ``text``. Only later migrations are applied.
+        writer_version: The version of the class that wrote the JSON. Only later migrations are applied.
 
     Raises:
         TypeError: A conversion has failed.
@@ -311,8 +317,8 @@ def convert_json(
         if name in migration.shape.parts
     ]
     converter = Converter(migrations_of_name, functions, is_json=True)
-    old = msgspec.json.decode(text or "[]")  # an empty text means that there are no arguments
-    new = converter.apply(stamp=version, data=old)
+    old = msgspec.json.decode(stored_json or "[]")  # an empty text means that there are no arguments
+    new = converter.apply(stamp=writer_version, data=old)
     return to_json(new).decode()
 
 
@@ -352,31 +358,31 @@ class StampedCodec(Codec):
         self._converter = Converter(stored.migrations, functions)
         self._stored_forms = stored_forms
 
-    def is_current(self, data: bytes) -> bool:
+    def is_current(self, row: bytes) -> bool:
         """Return whether a stored value needs no migration."""
-        return data.startswith(self._stamp_prefix)
+        return row.startswith(self._stamp_prefix)
 
-    def _to_current_plain_data(self, data: bytes) -> Any:
+    def _to_current_plain_data(self, row: bytes) -> Any:
         """Return a stored value as plain data in its current form, with its hidden attributes."""
-        stamp, body = split_stamp(data)
+        stamp, body = split_stamp(row)
         return self._converter.apply(stamp, as_plain(body))
 
-    def _decode(self, data: bytes) -> Any:
+    def _decode(self, row: bytes) -> Any:
         """Return a stored value as the declared type. Convert it first if an earlier class wrote it."""
         if self._has_hidden_attributes:  # stored values have attributes that the active class lacks
-            return self._decode_with_hidden_attributes(data)
+            return self._decode_with_hidden_attributes(row)
         # A stored value starts with a stamp, which tells which conversions it has had.
-        needs_no_conversion = data.startswith(self._stamp_prefix)
+        needs_no_conversion = row.startswith(self._stamp_prefix)
         if needs_no_conversion:
-            return self._base.decode(data[len(self._stamp_prefix) :])
-        return self._to_declared_type(self._to_current_plain_data(data))
+            return self._base.decode(row[len(self._stamp_prefix) :])
+        return self._to_declared_type(self._to_current_plain_data(row))
 
-    def _decode_with_hidden_attributes(self, data: bytes) -> Any:
+    def _decode_with_hidden_attributes(self, row: bytes) -> Any:
         """Return a stored value as the declared type, and remember its hidden attributes for ``encode``.
 
         A hidden attribute must survive when the call writes the value back.
         """
-        with_hidden = self._to_current_plain_data(data)
+        with_hidden = self._to_current_plain_data(row)
         # The class may forbid unknown attributes, so it gets a copy without the hidden ones.
         without_hidden = _copy_plain_data(with_hidden)
         _remove_hidden_attributes(self._shape, without_hidden, enclosing=_TOP_LEVEL)
@@ -396,14 +402,14 @@ class StampedCodec(Codec):
             previous: The stored row that the value replaces; None if there is none. A record that the call
                 has created takes its hidden attributes from the record at the same place in this row.
         """
-        data = self._base.encode(value)
+        encoded = self._base.encode(value)
         if not self._has_hidden_attributes:
-            return self._stamp_prefix + data
+            return self._stamp_prefix + encoded
         # The class knows nothing of the hidden attributes, so add them to the plain form of its encoding.
-        plain = as_plain(data)
-        replaced = None if previous is None else self._read_replaced_row(previous)
-        self._restore_hidden_attributes(self._shape, plain, value, replaced, enclosing=_TOP_LEVEL)
-        return self._stamp_prefix + encode(plain)
+        new_plain = as_plain(encoded)
+        old_plain = None if previous is None else self._read_replaced_row(previous)
+        self._restore_hidden_attributes(self._shape, new_plain, value, old_plain, enclosing=_TOP_LEVEL)
+        return self._stamp_prefix + encode(new_plain)
 
     def _read_replaced_row(self, row: bytes) -> Any:
         """Return a row that is being overwritten as plain data; None if its conversion fails.
@@ -415,7 +421,7 @@ class StampedCodec(Codec):
         except TypeError:
             return None
 
-    def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
+    def check(self, value: Any, data: bytes, stored_models: StoredModels | None = None) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
         # The base codec does the check, but it knows only the declared type, and ``data`` has two additions.
         # The stamp is a prefix, which can be cut off. Hidden attributes are inside the records. To remove
@@ -424,31 +430,31 @@ class StampedCodec(Codec):
             base_encoding = self._base.encode(value)
         else:
             base_encoding = data[len(self._stamp_prefix) :]
-        self._base.check(value, base_encoding, stored)
+        self._base.check(value, base_encoding, stored_models)
         return data
 
     def _remember_stored_forms(
-        self, shape: Shape, data: Any, value: Any, enclosing: EnclosingRecords
+        self, shape: Shape, plain: Any, typed: Any, enclosing: EnclosingRecords
     ) -> None:
-        """Remember the data from which each record (such as a dataclass) in ``value`` was decoded.
+        """Remember the data from which each record (such as a dataclass) in ``typed`` was decoded.
 
         The data may have attributes that the active class lacks, as after a rollback. Decoding drops them, so
         ``encode`` takes them from ``_stored_forms`` when the record is written again.
 
         Args:
             shape: The structure of the value's type.
-            data, value: The same stored value twice: as plain dicts and lists, and as its declared type.
+            plain, typed: The same stored value twice: as plain dicts and lists, and as its declared type.
             enclosing: The shapes of the records around the value, to which a recursive type may refer.
         """
-        shape, enclosing = resolve_shape(shape, data, enclosing)
+        shape, enclosing = resolve_shape(shape, plain, enclosing)
         if shape.is_record:
             enclosing = (*enclosing, shape)
-            self._stored_forms[id(value)] = _StoredForm(record=value, plain=data)
-        for child in _typed_children(shape, data, value):
-            self._remember_stored_forms(child.shape, data[child.key], child.value, enclosing)
+            self._stored_forms[id(typed)] = _StoredForm(record=typed, plain=plain)
+        for child in _typed_children(shape, plain, typed):
+            self._remember_stored_forms(child.shape, plain[child.key], child.value, enclosing)
 
     def _restore_hidden_attributes(
-        self, shape: Shape, data: Any, value: Any, replaced: Any, enclosing: EnclosingRecords
+        self, shape: Shape, new_plain: Any, new_typed: Any, old_plain: Any, enclosing: EnclosingRecords
     ) -> None:
         """Add the hidden attributes to each record in a value that is about to be stored.
 
@@ -456,29 +462,30 @@ class StampedCodec(Codec):
         the stored record that it replaces. This walks the new value in two forms, together with the old one.
 
         Args:
-            data: The new value as plain data. It receives the hidden attributes in place.
-            value: The new value as its declared type. Its objects tell which records the call has read.
-            replaced: The old value that it overwrites, as plain data; None if there is none.
+            new_plain: The new value as plain data. It receives the hidden attributes in place.
+            new_typed: The new value as its declared type. Its objects tell which records the call has read.
+            old_plain: The old value that it overwrites, as plain data; None if there is none.
             enclosing: The shapes of the records around the value, to which a recursive type refers.
         """
-        shape, enclosing = resolve_shape(shape, data, enclosing)
-        # This is the plain data from which the call has read the record, or else ``replaced``, or None.
-        inherited_from = self._earlier_form(shape, data, value, replaced)
+        shape, enclosing = resolve_shape(shape, new_plain, enclosing)
+        inherited_from = self._source_of_hidden_attributes(shape, new_plain, new_typed, old_plain)
         if shape.is_record:
             enclosing = (*enclosing, shape)
-            if isinstance(data, dict):  # a record that is stored as an array has no hidden attributes
-                _copy_hidden_attributes(shape, source=inherited_from, target=data)
+            if isinstance(new_plain, dict):  # a record that is stored as an array has no hidden attributes
+                _copy_hidden_attributes(shape, source=inherited_from, target=new_plain)
 
         # Continue with each element or attribute, paired with the one that it overwrites.
-        typed_children = _typed_children(shape, data, value)
-        replaced_children = self._replaced_children_by_key(inherited_from, data, typed_children)
+        typed_children = _typed_children(shape, new_plain, new_typed)
+        replaced_children = self._replaced_children_by_key(inherited_from, new_plain, typed_children)
         for child in typed_children:
             replaced_child = replaced_children.get(child.key)
             self._restore_hidden_attributes(
-                child.shape, data[child.key], child.value, replaced_child, enclosing
+                child.shape, new_plain[child.key], child.value, replaced_child, enclosing
             )
 
-    def _earlier_form(self, shape: Shape, data: Any, value: Any, replaced: Any) -> Any:
+    def _source_of_hidden_attributes(
+        self, shape: Shape, new_plain: Any, new_typed: Any, old_plain: Any
+    ) -> Any:
         """Return the stored data from which a value inherits hidden attributes; None if there is none.
 
         A write must keep the hidden attributes. A record that the call has read keeps its own hidden
@@ -486,38 +493,38 @@ class StampedCodec(Codec):
         overwrites.
 
         Args:
-            data: The value to write, as plain dicts and lists.
-            value: The same value as its declared type.
-            replaced: The stored plain data that it overwrites; None if there is none.
+            new_plain: The value to write, as plain dicts and lists.
+            new_typed: The same value as its declared type.
+            old_plain: The stored plain data that it overwrites; None if there is none.
         """
-        was_read_by_call = shape.is_record and id(value) in self._stored_forms
+        was_read_by_call = shape.is_record and id(new_typed) in self._stored_forms
         if was_read_by_call:
-            return self._stored_forms[id(value)].plain
-        if type(replaced) is type(data):  # a dict cannot inherit from a list, for example
-            return replaced
+            return self._stored_forms[id(new_typed)].plain
+        if type(old_plain) is type(new_plain):  # a dict cannot inherit from a list, for example
+            return old_plain
         return None
 
     def _replaced_children_by_key(
-        self, old: Any, new: Any, new_children: list[_TypedChild]
+        self, old_plain: Any, new_plain: Any, new_children: list[_TypedChild]
     ) -> dict[Any, Any]:
         """Match the elements or attributes of a new value with those of the stored value that it overwrites.
 
-        Return the children of ``old``, each under the key or index of the child of ``new`` that replaces it.
-        That child then inherits the stored attributes that the class lacks. The result is empty if the
+        Return the children of ``old_plain``, each under the key or index of the new child that replaces it.
+        The new child then inherits the stored attributes that the class lacks. The result is empty if the
         children cannot be matched.
 
         Args:
-            old, new: The stored value and its replacement, both as plain dicts, lists and scalars.
-            new_children: The elements or attributes of ``new``.
+            old_plain, new_plain: The stored value and its replacement, both as plain data.
+            new_children: The elements or attributes of ``new_plain``.
         """
-        if isinstance(old, dict):
-            return old  # a child replaces the one with the same key
-        if not isinstance(old, list):
+        if isinstance(old_plain, dict):
+            return old_plain  # a child replaces the one with the same key
+        if not isinstance(old_plain, list):
             return {}
         # In a list, an index identifies an element only if none was added, removed or moved.
-        if len(old) != len(new) or self._has_moved_record(new_children, old):
+        if len(old_plain) != len(new_plain) or self._has_moved_record(new_children, old_plain):
             return {}
-        return dict(enumerate(old))
+        return dict(enumerate(old_plain))
 
     def _has_moved_record(self, new_elements: list[_TypedChild], stored_list: list[Any]) -> bool:
         """Return whether a call has moved a record to another index of a list.
@@ -562,25 +569,27 @@ class _TypedChild(NamedTuple):
     value: Any  # the part as its declared type
 
 
-def _typed_children(shape: Shape, data: Any, value: Any) -> list[_TypedChild]:
-    """Pair each element or attribute of plain ``data`` with the same one in ``value``. Omit hidden ones.
+def _typed_children(shape: Shape, plain: Any, typed: Any) -> list[_TypedChild]:
+    """Pair each element or attribute of ``plain`` with the same one in ``typed``. Omit hidden ones.
 
     Args:
-        data, value: The same value twice: as plain data, and decoded as its declared type.
+        plain, typed: The same value twice: as plain data, and decoded as its declared type.
     """
-    visible = [(key, part) for key, part in children_to_visit(shape, data) if not part.is_hidden]
+    visible = [(key, part) for key, part in children_to_visit(shape, plain) if not part.is_hidden]
     if not visible:
         return []
-    if isinstance(value, set | frozenset):
+    if isinstance(typed, set | frozenset):
         return []  # the elements of a set have no position by which the two forms could be paired
-    if shape.is_record and isinstance(value, dict):  # a TypedDict
-        return [_TypedChild(key, part, value.get(key)) for key, part in visible]
-    if shape.is_record and not isinstance(value, list | tuple):  # an object, such as a dataclass
-        return _attributes_of_object(shape, visible, value)
-    if isinstance(value, dict):
-        values = _values_by_plain_key(data, value)
+    is_typed_dict = shape.is_record and isinstance(typed, dict)
+    if is_typed_dict:
+        return [_TypedChild(key, part, typed.get(key)) for key, part in visible]
+    is_object = shape.is_record and not isinstance(typed, list | tuple)  # a NamedTuple is read by index
+    if is_object:
+        return _attributes_of_object(shape, visible, typed)
+    if isinstance(typed, dict):
+        values = _values_by_plain_key(plain, typed)
         return [_TypedChild(key, part, values[key]) for key, part in visible]
-    return [_TypedChild(index, part, value[index]) for index, part in visible]  # a list or a tuple
+    return [_TypedChild(index, part, typed[index]) for index, part in visible]  # a list or a tuple
 
 
 def _values_by_plain_key(plain: dict[Any, Any], typed: dict[Any, Any]) -> dict[Any, Any]:
@@ -591,19 +600,21 @@ def _values_by_plain_key(plain: dict[Any, Any], typed: dict[Any, Any]) -> dict[A
     return dict(zip(plain, typed.values(), strict=False))
 
 
-def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: Any) -> list[_TypedChild]:
+def _attributes_of_object(
+    shape: Shape, keys_and_shapes: list[tuple[Any, Shape]], record: Any
+) -> list[_TypedChild]:
     """Return the key, the shape and the value of some attributes of a decoded record, such as a dataclass.
 
     Args:
-        parts: For each attribute, its key or index in the plain form of the record, and its shape.
+        keys_and_shapes: For each attribute, its key or index in the plain form of the record, and its shape.
     """
     # In a record that is stored as an array, ``key`` is an index and does not tell the attribute's name. But
     # each ``part`` is one of the objects in ``shape.parts``, so its ``id`` leads to the name.
-    stored_names = {id(part): shape.part_name(name) for name, part in shape.parts.items()}
+    stored_name_by_shape_id = {id(part): shape.part_name(name) for name, part in shape.parts.items()}
     attributes = []
-    for key, part in parts:
+    for key, part in keys_and_shapes:
         # ``attribute`` is set only if the name in Python differs from the stored one.
-        python_name = part.attribute or stored_names[id(part)]
+        python_name = part.attribute or stored_name_by_shape_id[id(part)]
         attributes.append(_TypedChild(key, part, getattr(record, python_name, None)))
     return attributes
 

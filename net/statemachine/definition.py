@@ -113,13 +113,7 @@ class Function:
             self._validate_result = _create_json_decoder(self.function, "result", result_type, validate=True)
 
         #: A result of one of these types needs no check: JSON preserves it, and the annotation allows it.
-        self._unchecked_result_types: frozenset[type]
-        if result_type is Any:
-            self._unchecked_result_types = EXACT_IN_JSON
-        elif result_type in EXACT_IN_JSON:
-            self._unchecked_result_types = frozenset({result_type})
-        else:
-            self._unchecked_result_types = frozenset()
+        self._unchecked_result_types = _types_needing_no_check(result_type)
 
         #: Whether a result needs ``fill_defaults`` before it is encoded.
         self._result_has_dataclass_defaults = any(
@@ -142,14 +136,14 @@ class Function:
             result = function(machine, **asdict(arguments))
         # A None, bool, int or str of the declared type survives JSON unchanged, so it needs no check.
         if type(result) in self._unchecked_result_types:
-            data = to_json(result)
+            result_json = to_json(result)
         else:
-            data = self._encode_and_check_result(result, stored_models)
-        if len(data) > RESULT_BYTES_MAX:
-            size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
+            result_json = self._encode_and_check_result(result, stored_models)
+        if len(result_json) > RESULT_BYTES_MAX:
+            size = f"{len(result_json):,} bytes, more than {RESULT_BYTES_MAX:,}"
             text = f"the result of {function.__qualname__} has {size}: return it in pages"
             raise InvalidCall(Status.RESOURCE_EXHAUSTED, text)
-        return data
+        return result_json
 
     def _encode_and_check_result(self, result: Any, stored_models: StoredModels) -> bytes:
         """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value.
@@ -162,20 +156,20 @@ class Function:
         if self._result_has_dataclass_defaults:
             # A dataclass that an earlier class has stored may lack newer attributes, which the JSON needs.
             fill_defaults(result)
-        data = to_json(result)
+        result_json = to_json(result)
 
         what = f"the result of {self.function.__qualname__}"
         try:
-            decoded = self._decode_result(data)
+            decoded = self._decode_result(result_json)
         except msgspec.ValidationError as problem:
             raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
-        if not data.isascii():
-            data.decode()  # raises for invalid UTF-8, which a ``msgspec.Raw`` in the result may hold
+        if not result_json.isascii():
+            result_json.decode()  # raises for invalid UTF-8, which a ``msgspec.Raw`` in the result may hold
         if decoded != result:
             check_round_trip(result, decoded, what)  # raises unless the inequality is harmless, as with NaN
         if self._validate_result is not None:
-            check_models(decoded, data, self._validate_result, what, stored_models)
-        return data
+            check_models(decoded, result_json, self._validate_result, what, stored_models)
+        return result_json
 
     def decode_arguments(self, arguments: str) -> msgspec.Struct:
         """Decode and validate the arguments of a caller. May raise ``InvalidCall``."""
@@ -199,9 +193,7 @@ class Function:
             TypeError: A validator rejects or changes them.
         """
         # First check the types: decode the JSON as the timer will when it fires, which runs no validator.
-        unvalidated = self._decode_array_or_object(
-            arguments, self._decode_timer_array, self._decode_timer_object
-        )
+        unvalidated = self.decode_timer_arguments(arguments)
         if not self.has_models:
             return
         # Then decode the same JSON with validators, and compare the two results. If a validator changes a
@@ -209,10 +201,10 @@ class Function:
         decode_with_validators = self._decode_object if _is_json_object(arguments) else self._decode_array
         check_models(
             value=unvalidated,
-            data=arguments,
-            validate=decode_with_validators,
+            encoded=arguments,
+            decode_and_validate=decode_with_validators,
             what=f"an argument of the timer {name!r}",
-            stored=stored_models,
+            stored_models=stored_models,
         )
 
     def _decode_array_or_object(
@@ -269,23 +261,33 @@ def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
     return parameters
 
 
-def _define_arguments_struct(parameters: list[Parameter], kinds: dict[str, Any], *, is_array: bool) -> Any:
+def _define_arguments_struct(
+    parameters: list[Parameter], type_by_name: dict[str, Any], *, is_array: bool
+) -> Any:
     """Define a ``msgspec.Struct`` with a field for each parameter, so that msgspec checks the arguments.
 
     Args:
-        kinds: The type of each parameter, by name.
         is_array: The Struct is decoded from a JSON array, and not from an object.
     """
     fields: list[Any] = []
     for parameter in parameters:
         if parameter.default is Parameter.empty:
-            fields.append((parameter.name, kinds[parameter.name]))
+            fields.append((parameter.name, type_by_name[parameter.name]))
         else:
-            fields.append((parameter.name, kinds[parameter.name], parameter.default))
+            fields.append((parameter.name, type_by_name[parameter.name], parameter.default))
     # ``kw_only`` lets a required field follow an optional one, as keyword-only parameters can.
     return msgspec.defstruct(
         "Arguments", fields, array_like=is_array, forbid_unknown_fields=True, kw_only=True
     )
+
+
+def _types_needing_no_check(result_type: Any) -> frozenset[type]:
+    """Return those of None, bool, int and str that certainly fit the annotation of a method's result."""
+    if result_type is Any:
+        return EXACT_IN_JSON
+    if result_type in EXACT_IN_JSON:
+        return frozenset({result_type})
+    return frozenset()
 
 
 def _is_dataclass_with_default(info: types.Type) -> bool:
@@ -410,34 +412,45 @@ class Definition:
             commands=self._argument_shapes(),
         )
 
-    def _add_conversion(self, name: str, method: Any, kind: Any, version: int) -> None:
-        """Register ``method`` as the conversion of ``kind`` to ``version``. Raises ``TypeError``.
+    def _add_conversion(self, name: str, method: Any, converted_class: Any, version: int) -> None:
+        """Register ``method`` as the conversion of ``converted_class`` to ``version``. Raises ``TypeError``.
 
         Args:
             name: The name of the method in the state machine class.
-            kind: The class whose stored values it converts.
+            converted_class: The class whose stored values it converts.
         """
         where = f"{self.machine.__name__}.{name}"
-        latest = self.machine.machine_version
+        self._check_conversion(where, method, converted_class, version)
+        names_by_version = self._conversions_by_class.setdefault(converted_class, {})
+        if version in names_by_version and names_by_version[version] != name:
+            other_method = names_by_version[version]
+            raise TypeError(
+                f"{where} and {other_method} both convert {converted_class.__name__} to version {version}"
+            )
+        names_by_version[version] = name
+        self.conversions[name] = method.__func__
+
+    def _check_conversion(self, where: str, method: Any, kind: Any, version: int) -> None:
+        """Raise ``TypeError`` unless ``@tercet.convert(kind, to_version=version)`` is valid on ``method``.
+
+        Args:
+            where: Names the method in messages.
+        """
+        class_version = self.machine.machine_version
         if not isinstance(method, staticmethod):
             raise TypeError(f"{where} receives only the old value: write @staticmethod below @tercet.convert")
         # Version 1 has no predecessor to convert from.
-        if type(version) is not int or not 2 <= version <= latest:
+        if type(version) is not int or not 2 <= version <= class_version:
             raise TypeError(
-                f"{where} has to_version={version!r}, but the class has version {latest}: a conversion needs "
-                f"a new version, as in class {self.machine.__name__}(tercet.StateMachine, version=2)"
+                f"{where} has to_version={version!r}, but the class has version {class_version}: a "
+                "conversion needs a new version, as in "
+                f"class {self.machine.__name__}(tercet.StateMachine, version=2)"
             )
         if not _is_record_or_enum(kind):
             raise TypeError(
                 f"{where} cannot convert {kind!r}: name a dataclass, a Struct, a Pydantic model or an enum, "
                 "or change the field in upgrade"
             )
-        names_by_version = self._conversions_by_class.setdefault(kind, {})
-        if version in names_by_version and names_by_version[version] != name:
-            other = names_by_version[version]
-            raise TypeError(f"{where} and {other} both convert {kind.__name__} to version {version}")
-        names_by_version[version] = name
-        self.conversions[name] = method.__func__
 
     def shapes(self, *, defaults: bool = False) -> dict[str, Shape]:
         """Return the shape of each field.
@@ -445,17 +458,15 @@ class Definition:
         Args:
             defaults: Include the defaults of attributes. This runs user code: their factories.
         """
-        shapes = {}
-        for name in self._field_names:
-            if name in self.tables:
-                key_type, value_type = get_args(self._field_types[name])
-                value_shape = shape_of(value_type, self._conversions_by_class, defaults=defaults)
-                shapes[name] = table_shape(key_type, value_shape)
-            else:
-                shapes[name] = shape_of(
-                    self._field_types[name], self._conversions_by_class, defaults=defaults
-                )
-        return shapes
+        return {name: self._field_shape(name, defaults=defaults) for name in self._field_names}
+
+    def _field_shape(self, name: str, *, defaults: bool) -> Shape:
+        annotation = self._field_types[name]
+        if name not in self.tables:
+            return shape_of(annotation, self._conversions_by_class, defaults=defaults)
+        key_type, value_type = get_args(annotation)
+        value_shape = shape_of(value_type, self._conversions_by_class, defaults=defaults)
+        return table_shape(key_type, value_shape)
 
     def _argument_shapes(self) -> dict[str, Shape]:
         """Return the shape of the arguments of each command, which a timer may hold."""
@@ -469,8 +480,8 @@ class Definition:
 
     def dict_type(self, field: str) -> Any:
         """Return the declared type of a field, but ``dict[K, V]`` in place of ``Table[K, V]``."""
-        kind = self._field_types[field]
-        return GenericAlias(dict, get_args(kind)) if field in self.tables else kind
+        annotation = self._field_types[field]
+        return GenericAlias(dict, get_args(annotation)) if field in self.tables else annotation
 
     def bind(self, active: Schema) -> Definition:
         """Return a copy of this definition that reads and writes the rows of a cluster.
@@ -515,37 +526,37 @@ class Definition:
             return StampedCodec(codec, stored, self.conversions, self.stored_forms)
         return codec
 
-    def _add_field(self, name: str, kind: Any, default: Any) -> None:
+    def _add_field(self, name: str, annotation: Any, default: Any) -> None:
         """Register a field. Raises ``TypeError`` if its name, type or initial value cannot be stored."""
         where = f"{self.machine.__name__}.{name}"
         try:
             if len(name.encode()) > _FIELD_NAME_BYTES_MAX:
                 raise TypeError(f"its name has more than {_FIELD_NAME_BYTES_MAX} bytes")
-            if kind is Table or get_origin(kind) is Table:
-                self._add_table(name, kind, default, where)
+            if annotation is Table or get_origin(annotation) is Table:
+                self._add_table(name, annotation, default, where)
             else:
-                self._add_scalar(name, kind, default, where)
+                self._add_scalar(name, annotation, default, where)
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
         self._field_names.append(name)
 
-    def _add_table(self, name: str, kind: Any, default: Any, where: str) -> None:
+    def _add_table(self, name: str, annotation: Any, default: Any, where: str) -> None:
         """Register a field of the type ``Table[key, value]``. ``where`` names it in error messages."""
         if default is not None:  # a ``Table`` that is declared without an initial value has the default None
             raise TypeError("a Table has no initial value; fill it in a command")
-        if not get_args(kind):
+        if not get_args(annotation):
             raise TypeError("declare its key and value, as in tercet.Table[str, int]")
-        key_type, value_type = get_args(kind)
+        key_type, value_type = get_args(annotation)
         self.tables[name] = ItemCodec(key_type, value_type, name=where, group=f"{self.name}.{name}")
         _reject_omitted_defaults(value_type)
 
-    def _add_scalar(self, name: str, kind: Any, default: Any, where: str) -> None:
+    def _add_scalar(self, name: str, annotation: Any, default: Any, where: str) -> None:
         """Register a field that is stored whole in one row. ``where`` names it in error messages."""
-        codec = Codec(kind, name=where)
+        codec = Codec(annotation, name=where)
         encoded_default = codec.encode(default)
         codec.decode(encoded_default)  # raises if the initial value has another type
         self.scalars[name] = Scalar(row=name.encode(), codec=codec, default=encoded_default)
-        _reject_omitted_defaults(kind)
+        _reject_omitted_defaults(annotation)
 
     def candidate(self, writes_max: int) -> Candidate:
         """Return the description of this class that a member announces to the leader.
@@ -584,13 +595,13 @@ def _is_record_or_enum(kind: Any) -> bool:
     return hasattr(description, "fields") or isinstance(description, types.EnumType)
 
 
-def _reject_omitted_defaults(kind: Any) -> None:
+def _reject_omitted_defaults(annotation: Any) -> None:
     """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``.
 
     Such a Struct does not store an attribute that equals its default. If a later class had another default,
     the stored value would silently be read as that one.
     """
-    for part in component_types(kind):
+    for part in component_types(annotation):
         # Only the parts that are classes have ``cls``, and only Structs have a ``__struct_config__``.
         cls = getattr(part, "cls", None)
         cls = get_origin(cls) or cls  # ``Box`` for ``Box[int]``
@@ -605,20 +616,20 @@ def _is_json_object(arguments: str) -> bool:
 
 
 def _create_json_decoder(
-    function: Callable[..., Any], what: str, kind: Any, *, validate: bool = False
+    function: Callable[..., Any], what: str, annotation: Any, *, validate: bool = False
 ) -> Callable[..., Any]:
-    """Return a JSON decoder for ``kind``, or raise a ``TypeError`` that names the method.
+    """Return a JSON decoder for ``annotation``, or raise a ``TypeError`` that names the method.
 
     Args:
-        function: The method whose arguments or result have the type ``kind``.
+        function: The method whose arguments or result have the type ``annotation``.
         what: "arguments" or "result", for the message.
         validate: The decoder runs the validators of Pydantic models.
     """
     try:
-        for part in component_types(kind):
+        for part in component_types(annotation):
             if isinstance(part, types.DictType) and isinstance(part.key_type, _UNSUPPORTED_JSON_KEY_TYPES):
                 raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
-        return create_decoder(msgspec.json.Decoder, kind, validate=validate)
+        return create_decoder(msgspec.json.Decoder, annotation, validate=validate)
     except (TypeError, ValueError) as problem:
         raise TypeError(f"{function.__qualname__}: its {what} cannot be sent as JSON: {problem}") from None
 

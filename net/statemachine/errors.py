@@ -168,11 +168,11 @@ def describe_exception(problem: BaseException, function: Callable[..., Any]) -> 
     if not is_deliberate_rejection(problem):
         return _describe_bug(problem, function, text)
     try:
-        exception = _encode_rejection(problem)
+        exception_json = _encode_rejection(problem)
     except (TypeError, ValueError, RecursionError) as reason:
         text += f" (its arguments and attributes must be JSON values: {reason})"
         return _describe_bug(problem, function, text)
-    return ExceptionReport(Failure(Status.FAILED_PRECONDITION, _sanitized(text), exception=exception))
+    return ExceptionReport(Failure(Status.FAILED_PRECONDITION, _sanitized(text), exception=exception_json))
 
 
 def _text_of(problem: BaseException) -> str:
@@ -273,9 +273,9 @@ def typed_error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
         return None
     sent = msgspec.json.decode(failure.exception, type=_Exception)
     for sent_module, name in sent.classes:  # the most specific class first
-        kind = _find_error_class(name, modules=(sent_module, module))
-        if kind is not None:
-            return _rebuild_error(kind, sent)
+        error_class = _find_error_class(name, modules=(sent_module, module))
+        if error_class is not None:
+            return _rebuild_error(error_class, sent)
     return None
 
 
@@ -285,13 +285,16 @@ def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | N
     Args:
         modules: The names of the modules in which the class is expected, the most likely one first.
     """
-    by_module = {kind.__module__: kind for kind in _all_subclasses(Rejected) if kind.__qualname__ == name}
+    same_named = [subclass for subclass in _all_subclasses(Rejected) if subclass.__qualname__ == name]
+    by_module = {error_class.__module__: error_class for error_class in same_named}
     for module in modules:
         if module in by_module:
             return by_module[module]
     # The client may have the class in another module. Accept that if it is the user's only class of this
     # name.
-    user_classes = [kind for module, kind in by_module.items() if not module.startswith("tercet.")]
+    user_classes = [
+        error_class for module, error_class in by_module.items() if not module.startswith("tercet.")
+    ]
     return user_classes[0] if len(user_classes) == 1 else None
 
 
@@ -302,23 +305,23 @@ def _all_subclasses(kind: type[Rejected]) -> Iterator[type[Rejected]]:
         yield from _all_subclasses(subclass)
 
 
-def _rebuild_error(kind: type[Rejected], sent: _Exception) -> Rejected:
+def _rebuild_error(error_class: type[Rejected], sent: _Exception) -> Rejected:
     """Restore an exception without calling ``__init__``, whose parameters need not match ``args``."""
-    error = kind.__new__(kind)
+    error = error_class.__new__(error_class)
     error.args = tuple(sent.args)
-    attribute_types = _attribute_types(kind)
+    attribute_types = _attribute_types(error_class)
     for name, value in sent.attributes.items():
         vars(error)[name] = _convert_if_possible(value, attribute_types.get(name, Any))
     return error
 
 
-def _attribute_types(kind: type[Rejected]) -> dict[str, Any]:
+def _attribute_types(error_class: type[Rejected]) -> dict[str, Any]:
     """Return the likely type of each attribute of an error class; {} if an annotation cannot be resolved.
 
     That is the annotation in the class, or else that of the parameter of ``__init__`` with the same name.
     """
     try:
-        return get_type_hints(kind.__init__) | get_type_hints(kind)
+        return get_type_hints(error_class.__init__) | get_type_hints(error_class)
     except NameError:
         return {}
 

@@ -109,16 +109,20 @@ def _row_line(row: rpc.MachineRow) -> bytes:
     """Return the JSON for one row, without a line break."""
     group = row.group
     stored_key = row.key
-    if group.startswith("."):  # a table
-        key = decode_key(stored_key)
-    elif group == EVENTS:
-        key = int.from_bytes(stored_key)
-    else:
-        key = stored_key.decode(errors="replace")
+    key = _readable_key(group, stored_key)
     # If an import could not derive the stored key from the readable one, the line has both.
     is_lossless = _stored_key(group, key) == stored_key
     raw_key = UNSET if is_lossless else stored_key
     return json.encode(_Row(group, key, raw_key, **_value_fields(row.value)))
+
+
+def _readable_key(group: str, stored_key: bytes) -> Any:
+    """Return the key of a row as its line shows it: a table's key, an event's number, or else text."""
+    if group.startswith("."):  # a table
+        return decode_key(stored_key)
+    if group == EVENTS:
+        return int.from_bytes(stored_key)
+    return stored_key.decode(errors="replace")
 
 
 def _stored_key(group: str, key: Any) -> bytes | None:
@@ -153,18 +157,22 @@ class ExportWriter:
         self.rows_written += len(lines)
         if self.row_count is None:
             self.row_count = response.row_count
-            header = _Header(
-                format="tercet-machine",
-                format_version=1,
-                machine=self._machine,
-                rows=self.row_count,
-                time_shift=response.time_shift,
-                schema=_Value(**_value_fields(response.schema)),
-            )
-            lines.insert(0, json.encode(header))
+            lines.insert(0, self._header_line(response))
         data = b"".join(line + b"\n" for line in lines)
         self._digest.update(data)
         return data
+
+    def _header_line(self, first_response: rpc.ExportResponse) -> bytes:
+        """Return the JSON for the first line of the file, without a line break."""
+        header = _Header(
+            format="tercet-machine",
+            format_version=1,
+            machine=self._machine,
+            rows=first_response.row_count,
+            time_shift=first_response.time_shift,
+            schema=_Value(**_value_fields(first_response.schema)),
+        )
+        return json.encode(header)
 
     def finish(self) -> bytes:
         """Return the last line. Raises ``DamagedExport`` if responses are missing."""
@@ -204,11 +212,17 @@ class ExportReader:
                 break
             row = self._hash_and_decode(line, decoder)
             count += 1
-            key = _stored_key(row.group, row.key) if row.raw_key is UNSET else row.raw_key
-            if key is None:
-                raise DamagedExport(f"the key in line {self._line_number} needs a raw_key")
-            yield row.group, key, self._stored_bytes(row)
+            yield row.group, self._key_bytes(row), self._stored_bytes(row)
         self._verify_end(checksum=trailer[1].decode(), count=count)
+
+    def _key_bytes(self, row: _Row) -> bytes:
+        """Return the stored key of the row in the current line. Raises ``DamagedExport`` if it is unknown."""
+        if row.raw_key is not UNSET:
+            return row.raw_key
+        key = _stored_key(row.group, row.key)
+        if key is None:
+            raise DamagedExport(f"the key in line {self._line_number} needs a raw_key")
+        return key
 
     def _verify_end(self, checksum: str, count: int) -> None:
         """Check the file against the ``checksum`` in its last line, and its ``count`` of rows."""

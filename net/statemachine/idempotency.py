@@ -113,7 +113,8 @@ class IdempotencyKeys:
         record = self._load_record(record_key)
         if record.index != call.index_key:  # an edited import has left out the record of this key
             return DROPPED
-        if record.method != call.method or record.arguments != call.arguments_hash:
+        is_same_call = record.method == call.method and record.arguments == call.arguments_hash
+        if not is_same_call:
             return _key_reuse_failure(call, record)
         return DROPPED if record.outcome is None else record.outcome
 
@@ -245,21 +246,29 @@ def check_imported_key_row(group_suffix: str, key: bytes, value: bytes) -> None:
         ValueError, msgspec.MsgspecError: The row is malformed.
     """
     if group_suffix == _USERS:
-        usage = msgspec.msgpack.decode(value, type=_Usage)
-        has_valid_numbers = 0 <= usage.oldest <= usage.oldest_with_outcome <= usage.end < _COUNTER_LIMIT
-        has_valid_totals = usage.key_count <= KEYS_MAX and 0 <= usage.outcome_bytes < _COUNTER_LIMIT
-        if not (has_valid_numbers and has_valid_totals):
-            raise ValueError("its counters are out of range")
-        if len(key) != _HASH_BYTES:
-            raise ValueError("its key is not a hash")
+        _check_imported_usage(key, msgspec.msgpack.decode(value, type=_Usage))
     elif group_suffix == _RECORDS:
-        record = msgspec.msgpack.decode(value, type=_Record)
-        if len(record.index) != _HASH_BYTES:
-            raise ValueError("its key in the index is not a hash")
-        if isinstance(record.outcome, Failure) and not record.outcome.is_deliberate_rejection:
-            raise ValueError("its outcome is neither a result nor a rejection")
-        if isinstance(record.outcome, bytes):
-            record.outcome.decode()  # raises unless the result is UTF-8
+        _check_imported_record(msgspec.msgpack.decode(value, type=_Record))
+
+
+def _check_imported_usage(user_hash: bytes, usage: _Usage) -> None:
+    """Raise ``ValueError`` if the imported row that counts the keys of a user is malformed."""
+    has_valid_numbers = 0 <= usage.oldest <= usage.oldest_with_outcome <= usage.end < _COUNTER_LIMIT
+    has_valid_totals = usage.key_count <= KEYS_MAX and 0 <= usage.outcome_bytes < _COUNTER_LIMIT
+    if not (has_valid_numbers and has_valid_totals):
+        raise ValueError("its counters are out of range")
+    if len(user_hash) != _HASH_BYTES:
+        raise ValueError("its key is not a hash")
+
+
+def _check_imported_record(record: _Record) -> None:
+    """Raise ``ValueError`` if the imported record of an idempotency key is malformed."""
+    if len(record.index) != _HASH_BYTES:
+        raise ValueError("its key in the index is not a hash")
+    if isinstance(record.outcome, Failure) and not record.outcome.is_deliberate_rejection:
+        raise ValueError("its outcome is neither a result nor a rejection")
+    if isinstance(record.outcome, bytes):
+        record.outcome.decode()  # raises unless the result is UTF-8
 
 
 def _hash(data: bytes) -> bytes:

@@ -44,15 +44,23 @@ _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 _Groups: TypeAlias = Mapping[str, Group]
 
 
-class _Element(NamedTuple):
+class _PageElement(NamedTuple):
     """A field, an item, a timer or an event in a listing."""
 
     token: str  # a request with this page token continues after this element
     message: Any  # its protobuf description
 
 
-#: The elements of a listing. None between them asks the reader to yield to the event loop.
-_Elements: TypeAlias = Iterator[_Element | None]
+class _TimerPosition(NamedTuple):
+    """The place of a timer in the listing, which is sorted by these two values."""
+
+    due: float
+    row_key: bytes
+
+
+#: Among the elements of a listing, this asks the reader to let the event loop run.
+_PAUSE: Final = None
+_Elements: TypeAlias = Iterator[_PageElement | None]  # None is ``_PAUSE``
 
 _NO_ROWS: Final = Group()
 _decode_timer: Final = msgspec.msgpack.Decoder(Timer).decode
@@ -117,7 +125,7 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     if request.part == request.TIMERS:
         # One timer beyond the limit shows that there is a next page.
         elements = _timer_elements(
-            timers, shift=stored_time(groups).shift, after=request.after, count=limit + 1
+            timers, shift=stored_time(groups).shift, page_token=request.after, count=limit + 1
         )
         response.next = yield from _fill_page(response.timers, elements, limit)
     elif request.part == request.EVENTS:
@@ -189,18 +197,18 @@ def _fill_page(page: Any, elements: _Elements, limit: int) -> Steps[str]:
 
     Args:
         page: A repeated field of the protobuf response.
-        elements: The elements in order. A None among them requests such a pause.
+        elements: The elements in order. A ``_PAUSE`` among them requests such a pause.
     """
     pace = Pace()
     page_bytes = 0
     last_token = ""
     for element in elements:
-        if element is None:
+        if element is _PAUSE:
             yield
             continue
-        if len(page) == limit or page_bytes > RESPONSE_BYTES:
-            # The page is full and another element exists, so there is a next page.
-            return last_token
+        is_page_full = len(page) == limit or page_bytes > RESPONSE_BYTES
+        if is_page_full:
+            return last_token  # ``element`` will be the first of the next page
         page.append(element.message)
         last_token = element.token
         message_bytes = element.message.ByteSize()
@@ -213,11 +221,13 @@ def _fill_page(page: Any, elements: _Elements, limit: int) -> Steps[str]:
     return ""
 
 
-def _field_elements(groups: _Groups, machine: str, schema: Schema, names: list[str], after: str) -> _Elements:
+def _field_elements(
+    groups: _Groups, machine: str, schema: Schema, names: list[str], page_token: str
+) -> _Elements:
     """Yield those of the fields ``names`` that sort after the page token, which is a field's name."""
     for name in names:
-        if name > after:
-            yield _Element(token=name, message=_describe_field(groups, machine, schema, name))
+        if name > page_token:
+            yield _PageElement(token=name, message=_describe_field(groups, machine, schema, name))
 
 
 def _describe_field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
@@ -247,7 +257,8 @@ def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterato
             # No stored value needs a conversion.
             continue
         group, row_key = locate_values(machine, schema, name)
-        total = 1 if row_key else len(groups.get(group, ()))  # an ordinary field has one row
+        is_ordinary_field = bool(row_key)
+        total = 1 if is_ordinary_field else len(groups.get(group, ()))
         position = rewrite_position(groups, machine, name)
         # Commands may have deleted rows that the rewrite has visited, so ``visited`` can exceed the total.
         yield rpc.InspectedRewrite(
@@ -259,24 +270,24 @@ def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterato
         )
 
 
-def _item_elements(rows: Group, after: str) -> _Elements:
+def _item_elements(rows: Group, page_token: str) -> _Elements:
     """Yield the items of a table that follow a page token, each with its own token.
 
-    From time to time this yields None instead, which asks the caller to let the event loop run.
+    From time to time this yields ``_PAUSE`` instead, which asks the caller to let the event loop run.
 
     Args:
-        after: The token of the last item of the previous page, which is its row key in hexadecimal digits.
+        page_token: The row key of the last item of the previous page, in hexadecimal digits.
     """
     try:
-        last_key = bytes.fromhex(after)
+        last_key = bytes.fromhex(page_token)
     except ValueError:
-        raise _invalid_token(after) from None
+        raise _invalid_token(page_token) from None
     pace = Pace()
     for row_key, row in rows.scan(last_key + b"\0"):  # the smallest key above ``last_key``
-        yield _Element(token=row_key.hex(), message=_describe_item(row_key, row))
+        yield _PageElement(token=row_key.hex(), message=_describe_item(row_key, row))
         is_step_over = pace.add(size=len(row))
         if is_step_over:
-            yield None
+            yield _PAUSE
 
 
 def _describe_item(row_key: bytes, row: bytes) -> rpc.InspectedItem:
@@ -287,23 +298,23 @@ def _describe_item(row_key: bytes, row: bytes) -> rpc.InspectedItem:
     return rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
 
 
-def _timer_elements(rows: Group, shift: float, after: str, count: int) -> _Elements:
+def _timer_elements(rows: Group, shift: float, page_token: str, count: int) -> _Elements:
     """Yield the ``count`` earliest timers that follow a page token, each with its own token.
 
-    Before those, this yields None from time to time, which asks the caller to let the event loop run.
+    Before those, this yields ``_PAUSE`` from time to time, so that the event loop can run.
 
     Args:
         shift: The seconds by which stored due times are ahead of Unix time (``Time.shift``).
-        after: The token of the last timer of the previous page, ``DUE/ROW_KEY``; "" for the first page.
+        page_token: ``DUE/ROW_KEY`` of the last timer of the previous page; "" for the first page.
     """
-    last_listed = _parse_timer_token(after) if after else None
+    last_listed = _parse_timer_token(page_token) if page_token else None
     row_keys = yield from _find_earliest_timers(rows, last_listed, count)
     for row_key in row_keys:
         timer = _decode_timer(rows[row_key])
-        yield _Element(token=f"{timer.due!r}/{row_key.hex()}", message=_describe_timer(timer, shift))
+        yield _PageElement(token=f"{timer.due!r}/{row_key.hex()}", message=_describe_timer(timer, shift))
 
 
-def _find_earliest_timers(rows: Group, after: tuple[float, bytes] | None, count: int) -> Steps[list[bytes]]:
+def _find_earliest_timers(rows: Group, after: _TimerPosition | None, count: int) -> Steps[list[bytes]]:
     """Return the row keys of the ``count`` earliest timers, in order. Yield to let the event loop run.
 
     This scans all timers, because the index of due times omits the suspended ones.
@@ -311,25 +322,25 @@ def _find_earliest_timers(rows: Group, after: tuple[float, bytes] | None, count:
     Args:
         after: Skip the timers up to this due time and row key; None: skip none.
     """
-    candidates: list[tuple[float, bytes]] = []
+    candidates: list[_TimerPosition] = []
     pace = Pace()
     for row_key, row in rows.items():
-        due_and_key = (_decode_timer(row).due, row_key)
-        if after is None or due_and_key > after:
-            candidates.append(due_and_key)
+        position = _TimerPosition(_decode_timer(row).due, row_key)
+        if after is None or position > after:
+            candidates.append(position)
         is_step_over = pace.add(size=len(row))
         if is_step_over:
             # Keep only the earliest after each step, so that no single sort has much to do.
             candidates = sorted(candidates)[:count]
             yield
-    return [row_key for _due, row_key in sorted(candidates)[:count]]
+    return [position.row_key for position in sorted(candidates)[:count]]
 
 
-def _parse_timer_token(token: str) -> tuple[float, bytes]:
+def _parse_timer_token(token: str) -> _TimerPosition:
     """Return the due time and the row key in a page token. Raises ``RpcRejected`` if it is malformed."""
     due, _, row_key = token.partition("/")
     try:
-        return float(due), bytes.fromhex(row_key)
+        return _TimerPosition(float(due), bytes.fromhex(row_key))
     except ValueError:
         raise _invalid_token(token) from None
 
@@ -356,13 +367,13 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     )
 
 
-def _event_elements(rows: Group, after: str) -> _Elements:
+def _event_elements(rows: Group, page_token: str) -> _Elements:
     """Yield the events that are older than the page token, which is an event's number, newest first."""
-    stop = event_key(_parse_event_token(after)) if after else None
+    stop = event_key(_parse_event_token(page_token)) if page_token else None
     for _, row in rows.scan(stop=stop, reverse=True):
         event = msgspec.msgpack.decode(row, type=Event)
         message = rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
-        yield _Element(token=str(event.number), message=message)
+        yield _PageElement(token=str(event.number), message=message)
 
 
 def _parse_event_token(token: str) -> int:

@@ -118,8 +118,8 @@ class Lifecycle:
         if request.id in self._completed_ids():
             return self._progress_response(request)
         operation = self.operations.get(request.machine)
-        if operation is None or operation.id != request.id:
-            self._start(request, user, free_bytes)
+        if operation is None or operation.id != request.id:  # this ID has no running operation
+            self._start_or_take_over(request, user, free_bytes)
         elif operation.kind == "import" and not operation.is_deleting:
             # An import accepts rows only after the leader has deleted those that the name had before.
             self._import_rows(request, operation, free_bytes, time_shift)
@@ -143,7 +143,7 @@ class Lifecycle:
                 response.rows_left = self._count_exported_rows(operation.other)
         return response
 
-    def _start(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
+    def _start_or_take_over(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Start the operation of a request, or let the request take over an equal unfinished operation.
 
         The caller has found neither a running nor a completed operation with the ID of the request.
@@ -208,7 +208,8 @@ class Lifecycle:
         That is allowed in two cases. A deletion may abandon an import. And any request may reuse the former
         name of a state machine once its renaming has finished.
         """
-        if current.kind == "import" and request.kind == request.DELETE:
+        abandons_import = current.kind == "import" and request.kind == request.DELETE
+        if abandons_import:
             return
         if current.kind != "renamed":
             raise current.rejection(name)
@@ -219,31 +220,37 @@ class Lifecycle:
         if renaming is not None and renaming.kind == "rename" and renaming.other == name:
             raise renaming.rejection(new_name)
 
-    def _check_destination(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
+    def _check_destination(
+        self, request: rpc.ManageRequest, state_schema: Schema, contents: Contents
+    ) -> None:
         """Raise ``RpcRejected`` unless a state may be imported or renamed to the name ``request.machine``.
 
         All classes that are deployed for that name must be able to read the state. If the name already has
         data, the request must have the option ``replace``.
 
         Args:
-            stored: The schema of the state.
+            state_schema: The schema of the state.
             contents: The summary of its rows.
         """
         name = request.machine
-        for member, candidate in self.deployed.get(name, {}).items():
-            reason = why_unreadable(candidate, name, stored, contents)
-            if reason:
-                reason = reason[:_REASON_CHARACTERS_MAX]
-                raise _failed_precondition(
-                    f"the member {member:x} cannot read this state: {reason}. First deploy a class "
-                    "that can read or convert it, or choose another name"
-                )
+        self._check_deployed_classes_can_read(name, state_schema, contents)
         if not request.replace and self._has_data(name):
             raise RpcRejected(
                 Status.ALREADY_EXISTS,
                 f"the state machine {name} already has data. Save it with 'tercetctl machine export {name} "
                 "FILE' if you need it, and pass --replace to delete it",
             )
+
+    def _check_deployed_classes_can_read(self, name: str, state_schema: Schema, contents: Contents) -> None:
+        """Raise ``RpcRejected`` if some member's class for ``name`` cannot read a state with this schema."""
+        for member_id, deployed_class in self.deployed.get(name, {}).items():
+            reason = why_unreadable(deployed_class, name, state_schema, contents)
+            if reason:
+                reason = reason[:_REASON_CHARACTERS_MAX]
+                raise _failed_precondition(
+                    f"the member {member_id:x} cannot read this state: {reason}. First deploy a class "
+                    "that can read or convert it, or choose another name"
+                )
 
     def _has_data(self, name: str) -> bool:
         """Return whether a state machine has changed since its creation, so overwriting it loses data."""
@@ -299,13 +306,10 @@ class Lifecycle:
         stored_row_count = self._count_exported_rows(name)
         if request.offset != stored_row_count:
             return  # a repeated request; the response tells the client where to continue
-        groups = self._validated_rows(request, time_shift)
-        size = sum(len(row.key) + len(row.value) for row in request.rows)
-        if request.rows and _quota_cost(name, len(request.rows), size) > free_bytes:
-            # The error is a shared instance, so clear the traceback of its last use.
-            raise NO_SPACE.with_traceback(None)
+        writes_by_group = self._validated_rows(request, time_shift)
+        _check_rows_fit_quota(request, free_bytes)
 
-        for group, writes in groups.items():
+        for group, writes in writes_by_group.items():
             for key, value in writes.put.items():
                 self._store_imported_row(name, group, key, value)
 
@@ -313,7 +317,7 @@ class Lifecycle:
         # having all rows is not enough to make the state available.
         has_all_rows = request.offset + len(request.rows) == request.row_count
         if has_all_rows and request.is_last:
-            self._finish(name, operation)
+            self._finish_operation(name, operation)
 
     def _store_imported_row(self, name: str, group: str, key: bytes, value: bytes) -> None:
         """Write a row of the state machine ``name``, and add it to the indexes, which an export omits."""
@@ -337,22 +341,20 @@ class Lifecycle:
         if len(request.rows) > ROWS_MAX:
             raise _invalid_argument(f"a request can have at most {ROWS_MAX} rows")
         shift_difference = time_shift - request.time_shift
-        groups: dict[str, GroupWrites] = {}
+        writes_by_group: dict[str, GroupWrites] = {}
         for row in request.rows:
-            # In a request, the name of a group lacks the name of the state machine, as in ".orders".
-            if not _GROUP_SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
-                raise _invalid_argument(f"{row.group[:100]!r} is not a valid group")
-            group = request.machine + row.group
-            if group not in groups:
-                groups[group] = GroupWrites()
-            new_rows = groups[group].put
-            if row.key in new_rows or row.key in self._rows[group]:
+            group = _full_group_name(request.machine, suffix=row.group)
+            if group not in writes_by_group:
+                writes_by_group[group] = GroupWrites()
+            new_rows = writes_by_group[group].put
+            is_duplicate = row.key in new_rows or row.key in self._rows[group]
+            if is_duplicate:
                 raise _invalid_argument(
                     f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}"
                 )
             new_rows[row.key] = _imported_value(row, shift_difference)
-        _check_members_can_decode(groups)
-        return groups
+        _check_members_can_decode(writes_by_group)
+        return writes_by_group
 
     def _index_event(self, name: str, event: Event) -> None:
         """Add an imported event to the index that has the number of the newest event of each class.
@@ -388,7 +390,7 @@ class Lifecycle:
         if self._nonempty_groups(name):
             self._delete_some_rows(name)
         elif operation.kind == "delete":
-            self._finish(name, operation)
+            self._finish_operation(name, operation)
         else:
             # The name is now free for the imported or renamed rows.
             self._store_operation(name, replace(operation, is_deleting=False))
@@ -399,7 +401,7 @@ class Lifecycle:
         if self._nonempty_groups(former_name):
             self._move_some_rows(former_name, new_name)
         else:
-            self._finish(new_name, operation)
+            self._finish_operation(new_name, operation)
 
     def _delete_some_rows(self, name: str) -> None:
         """Delete up to ``ROWS_MAX`` rows of a state machine."""
@@ -440,14 +442,7 @@ class Lifecycle:
 
     def _reserve_name(self, name: str, operation: Operation) -> None:
         """Record ``operation`` for a name, which makes its state machine unavailable until it has ended."""
-        if operation.kind == "delete":
-            is_deleting = True
-        elif operation.kind == "renamed":
-            # ``name`` is the source of a renaming, so its rows will be moved and must stay until then.
-            is_deleting = False
-        else:
-            # ``name`` is the target of an import or a renaming, which first deletes any rows that it has.
-            is_deleting = bool(self._nonempty_groups(name))
+        is_deleting = self._must_delete_rows_first(name, operation)
         # Calls, timers and readers all require the active schema, so deleting it locks them out.
         self._rows.write(SCHEMAS, name.encode(), value=None)
         # The digest of the state machine's initial rows describes a state that is going away.
@@ -455,22 +450,35 @@ class Lifecycle:
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True
 
+    def _must_delete_rows_first(self, name: str, operation: Operation) -> bool:
+        """Return whether a new operation starts by deleting the rows of the state machine ``name``."""
+        if operation.kind == "delete":
+            return True
+        if operation.kind == "renamed":
+            # ``name`` is the source of a renaming, so its rows will be moved and must stay until then.
+            return False
+        # ``name`` is the target of an import or a renaming, which replaces any rows that it has.
+        return bool(self._nonempty_groups(name))
+
     def _store_operation(self, name: str, operation: Operation) -> None:
         self.operations[name] = operation
         self._rows.write(OPERATIONS, name.encode(), _encode(operation))
         self.has_work = self._next_name_to_advance() is not None
 
-    def _finish(self, name: str, operation: Operation) -> None:
+    def _finish_operation(self, name: str, operation: Operation) -> None:
         """End an operation. After an import or a renaming, this makes the state machine available."""
         del self.operations[name]
         self._rows.write(OPERATIONS, name.encode(), value=None)
-        # Remember the ID, so that a repeated request finds the operation done and does not start it again.
-        completed = [*self._completed_ids(), operation.id]
-        self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_IDS_MAX:]))
+        self._remember_completed_id(operation.id)
         if operation.schema:  # only an import or a renaming has one; storing it lets calls find the state
             self._rows.write(SCHEMAS, name.encode(), operation.schema)
         self.has_work = self._next_name_to_advance() is not None
         self.has_changed_schemas = True  # makes the leader rebuild what it has derived from the rows
+
+    def _remember_completed_id(self, operation_id: int) -> None:
+        """Store the ID of a finished operation, so that a repeated request does not start it again."""
+        completed_ids = [*self._completed_ids(), operation_id]
+        self._rows.write(COMPLETED, b"", _encode(completed_ids[-_COMPLETED_IDS_MAX:]))
 
     def _completed_ids(self) -> list[int]:
         """Return the IDs of the last completed operations, oldest first."""
@@ -525,9 +533,26 @@ def _decode_schema(data: bytes) -> Schema:
     return schema
 
 
+def _full_group_name(machine: str, suffix: str) -> str:
+    """Return "shop.orders" for the group ".orders" of an import. Raises ``RpcRejected`` if it is invalid."""
+    if not _GROUP_SUFFIX.fullmatch(suffix) or suffix in NOT_EXPORTED:
+        raise _invalid_argument(f"{suffix[:100]!r} is not a valid group")
+    return machine + suffix
+
+
 def _quota_cost(name: str, row_count: int, size: int) -> int:
     """Return the bytes that the quota charges for rows whose keys and values total ``size`` bytes."""
     return size + row_count * (len(name) + _ROW_OVERHEAD_BYTES)
+
+
+def _check_rows_fit_quota(request: rpc.ManageRequest, free_bytes: float) -> None:
+    """Raise ``NO_SPACE`` if the rows of an import request need more than ``free_bytes``."""
+    if not request.rows:
+        return  # ``free_bytes`` may be negative, but such a request adds no row
+    size = sum(len(row.key) + len(row.value) for row in request.rows)
+    if _quota_cost(request.machine, len(request.rows), size) > free_bytes:
+        # The error is a shared instance, so clear the traceback of its last use.
+        raise NO_SPACE.with_traceback(None)
 
 
 def _check_members_can_decode(groups: dict[str, GroupWrites]) -> None:
@@ -558,7 +583,7 @@ def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
             return _imported_timer(row, shift_difference)
         if row.group == SUBSCRIPTIONS:
             return _imported_subscription(row)
-        _check_unchanged_row(row)
+        _check_row_is_decodable(row)
         return row.value
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid_argument(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
@@ -597,7 +622,7 @@ def _imported_subscription(row: rpc.MachineRow) -> bytes:
     return without_consumer(row.value)
 
 
-def _check_unchanged_row(row: rpc.MachineRow) -> None:
+def _check_row_is_decodable(row: rpc.MachineRow) -> None:
     """Decode a row that is imported as it is, so that a malformed one raises now, and not later."""
     if row.group == EVENTS:
         event = msgspec.msgpack.decode(row.value, type=Event)

@@ -84,63 +84,68 @@ def _reproducible_default(field: Any) -> Any:
     return field.default
 
 
-def _is_single_literal(kind: Any) -> bool:
+def _is_single_literal(annotation: Any) -> bool:
     """Return whether an annotation allows exactly one value, as ``Literal["card"]`` does."""
-    return get_origin(kind) is Literal and len(get_args(kind)) == 1
+    return get_origin(annotation) is Literal and len(get_args(annotation)) == 1
 
 
-def has_models(kind: Any) -> bool:
+def has_models(annotation: Any) -> bool:
     """Return whether a model occurs anywhere in an annotation. Raises ``NameError`` if it is unresolved."""
     if "pydantic" not in sys.modules:
         return False
-    return any(is_model(part) for part in _annotations_in(kind, seen={}))
+    return any(is_model(part) for part in _annotations_in(annotation, seen={}))
 
 
-def create_decoder(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., Any]:
-    """Return a function that decodes a ``kind``. It raises ``msgspec.DecodeError`` for invalid data.
+def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = False) -> Callable[..., Any]:
+    """Return a function that decodes values of a type. It raises ``msgspec.DecodeError`` for invalid data.
 
     Args:
-        decoder: ``msgspec.json.Decoder`` or ``msgspec.msgpack.Decoder``.
-        validate: Run the validators of the models. If ``kind`` has any, the function takes an optional second
+        decoder_class: ``msgspec.json.Decoder`` or ``msgspec.msgpack.Decoder``.
+        validate: Run the validators of the models. If the type has any, the function takes an optional second
             argument: a container of the models that are exempt.
 
     Raises:
         TypeError: The type is not supported.
         NameError: The type refers to a class that is not defined yet.
     """
-    _reject_unsupported_parts(kind)
-    if not has_models(kind):
-        return decoder(kind).decode  # type: ignore[no-any-return]
+    _reject_unsupported_parts(annotation)
+    if not has_models(annotation):
+        return decoder_class(annotation).decode  # type: ignore[no-any-return]
     # msgspec decodes into generated Structs, and ``restore`` replaces those with the user's models.
-    wire = _WireTypes(validate)
-    decode_structs = decoder(wire.wire_type(kind)).decode
+    wire_types = _WireTypes(validate)
+    decode_structs = decoder_class(wire_types.wire_type(annotation)).decode
 
     def decode(data: bytes | str, exempt: Container[Any] | None = None) -> Any:
-        return wire.restore(decode_structs(data), exempt)
+        return wire_types.restore(decode_structs(data), exempt)
 
     return decode
 
 
-def _reject_unsupported_parts(kind: Any) -> None:
+def _reject_unsupported_parts(annotation: Any) -> None:
     """Raise ``TypeError`` if a type contains a class that msgspec cannot store completely."""
-    for part in walk(type_info(kind)):
+    for part in walk(type_info(annotation)):
         # msgspec describes a class that it does not know as a ``CustomType``. That includes ``object``, which
         # needs no decoding of its own.
         if isinstance(part, types.CustomType) and part.cls is not object:
             raise TypeError(_unsupported_type_message(part.cls))
         # msgspec describes an attrs class as a ``DataclassType`` too.
         if isinstance(part, types.DataclassType) and hasattr(part.cls, "__attrs_attrs__"):
-            for field in part.fields:
-                if field.name.startswith("_"):  # msgspec does not encode it
-                    raise TypeError(f"{part.cls.__name__}.{field.name} would be lost: make it public")
+            _reject_private_fields(part)
 
 
-def type_info(kind: Any) -> types.Type:
+def _reject_private_fields(attrs_class: types.DataclassType) -> None:
+    """Raise ``TypeError`` if an attrs class has a field such as ``_total``, which msgspec does not encode."""
+    for field in attrs_class.fields:
+        if field.name.startswith("_"):
+            raise TypeError(f"{attrs_class.cls.__name__}.{field.name} would be lost: make it public")
+
+
+def type_info(annotation: Any) -> types.Type:
     """Like ``msgspec.inspect.type_info``. A model is a ``StructType`` whose ``cls`` is the model."""
     if "pydantic" not in sys.modules:
-        return types.type_info(kind)
+        return types.type_info(annotation)
     wire = _WireTypes(validate=False)
-    info = types.type_info(wire.wire_type(kind))
+    info = types.type_info(wire.wire_type(annotation))
     # The description refers to the generated Structs. Put the user's classes back in their place.
     for part in walk(info):
         if isinstance(part, types.StructType) and part.cls in wire.originals:
@@ -179,11 +184,11 @@ def _unsupported_type_message(cls: Any) -> str:
     )
 
 
-def _alias_target(kind: Any) -> Any:
+def _alias_target(annotation: Any) -> Any:
     """Return what a ``NewType`` or a ``type`` statement stands for; None for any other annotation."""
-    if hasattr(kind, "__supertype__"):
-        return kind.__supertype__
-    return getattr(kind, "__value__", None)
+    if hasattr(annotation, "__supertype__"):
+        return annotation.__supertype__
+    return getattr(annotation, "__value__", None)
 
 
 def _is_record(kind: Any) -> bool:
@@ -192,24 +197,25 @@ def _is_record(kind: Any) -> bool:
     return is_model(kind) or is_dataclass(kind) or issubclass(kind, msgspec.Struct)
 
 
-def _annotations_in(kind: Any, seen: dict[int, Any]) -> Iterator[Any]:
+def _annotations_in(annotation: Any, seen: dict[int, Any]) -> Iterator[Any]:
     """Yield an annotation and all annotations in it once, except those inside a model.
 
     Args:
         seen: The annotations that were already yielded, by ``id``.
     """
-    if id(kind) in seen:
+    if id(annotation) in seen:
         return
     # A type may be recursive. Storing the annotation itself keeps its ``id`` from being reused.
-    seen[id(kind)] = kind
-    yield kind
-    target = _alias_target(kind)
+    seen[id(annotation)] = annotation
+    yield annotation
+    target = _alias_target(annotation)
     if target:
         yield from _annotations_in(target, seen)
-    if _is_record(kind) and not is_model(kind):  # a dataclass or a Struct, whose fields may hold models
-        parts = [attribute.kind for attribute in _attributes_of(kind)]
+    is_dataclass_or_struct = _is_record(annotation) and not is_model(annotation)
+    if is_dataclass_or_struct:  # its fields may hold models
+        parts = [attribute.kind for attribute in _attributes_of(annotation)]
     else:
-        parts = list(get_args(kind))  # such as ``int`` in ``list[int]``
+        parts = list(get_args(annotation))  # such as ``int`` in ``list[int]``
     for part in parts:
         yield from _annotations_in(part, seen)
 
@@ -239,7 +245,11 @@ def _attributes_of(cls: Any) -> list[_Attribute]:
             _Attribute(field.name, field.type, field.default, field.default_factory, field.encode_name)
             for field in msgspec.structs.fields(cls)
         ]
-    # This is a dataclass. It marks a missing default with ``MISSING``, and msgspec with ``NODEFAULT``.
+    return _dataclass_attributes(cls)
+
+
+def _dataclass_attributes(cls: Any) -> list[_Attribute]:
+    """Return the fields of a dataclass, with msgspec's ``NODEFAULT`` in place of ``MISSING``."""
     hints = get_type_hints(cls, include_extras=True)
     attributes = []
     for field in fields(cls):
@@ -317,60 +327,61 @@ class _WireTypes:
         #: The reverse: for each generated Struct, the class into which ``restore`` turns its instances.
         self.originals: dict[Any, _OriginalClass] = {}
 
-    def wire_type(self, kind: Any, model: Any = None) -> Any:
-        """Return an annotation that msgspec can decode in place of ``kind``.
+    def wire_type(self, annotation: Any, enclosing_model: Any = None) -> Any:
+        """Return an annotation that msgspec can decode in place of ``annotation``.
 
         In it, a generated Struct replaces each model, and each record that contains one.
 
         Args:
-            model: The model that has a field with this annotation; None outside a model.
+            enclosing_model: The model that has a field with this annotation; None outside a model.
         """
-        origin = get_origin(kind)
-        arguments = get_args(kind)
-        if kind is sys.modules["pydantic"].JsonValue:
+        origin = get_origin(annotation)
+        arguments = get_args(annotation)
+        if annotation is sys.modules["pydantic"].JsonValue:
             return Any  # this is a recursive alias for any JSON data, which msgspec decodes without a type
-        if origin is Literal and model is not None and isinstance(arguments[0], Enum):
+        if origin is Literal and enclosing_model is not None and isinstance(arguments[0], Enum):
             # msgspec does not support ``Literal[Color.RED]``. Decode any ``Color``; the model checks which.
             return type(arguments[0])
-        if origin is None and _alias_target(kind):  # a ``NewType`` or a ``type`` statement
-            return self.wire_type(_alias_target(kind), model)
+        if origin is None and _alias_target(annotation):  # a ``NewType`` or a ``type`` statement
+            return self.wire_type(_alias_target(annotation), enclosing_model)
         if origin is Annotated:
-            return self._annotated_wire_type(arguments, model)
+            return self._annotated_wire_type(arguments, enclosing_model)
         if origin in (Union, UnionType):
-            return self._union_wire_type(arguments, model)
+            return self._union_wire_type(arguments, enclosing_model)
         if origin in _CONTAINERS and arguments:  # such as ``list[Order]``
-            wire_arguments = tuple(self.wire_type(argument, model) for argument in arguments)
+            wire_arguments = tuple(self.wire_type(argument, enclosing_model) for argument in arguments)
             return origin[wire_arguments]
-        if _is_record(kind) and has_models(kind):
-            return self._struct_for(kind, tag_field=None)
-        if model is not None and isinstance(kind, type):  # such as Pydantic's ``EmailStr``
-            return _wire_class_in_model(kind, model)
-        return kind
+        if _is_record(annotation) and has_models(annotation):
+            return self._struct_for(annotation, tag_field=None)
+        if enclosing_model is not None and isinstance(annotation, type):  # such as Pydantic's ``EmailStr``
+            return _wire_class_in_model(annotation, enclosing_model)
+        return annotation
 
-    def _annotated_wire_type(self, arguments: tuple[Any, ...], model: Any) -> Any:
+    def _annotated_wire_type(self, arguments: tuple[Any, ...], enclosing_model: Any) -> Any:
         """Return the wire type of ``Annotated[*arguments]``, which keeps the metadata."""
         annotated_type, *metadata = arguments
-        if model is None:
+        if enclosing_model is None:
             # Outside a model, nothing would enforce a constraint that only Pydantic understands.
             _reject_pydantic_constraints(metadata)
-        return Annotated[(self.wire_type(annotated_type, model), *metadata)]
+        return Annotated[(self.wire_type(annotated_type, enclosing_model), *metadata)]
 
-    def _union_wire_type(self, alternatives: tuple[Any, ...], model: Any) -> Any:
+    def _union_wire_type(self, alternatives: tuple[Any, ...], enclosing_model: Any) -> Any:
         """Return a union that msgspec can decode in place of a union with these alternatives.
 
         Each Pydantic model becomes a Struct. msgspec tells the Structs of a union apart by a tag, for which
         this uses the models' discriminator field.
 
         Args:
-            model: The model that has a field of this union type; None outside a model.
+            enclosing_model: The model that has a field of this union type; None outside a model.
         """
-        tag_field = _find_discriminator([kind for kind in alternatives if is_model(kind)])
+        models = [alternative for alternative in alternatives if is_model(alternative)]
+        tag_field = _find_discriminator(models)
         wire_types = []
-        for kind in alternatives:
-            if is_model(kind):
-                wire_types.append(self._struct_for(kind, tag_field))
+        for alternative in alternatives:
+            if is_model(alternative):
+                wire_types.append(self._struct_for(alternative, tag_field))
             else:
-                wire_types.append(self.wire_type(kind, model))
+                wire_types.append(self.wire_type(alternative, enclosing_model))
         return Union[tuple(wire_types)]  # noqa: UP007
 
     def _struct_for(self, cls: Any, tag_field: str | None) -> Any:
@@ -412,30 +423,33 @@ class _WireTypes:
         untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
         return msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
 
-    def restore(self, value: Any, exempt: Container[Any] | None) -> Any:
+    def restore(self, value: Any, exempt_models: Container[Any] | None) -> Any:
         """Replace the generated Structs in a decoded value by instances of the declared classes.
 
         msgspec cannot decode a Pydantic model, so it has decoded a Struct with the same fields instead.
 
         Args:
-            exempt: The models that are not validated, or None to exempt none.
+            exempt_models: The models that are not validated, or None to exempt none.
         """
-        kind = type(value)
-        if kind in (list, tuple, set, frozenset):
-            return kind([self.restore(item, exempt) for item in value])
-        if kind is dict:
-            return {self.restore(key, exempt): self.restore(item, exempt) for key, item in value.items()}
-        if kind not in self.originals:
+        value_class = type(value)
+        if value_class in (list, tuple, set, frozenset):
+            return value_class([self.restore(item, exempt_models) for item in value])
+        if value_class is dict:
+            return {
+                self.restore(key, exempt_models): self.restore(item, exempt_models)
+                for key, item in value.items()
+            }
+        if value_class not in self.originals:  # it is not a generated Struct
             return value
 
-        cls, tag = self.originals[kind]
+        cls, tag = self.originals[value_class]
         # In a union, one field tells the models apart. msgspec has consumed it as a tag, so put it back.
         values = dict(tag)
         for name, field_value in msgspec.structs.asdict(value).items():
             if field_value is not msgspec.UNSET:  # a field that was not given is left to the model's default
-                values[name] = self.restore(field_value, exempt)
+                values[name] = self.restore(field_value, exempt_models)
         if self._validate and is_model(cls):
-            return _build_validated_unless_exempt(cls, values, exempt)
+            return _build_validated_unless_exempt(cls, values, exempt_models)
         return _build_unvalidated(cls, values)
 
 
@@ -522,10 +536,12 @@ def _find_discriminator(models: list[Any]) -> str | None:
     """
     if len(models) < 2:
         return None
-    tags_of_models = [_single_valued_fields(model) for model in models]
+    single_values_by_model = [_single_valued_fields(model) for model in models]
     # Look for a field that every model has, each with a different single allowed value.
-    for name in tags_of_models[0]:
-        distinct_values = {tags[name] for tags in tags_of_models if name in tags}
+    for name in single_values_by_model[0]:
+        distinct_values = {
+            single_values[name] for single_values in single_values_by_model if name in single_values
+        }
         if len(distinct_values) == len(models):
             return name
     union = " | ".join(model.__name__ for model in models)
@@ -536,18 +552,20 @@ def _find_discriminator(models: list[Any]) -> str | None:
     )
 
 
-def _build_validated_unless_exempt(cls: Any, values: dict[str, Any], exempt: Container[Any] | None) -> Any:
-    """Return a model with these field values. Its validators run unless an equal model is in ``exempt``.
+def _build_validated_unless_exempt(
+    cls: Any, values: dict[str, Any], exempt_models: Container[Any] | None
+) -> Any:
+    """Return a model with these field values. Its validators run unless an equal model is exempt.
 
     Args:
-        exempt: The models that the call has read from the state. They stay acceptable even if their
+        exempt_models: The models that the call has read from the state. They stay acceptable even if their
             validators have become stricter since they were stored.
     """
     # A stored model has a value for every field, so incomplete ``values`` cannot come from an exempt one.
     has_all_fields = len(values) == len(cls.__pydantic_fields__)
-    if exempt is not None and has_all_fields:
+    if exempt_models is not None and has_all_fields:
         unvalidated = _build_unvalidated(cls, values)
-        if unvalidated in exempt:
+        if unvalidated in exempt_models:
             return unvalidated
     return _build_validated(cls, values)
 
@@ -563,11 +581,16 @@ def _build_validated(cls: Any, values: dict[str, Any]) -> Any:
         return validate(values, by_alias=False, by_name=True)
     except sys.modules["pydantic_core"].ValidationError as problem:
         # This module never imports Pydantic, but a program that has a model has done so.
-        reasons = []
-        for error in problem.errors():
-            path = ".".join(str(part) for part in (cls.__name__, *error["loc"]))
-            reasons.append(f"{path}: {error['msg']}")
-        raise msgspec.ValidationError("; ".join(reasons)) from None
+        raise msgspec.ValidationError(_describe_validation_errors(cls, problem.errors())) from None
+
+
+def _describe_validation_errors(model: Any, errors: list[dict[str, Any]]) -> str:
+    """Return Pydantic's errors in one line, such as "Order.items.0: Field required; Order.total: ..."."""
+    reasons = []
+    for error in errors:
+        path = ".".join(str(part) for part in (model.__name__, *error["loc"]))
+        reasons.append(f"{path}: {error['msg']}")
+    return "; ".join(reasons)
 
 
 def _build_unvalidated(cls: Any, values: dict[str, Any]) -> Any:

@@ -168,27 +168,27 @@ class _Reader:
     def __init__(self, data: memoryview, budget: int) -> None:
         self._data = data
         self._offset = 0  # of the next value
-        self._budget = budget  # the bytes that may still be shown
+        self._budget_bytes = budget  # the bytes that may still be shown
         self.is_cut = False  # a part was omitted, so reading has stopped
 
-    def read(self, depth: int) -> Any:
+    def read(self, levels_left: int) -> Any:
         """Return the next value, or the marker ``CUT`` once the budget is spent or the nesting is too deep.
 
         Args:
-            depth: The number of nesting levels that may still be shown.
+            levels_left: The number of nesting levels that may still be shown.
         """
-        if self.is_cut or self._budget <= 0 or depth == 0:
+        if self.is_cut or self._budget_bytes <= 0 or levels_left == 0:
             self.is_cut = True
             return CUT
-        self._budget -= _ELEMENT_BYTES
+        self._budget_bytes -= _ELEMENT_BYTES
 
         header_start = self._offset
         kind, length = self._read_header()
         body_start = self._offset
         if kind == "array":
-            return self._read_array(length, depth - 1)
+            return self._read_array(length, levels_left - 1)
         if kind == "map":
-            return self._read_map(length, depth - 1)
+            return self._read_map(length, levels_left - 1)
 
         # For all other kinds, the length is in bytes.
         self._offset += length
@@ -238,24 +238,24 @@ class _Reader:
 
     def _take_bytes(self, start: int, length: int) -> bytes:
         """Return as many of ``length`` bytes as the budget allows, and set ``is_cut`` if some are missing."""
-        allowed = max(self._budget, _ELEMENT_BYTES)  # show at least a few, even if the budget is spent
+        allowed = max(self._budget_bytes, _ELEMENT_BYTES)  # show at least a few, even if the budget is spent
         body = bytes(self._data[start : start + min(length, allowed)])
-        self._budget -= length
+        self._budget_bytes -= length
         self.is_cut = len(body) < length
         return body
 
-    def _read_array(self, length: int, depth: int) -> list[Any]:
+    def _read_array(self, length: int, levels_left: int) -> list[Any]:
         elements: list[Any] = []
         while len(elements) < length and not self.is_cut:
-            elements.append(self.read(depth))
+            elements.append(self.read(levels_left))
         return elements
 
-    def _read_map(self, length: int, depth: int) -> Any:
+    def _read_map(self, length: int, levels_left: int) -> Any:
         """Return a map as a dict if JSON can represent its keys, and otherwise as a list of pairs."""
         pairs: list[tuple[Any, Any]] = []
         while len(pairs) < length and not self.is_cut:
-            key = self.read(depth)
-            value = self.read(depth)
+            key = self.read(levels_left)
+            value = self.read(levels_left)
             pairs.append((key, value))
         if all(type(key) in (str, int) for key, _ in pairs):
             as_object = {str(key): value for key, value in pairs}

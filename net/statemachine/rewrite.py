@@ -124,10 +124,10 @@ def deliverable_events(
     position = rewrite_position(groups, machine, EVENTS)
     deliverable = []
     for event in events:
-        is_unconverted = pending_migrations and needs_conversion(
+        is_current = not pending_migrations or not needs_conversion(
             pending_migrations, event.type, event.version
         )
-        if not is_unconverted:
+        if is_current:
             deliverable.append((event, ""))
         elif position.has_first_pass_ended:
             error = f"event {event.number} of {machine} cannot be converted to version {active_version}"
@@ -172,28 +172,28 @@ class Rewriter:
         self._machine = definition.name
         self._rows = rows
         self._schemas = schemas
-        self._batch_size = _FIRST_BATCH_VALUES  # how many values the next batch may convert
+        self._values_per_batch = _FIRST_BATCH_VALUES
         self.paused_until = 0.0  # no batch is due before this time
         # The previous leader may have crashed in one of the next batches. So these are suspects.
         self._suspect_batches_left = _COUNTED_BATCHES
         self._last_suspect: CrashSuspect | None = None  # identifies the previous batch, if that was a suspect
         #: When the next batch is due for each target. All are due now, even those that have failed before,
         #: because a new leader may have a corrected conversion.
-        self._due_by_target: dict[str, float] = {}
-        # Among targets that are due at the same time, the first in ``_due_by_target`` runs first. Subscribers
+        self._due_time_by_target: dict[str, float] = {}
+        # Among targets that are due at the same time, the one that was added first runs first. Subscribers
         # wait for the events to be converted, and sorting puts "/events" before all other targets.
         for target, stored in sorted(definition.active.stored.items()):
             # A stored field that this class lacks is left for a later class that has it again.
             is_hidden = is_field(target) and target not in definition.schema.fields
             may_have_old_values = bool(stored.migrations)
             if may_have_old_values and not is_hidden:
-                self._due_by_target[target] = 0.0
+                self._due_time_by_target[target] = 0.0
 
     def next_due(self) -> float | None:
         """Return when the next batch is due; None if no value needs one."""
-        if not self._due_by_target:
+        if not self._due_time_by_target:
             return None
-        earliest = min(self._due_by_target.values())
+        earliest = min(self._due_time_by_target.values())
         return max(earliest, self.paused_until)  # the pause after a batch leaves time for clients' calls
 
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
@@ -202,16 +202,16 @@ class Rewriter:
         A batch is a suspect if its conversions may have crashed an earlier leader. The log must then record
         each attempt before the batch runs, so that the cluster can give it up after repeated crashes.
         """
-        target = min(self._due_by_target, key=lambda target: self._due_by_target[target])
+        target = min(self._due_time_by_target, key=lambda target: self._due_time_by_target[target])
         position = self._start_of_next_batch(target)
         suspect = self._batch_suspect(scope.definition, target, position)
         if suspect is not None and self._was_attempted_by_earlier_leader(suspect, attempts):
             # Use the largest size, so that this batch again includes the value that causes the crash. Crashes
             # are counted by a batch's starting position. If a smaller batch succeeded, the next one would
             # start at a new position, with a new count.
-            self._batch_size = VALUES_MAX
+            self._values_per_batch = VALUES_MAX
         self._last_suspect = suspect
-        batch = RewriteBatch(scope, target=target, position=position, values_max=self._batch_size)
+        batch = RewriteBatch(scope, target=target, position=position, values_max=self._values_per_batch)
         return batch, suspect
 
     def _was_attempted_by_earlier_leader(self, suspect: CrashSuspect, attempts: Attempts) -> bool:
@@ -224,7 +224,8 @@ class Rewriter:
     def _start_of_next_batch(self, target: str) -> Position:
         """Return where to continue converting the old values of ``target``: a field, the events or timers."""
         position = rewrite_position(self._rows, self._machine, target)
-        if position.next_key is not None:
+        is_pass_unfinished = position.next_key is not None
+        if is_pass_unfinished:
             return position
         # A pass over all rows has ended, and some conversions have failed: otherwise its position would have
         # been deleted. Start another pass at the first row that has failed.
@@ -254,7 +255,7 @@ class Rewriter:
         This affects only the batch's target: one field, the events or the timers. Their conversion continues
         when a release changes the conversion functions.
         """
-        del self._due_by_target[batch.target]
+        del self._due_time_by_target[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
         # A subscriber waits for the conversion of an old event only during the first pass over the events.
         # ``is_retry`` marks that pass as over, so the subscriber gets an error instead of waiting forever.
@@ -263,7 +264,7 @@ class Rewriter:
 
     def retry_with_one_value(self, at: float) -> None:
         """Schedule a batch of a single value for the time ``at``, after a batch that has had no effect."""
-        self._batch_size = 1
+        self._values_per_batch = 1
         self.paused_until = at
 
     def record_success(self, batch: RewriteBatch, outcome: Outcome, seconds: float) -> str:
@@ -275,9 +276,7 @@ class Rewriter:
         # Only a leader's first few batches are suspected of having crashed the previous leader.
         self._suspect_batches_left -= 1
         self._adapt_batch_size(seconds)
-        # Pause for as long as the batch has run, so that the calls of clients get at least half of the time.
-        seconds_between_starts = max(2 * seconds, _BATCH_SECONDS)
-        self.paused_until = started_at + seconds_between_starts
+        self._pause_after_batch(started_at, seconds)
 
         position = msgspec.msgpack.decode(outcome.result, type=Position)
         has_more_rows = position.next_key is not None
@@ -289,8 +288,13 @@ class Rewriter:
             return ""
         # A later pass retries the values that could not be converted.
         self._store_position(batch.target, position)
-        self._due_by_target[batch.target] = started_at + RETRY_SECONDS
+        self._due_time_by_target[batch.target] = started_at + RETRY_SECONDS
         return f"{position.failed:,} stored values cannot be converted; the first is {position.error}"
+
+    def _pause_after_batch(self, started_at: float, seconds: float) -> None:
+        """Pause for as long as a batch has run, so that the calls of clients get at least half the time."""
+        seconds_between_starts = max(2 * seconds, _BATCH_SECONDS)
+        self.paused_until = started_at + seconds_between_starts
 
     def _store_position(self, target: str, position: Position) -> None:
         """Write the progress of a rewrite to the next entry, so that a later leader can continue it."""
@@ -299,16 +303,16 @@ class Rewriter:
     def _adapt_batch_size(self, seconds: float) -> None:
         """Double the batch size after a fast batch, and halve it after a slow one."""
         if seconds < _BATCH_SECONDS:
-            self._batch_size = min(2 * self._batch_size, VALUES_MAX)
+            self._values_per_batch = min(2 * self._values_per_batch, VALUES_MAX)
         elif seconds > 2 * _BATCH_SECONDS:
-            self._batch_size = (self._batch_size + 1) // 2
+            self._values_per_batch = (self._values_per_batch + 1) // 2
 
     def _finish_target(self, target: str) -> None:
         """End the rewrite of ``target`` (a field, the events or the timers), whose values are all converted.
 
         Its migrations are removed from the active schema.
         """
-        del self._due_by_target[target]
+        del self._due_time_by_target[target]
         schema = self._schemas[self._machine]
         stored = dict(schema.stored)
         # A field always has an entry in ``stored``. Events and timers have one only while they have
@@ -339,7 +343,7 @@ class RewriteBatch(Transaction):
         """Convert the next values. One that fails stays as it is."""
         # Discard the records that the previous call has read.
         self.scope.definition.stored_forms.clear()
-        return self._convert_rows(self._converter())
+        return self._convert_rows(self._row_converter())
 
     def skip_value(self, reason: str) -> Outcome:
         """Return the outcome of this batch as if the conversion of its only value had raised ``reason``.
@@ -349,8 +353,8 @@ class RewriteBatch(Transaction):
         user code.
         """
 
-        def fail_to_convert(data: bytes) -> bytes | None:
-            if self._is_current(data):  # the batch passes over such rows on the way to its value
+        def fail_to_convert(row: bytes) -> bytes | None:
+            if self._needs_no_conversion(row):  # the batch passes over such rows on the way to its value
                 return None
             raise TypeError(reason)
 
@@ -368,18 +372,14 @@ class RewriteBatch(Transaction):
         writes: list[Write] = []
         written_bytes = 0
         failure_count = 0
-        scanned = 0
-        # Rows that need no conversion are cheap, but skipping them must be bounded too.
-        scanned_max = VALUES_MAX * _SCANNED_ROWS_PER_VALUE
+        scanned_rows = 0
         next_key = None  # stays None if the batch reaches the last row
-        for key, data in rows:
-            has_enough_values = len(writes) + failure_count >= self.values_max
-            is_batch_full = has_enough_values or written_bytes >= _BYTES_MAX or scanned >= scanned_max
-            if is_batch_full:
+        for key, row in rows:
+            if self._is_full(len(writes) + failure_count, written_bytes, scanned_rows):
                 next_key = key
                 break
             try:
-                converted = convert(data)
+                converted = convert(row)
                 if converted is not None:
                     self._check_size(converted)
                     writes.append((group, key, converted))
@@ -387,21 +387,27 @@ class RewriteBatch(Transaction):
             except Exception as problem:
                 is_first_failure_of_pass = position.failed + failure_count == 0
                 if is_first_failure_of_pass:  # the next pass will start here
-                    rows_before = position.visited + scanned
-                    error = self._describe_failure(key, data, problem)
+                    rows_before = position.visited + scanned_rows
+                    error = self._describe_failure(key, row, problem)
                     position = replace(position, first_failed=(key, rows_before), error=error)
                 failure_count += 1
                 if not is_deliberate_rejection(problem):
                     self.report_bug(problem)
-            scanned += 1
+            scanned_rows += 1
 
         position = replace(
             position,
             next_key=next_key,
-            visited=position.visited + scanned,
+            visited=position.visited + scanned_rows,
             failed=position.failed + failure_count,
         )
         return Outcome(result=encode(position), writes=writes, size=written_bytes)
+
+    def _is_full(self, attempted_values: int, written_bytes: int, scanned_rows: int) -> bool:
+        """Return whether the batch has done so much work that it must end before the next row."""
+        # Rows that need no conversion are cheap, but skipping them must be bounded too.
+        has_scanned_enough = scanned_rows >= VALUES_MAX * _SCANNED_ROWS_PER_VALUE
+        return attempted_values >= self.values_max or written_bytes >= _BYTES_MAX or has_scanned_enough
 
     def unawaited_source(self) -> str:
         """As in ``Transaction``."""
@@ -436,19 +442,19 @@ class RewriteBatch(Transaction):
         assert isinstance(codec, StampedCodec)
         return codec
 
-    def _is_current(self, data: bytes) -> bool:
+    def _needs_no_conversion(self, row: bytes) -> bool:
         """Return whether a row of ``target`` (a field, the events or the timers) needs no conversion."""
         if is_field(self.target):  # its row starts with a stamp
-            return self._field_codec().is_current(data)
+            return self._field_codec().is_current(row)
         # An event or a timer instead has the version of the class that wrote it.
         migrations = self.scope.definition.active.stored[self.target].migrations
         if self.target == EVENTS:
-            event = _decode_event(data)
+            event = _decode_event(row)
             return not needs_conversion(migrations, event.type, event.version)
-        timer = _decode_timer(data)
+        timer = _decode_timer(row)
         return not needs_conversion(migrations, timer.method, timer.version)
 
-    def _converter(self) -> Callable[[bytes], bytes | None]:
+    def _row_converter(self) -> Callable[[bytes], bytes | None]:
         """Return the function that converts a row of the target, or returns None for an up-to-date row."""
         if self.target == EVENTS:
             return self._convert_event
@@ -456,12 +462,12 @@ class RewriteBatch(Transaction):
             return self._convert_timer
         return partial(_convert_field_value, self._field_codec())
 
-    def _convert_event(self, data: bytes) -> bytes | None:
+    def _convert_event(self, row: bytes) -> bytes | None:
         """Return the converted row of an event; None if it needs no conversion."""
-        if self._is_current(data):
+        if self._needs_no_conversion(row):
             return None
         definition = self.scope.definition
-        event = _decode_event(data)
+        event = _decode_event(row)
         migrations = definition.active.stored[EVENTS].migrations
         text = convert_json(migrations, definition.conversions, event.type, event.version, event.data)
         if len(text.encode()) > EVENT_BYTES_MAX:
@@ -471,12 +477,12 @@ class RewriteBatch(Transaction):
         event_decoders(definition.events[event.type]).without_validators(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
 
-    def _convert_timer(self, data: bytes) -> bytes | None:
+    def _convert_timer(self, row: bytes) -> bytes | None:
         """Return the converted row of a timer; None if it needs no conversion."""
-        if self._is_current(data):
+        if self._needs_no_conversion(row):
             return None
         definition = self.scope.definition
-        timer = _decode_timer(data)
+        timer = _decode_timer(row)
         arguments = _converted_arguments(definition, timer)
         # The active class may lack the command, as after a rollback. The timer then stays stored unchecked.
         if timer.method in definition.methods:
@@ -484,12 +490,12 @@ class RewriteBatch(Transaction):
             definition.methods[timer.method].decode_timer_arguments(arguments)
         return encode(replace(timer, arguments=arguments, version=definition.schema.version))
 
-    def _describe_failure(self, key: bytes, data: bytes, problem: Exception) -> str:
+    def _describe_failure(self, key: bytes, row: bytes, problem: Exception) -> str:
         """Return a bounded message that names the value in a row and the reason why it was not converted."""
         if self.target == EVENTS:
-            what = f"event {_decode_event(data).number}"
+            what = f"event {_decode_event(row).number}"
         elif self.target == TIMERS:
-            what = f"timer {_decode_timer(data).name!r}"
+            what = f"timer {_decode_timer(row).name!r}"
         elif self.target in self.scope.definition.tables:
             what = f"{self.target}[{decode_key(key)!r}]"
         else:
@@ -533,13 +539,13 @@ class TimerCall(Transaction):
         return super().cancel_timer(name)
 
 
-def _convert_field_value(codec: StampedCodec, data: bytes) -> bytes | None:
+def _convert_field_value(codec: StampedCodec, row: bytes) -> bytes | None:
     """Return the converted row of a field or of an item of a table; None if it needs no conversion."""
-    if codec.is_current(data):
+    if codec.is_current(row):
         return None
-    value = codec.decode(data)  # this converts it to the active version
+    value = codec.decode(row)  # this converts it to the active version
     # The old row supplies the hidden attributes: those that the active class lacks, but must preserve.
-    return codec.encode(value, previous=data)
+    return codec.encode(value, previous=row)
 
 
 def _converted_arguments(definition: Definition, timer: Timer) -> str:

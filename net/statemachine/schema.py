@@ -146,49 +146,49 @@ class Mismatch(Exception):
 
 
 class Plan:
-    """What becomes of each stored field when ``schema`` replaces ``active``."""
+    """What becomes of each stored field when the schema ``incoming`` replaces ``active``."""
 
-    def __init__(self, schema: Schema, active: Schema | None) -> None:
+    def __init__(self, incoming: Schema, active: Schema | None) -> None:
         """Plan a deployment. ``active`` is None if the state machine does not exist yet."""
-        self._is_same_version = active is None or schema.version == active.version
+        self._is_same_version = active is None or incoming.version == active.version
         #: The fields as they are stored now, by their new names.
-        self.before = {} if active is None else _fields_by_new_name(schema, active)
-        #: The fields as they will be stored once ``schema`` is active.
-        self.after: dict[str, Stored] = {}
+        self.old_fields = {} if active is None else _fields_by_new_name(incoming, active)
+        #: The fields as they will be stored once ``incoming`` is active.
+        self.new_fields: dict[str, Stored] = {}
         #: The fields that only ``upgrade`` can convert, with the reason. They are not carried over.
         self.unreadable: dict[str, str] = {}
         #: The dicts that become tables and the reverse, with the migrations that each stored row needs.
         self.moved: dict[str, tuple[Migration, ...]] = {}
 
         if active is not None:
-            self._plan_stored_fields(schema, active)
-        for name, shape in schema.fields.items():
-            if name not in self.after:
+            self._plan_stored_fields(incoming, active)
+        for name, shape in incoming.fields.items():
+            if name not in self.new_fields:
                 # The field is new, or unreadable. Either way it starts without stored values.
-                self.after[name] = Stored(self._unused_row_name(name), shape)
+                self.new_fields[name] = Stored(self._unused_row_name(name), shape)
 
-    def _plan_stored_fields(self, schema: Schema, active: Schema) -> None:
-        """Add each stored field to ``after`` if the new class can keep it, or else to ``unreadable``."""
-        for name, stored in self.before.items():
+    def _plan_stored_fields(self, incoming: Schema, active: Schema) -> None:
+        """Add each stored field to ``new_fields`` if the class can keep it, or else to ``unreadable``."""
+        for name, stored in self.old_fields.items():
             try:
-                if name in schema.fields:
+                if name in incoming.fields:
                     # A type that has a conversion may change in any way. So ignore the conversions up to the
                     # active version: they were written for earlier changes, and must not excuse a new one.
-                    declared = schema.fields[name].with_conversions_after(active.version)
-                    self.after[name] = self._carry_over(name, stored, declared)
+                    declared = incoming.fields[name].with_conversions_after(active.version)
+                    self.new_fields[name] = self._carry_over(name, stored, declared)
                 else:
-                    self._check_omitted_field(name, schema, active)
-                    self.after[name] = stored  # it stays stored, although the class cannot see it
+                    self._check_omitted_field(name, incoming, active)
+                    self.new_fields[name] = stored  # it stays stored, although the class cannot see it
             except Mismatch as reason:
                 self.unreadable[name] = str(reason)
 
-    def _check_omitted_field(self, name: str, schema: Schema, active: Schema) -> None:
-        """Raise ``Mismatch`` unless the new class, ``schema``, may lack the stored field ``name``.
+    def _check_omitted_field(self, name: str, incoming: Schema, active: Schema) -> None:
+        """Raise ``Mismatch`` unless the new class, ``incoming``, may lack the stored field ``name``.
 
         It may in a rollback, which keeps the version. But a class that removes one field and adds another at
         the same time has probably renamed the field, and would start without its data.
         """
-        added_fields = [field for field in schema.fields if field not in self.before]
+        added_fields = [field for field in incoming.fields if field not in self.old_fields]
         is_removed_now = name in active.fields  # otherwise an earlier deployment has removed it
         possible_new_names = added_fields if is_removed_now else []
         Merger(is_same_version=self._is_same_version).check_can_hide(name, possible_new_names)
@@ -199,66 +199,68 @@ class Plan:
         A renamed field stays stored under its original name. So after a rename of ``a`` to ``b``, a new field
         ``a`` must be stored as ``a~2``.
         """
-        all_fields = (*self.before.items(), *self.after.items())
+        all_fields = (*self.old_fields.items(), *self.new_fields.items())
         # A stored field that is itself called ``field`` is being replaced, and its rows will be deleted. So
         # it does not occupy a name.
-        taken = {stored.row for name, stored in all_fields if name != field}
-        row = field
+        taken_row_names = {stored.row for name, stored in all_fields if name != field}
+        row_name = field
         number = 1
-        while row in taken:
+        while row_name in taken_row_names:
             number += 1
-            row = f"{field}~{number}"
-        return row
+            row_name = f"{field}~{number}"
+        return row_name
 
-    def _carry_over(self, name: str, stored: Stored, new: Shape) -> Stored:
-        """Return how a field that is now stored as ``stored`` will be stored once it has the shape ``new``.
+    def _carry_over(self, name: str, old_field: Stored, new_shape: Shape) -> Stored:
+        """Return how a field that is now stored as ``old_field`` will be stored with ``new_shape``.
 
         Raises ``Mismatch`` if the new class cannot read its values.
         """
-        changes_between_dict_and_table = {stored.shape.kind, new.kind} == {"dict", TABLE}
+        changes_between_dict_and_table = {old_field.shape.kind, new_shape.kind} == {"dict", TABLE}
         if changes_between_dict_and_table:
-            return self._plan_move(name, stored, new)
+            return self._plan_move(name, old_field, new_shape)
 
         merger = Merger(is_same_version=self._is_same_version)
-        shape = merger.merge(name, stored.shape, new)
+        shape = merger.merge(name, old_field.shape, new_shape)
         must_update_old_values = merger.has_new_attribute or shape.conversion_versions()
         if not must_update_old_values:
-            return replace(stored, shape=shape)
+            return replace(old_field, shape=shape)
         # Values that are written from now on carry the next stamp. A value with a lower one is migrated when
         # it is read.
-        migration = Migration(stamp=stored.stamp + 1, shape=shape.row_shape)
-        return Stored(stored.row, shape, stamp=migration.stamp, migrations=(*stored.migrations, migration))
+        migration = Migration(stamp=old_field.stamp + 1, shape=shape.row_shape)
+        return Stored(
+            old_field.row, shape, stamp=migration.stamp, migrations=(*old_field.migrations, migration)
+        )
 
-    def _plan_move(self, name: str, stored: Stored, new: Shape) -> Stored:
+    def _plan_move(self, name: str, old_field: Stored, new_shape: Shape) -> Stored:
         """Plan the change of a field from a dict to a table, or the reverse. Return how it will be stored.
 
         The items are moved later, when the new class is activated. This only records in ``moved`` the
         migrations that each old row needs then. Raises ``Mismatch`` if the class cannot read the items.
         """
-        old_as_dict = _with_tables_as_dicts(stored.shape)
-        new_as_dict = _with_tables_as_dicts(new)
+        old_as_dict = _with_tables_as_dicts(old_field.shape)
+        new_as_dict = _with_tables_as_dicts(new_shape)
         merger = Merger(is_same_version=self._is_same_version)
         # The move rewrites the items as their declared type, which would lose any stored attribute that the
         # class lacks. ``can_hide=False`` rejects such a class.
         merged = merger.merge(name, old_as_dict, new_as_dict, can_hide=False)
 
         # A row of a table holds the value of one item. The row of a dict holds the whole dict.
-        old_row_shape = merged.parts["value"] if stored.shape.kind == TABLE else merged
-        # A row needs each migration whose stamp is above its own. No row has more than ``stored.stamp``.
-        migration_for_all_rows = Migration(stamp=stored.stamp + 1, shape=old_row_shape)
-        self.moved[name] = (*stored.migrations, migration_for_all_rows)
-        return Stored(stored.row, new)  # the move converts all items, so no migrations remain
+        old_row_shape = merged.parts["value"] if old_field.shape.kind == TABLE else merged
+        # A row needs each migration whose stamp is above its own. No row has more than ``old_field.stamp``.
+        migration_for_all_rows = Migration(stamp=old_field.stamp + 1, shape=old_row_shape)
+        self.moved[name] = (*old_field.migrations, migration_for_all_rows)
+        return Stored(old_field.row, new_shape)  # the move converts all items, so no migrations remain
 
 
-def _fields_by_new_name(schema: Schema, active: Schema) -> dict[str, Stored]:
-    """Return the stored fields of the ``active`` schema, under the names that the new ``schema`` uses.
+def _fields_by_new_name(incoming: Schema, active: Schema) -> dict[str, Stored]:
+    """Return the stored fields of the ``active`` schema, under the names that ``incoming`` uses.
 
     A class renames a field with ``tercet.field(formerly=...)``. All other fields keep their names.
     """
     # ``stored`` also has entries for the events and the timers.
     fields = {name: stored for name, stored in active.stored.items() if is_field(name)}
     # If a field with the new name is stored, the rename has already happened, and must not be repeated.
-    new_names = {former: name for name, former in schema.formerly.items() if name not in fields}
+    new_names = {former: name for name, former in incoming.formerly.items() if name not in fields}
     return {new_names.get(name, name): stored for name, stored in fields.items()}
 
 
@@ -285,103 +287,107 @@ class Merger:
             instead = f", and has the new {possible_new_names[0]}" if possible_new_names else ""
             raise Mismatch(f"{path} is stored, but the class does not have it{instead}")
 
-    def merge(self, path: str, old: Shape, new: Shape, *, can_hide: bool = True) -> Shape:
-        """Check that values of the stored shape ``old`` can be read with the declared shape ``new``.
+    def merge(self, path: str, stored: Shape, declared: Shape, *, can_hide: bool = True) -> Shape:
+        """Check that values of the ``stored`` shape can be read with the ``declared`` shape.
 
-        Return ``new``, plus the attributes that only ``old`` has. Those are marked as hidden.
+        Return ``declared``, plus the attributes that only ``stored`` has. Those are marked as hidden.
 
         Args:
             path: Names the value in messages.
-            can_hide: Whether ``new`` may lack attributes at all.
+            can_hide: Whether ``declared`` may lack attributes at all.
 
         Raises:
             Mismatch: Such values cannot be read.
         """
-        # A stored value may be of any alternative of a union, so ``new`` must be able to read each of them.
+        # A stored value may be of any alternative of a union, so ``declared`` must read each of them.
         # With a conversion, that is left to the user's function; see below.
-        if old.kind == UNION and not new.conversions:
-            return self._merge_each_alternative(path, old, new, can_hide)
-        if old.kind == TABLE and new.kind != TABLE:
+        if stored.kind == UNION and not declared.conversions:
+            return self._merge_each_alternative(path, stored, declared, can_hide=can_hide)
+        if stored.kind == TABLE and declared.kind != TABLE:
             # Not even a conversion can turn the many rows of a table into one value.
-            raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
-        if new.kind == UNION:
-            return self._merge_into_union(path, old, new, can_hide)
-        if new.conversions:  # the user's conversion is responsible for any difference
-            _check_conversion_order(path, old, new)
-            return new
+            raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {declared.kind}")
+        if declared.kind == UNION:
+            return self._merge_into_union(path, stored, declared, can_hide=can_hide)
+        if declared.conversions:  # the user's conversion is responsible for any difference
+            _check_conversion_order(path, stored, declared)
+            return declared
 
-        is_kind_readable = old.kind == new.kind or (old.kind, new.kind) in _WIDENINGS
+        is_kind_readable = stored.kind == declared.kind or (stored.kind, declared.kind) in _WIDENINGS
         # In a recursive type, a shape refers to the enclosing record that is ``levels`` up. Others have 0.
-        refers_to_same_record = old.levels == new.levels
+        refers_to_same_record = stored.levels == declared.levels
         if not is_kind_readable or not refers_to_same_record:
-            raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
-        return self._merge_parts(path, old, new, can_hide)
+            raise Mismatch(f"{path} is stored as {stored.kind}, but the class declares {declared.kind}")
+        return self._merge_parts(path, stored, declared, can_hide=can_hide)
 
-    def _merge_each_alternative(self, path: str, old_union: Shape, new: Shape, can_hide: bool) -> Shape:
-        """Check that the declared shape ``new`` can read every alternative of a stored union.
+    def _merge_each_alternative(
+        self, path: str, stored_union: Shape, declared: Shape, *, can_hide: bool
+    ) -> Shape:
+        """Check that the ``declared`` shape can read every alternative of a stored union.
 
-        Return ``new``, plus the attributes that only the alternatives have. Those become hidden. Raises
+        Return ``declared``, plus the attributes that only the alternatives have. Those become hidden. Raises
         ``Mismatch`` if an alternative is unreadable, or has such an attribute although ``can_hide`` is false.
         """
-        merged = new
-        for alternative in old_union.parts.values():
+        merged = declared
+        for alternative in stored_union.parts.values():
             merged = self.merge(path, alternative, merged, can_hide=can_hide)
         return merged
 
-    def _merge_parts(self, path: str, old: Shape, new: Shape, can_hide: bool) -> Shape:
+    def _merge_parts(self, path: str, stored: Shape, declared: Shape, *, can_hide: bool) -> Shape:
         """Merge the attributes or elements of a stored and a declared shape of one kind. Raises ``Mismatch``.
 
-        Return ``new`` with the merged parts. An attribute that only ``old`` has is added and marked as
-        hidden: it stays stored although the class does not see it, as after a rollback.
+        Return ``declared`` with the merged parts. An attribute that only ``stored`` has is added and marked
+        as hidden: it stays stored although the class does not see it, as after a rollback.
 
         Args:
             path: Names the value in messages.
-            can_hide: Whether ``new`` may lack attributes of ``old`` at all.
+            can_hide: Whether ``declared`` may lack attributes of ``stored`` at all.
         """
-        _check_required_parts(path, old, new)
-        added = [name for name in new.parts if name not in old.parts]
-        if added and new.is_record:
+        _check_required_parts(path, stored, declared)
+        added_names = [name for name in declared.parts if name not in stored.parts]
+        if added_names and declared.is_record:
             self.has_new_attribute = True  # tells the caller that the stored values need its default
 
-        parts = dict(new.parts)
-        for name, old_part in old.parts.items():
+        parts = dict(declared.parts)
+        for name, stored_part in stored.parts.items():
             part_path = f"{path}.{name}"
-            if name in new.parts:
-                can_hide_inside = can_hide and _preserves_hidden_attributes(new)
-                parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide_inside)
-            elif can_hide and _can_be_hidden(old_part, container=new):
-                parts[name] = self._hide_attribute(part_path, old_part, added)
+            if name in declared.parts:
+                can_hide_inside = can_hide and _preserves_hidden_attributes(declared)
+                parts[name] = self.merge(
+                    part_path, stored_part, declared.parts[name], can_hide=can_hide_inside
+                )
+            elif can_hide and _can_be_hidden(stored_part, container=declared):
+                parts[name] = self._hide_attribute(part_path, stored_part, added_names)
             else:
                 raise Mismatch(f"{part_path} is stored, but the class does not have it")
-        return replace(new, parts=parts)
+        return replace(declared, parts=parts)
 
-    def _hide_attribute(self, path: str, attribute: Shape, added: list[str]) -> Shape:
+    def _hide_attribute(self, path: str, attribute: Shape, added_names: list[str]) -> Shape:
         """Return the shape of a stored attribute that the new class lacks, marked as hidden.
 
         A class may lack an attribute only as in a rollback. This raises ``Mismatch`` if the class has a new
         version, or if it adds another attribute to the record at the same time, which suggests a rename.
 
         Args:
-            added: The attributes that the new class has added to the same record.
+            added_names: The attributes that the new class has added to the same record.
         """
         # If the attribute is already hidden, an earlier deployment has removed it. The attributes that this
         # deployment adds are then not new names for it.
-        possible_new_names = [] if attribute.is_hidden else added
+        possible_new_names = [] if attribute.is_hidden else added_names
         self.check_can_hide(path, possible_new_names)
         # The new deployment may run all conversions that the result contains on the stored values. Those in
         # ``attribute`` belong to earlier deployments and must not run a second time, so remove them.
         return replace(attribute.without_conversions(), is_hidden=True)
 
-    def _merge_into_union(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
-        """Merge the stored shape ``old`` with the first alternative of a declared union that can read it.
+    def _merge_into_union(self, path: str, stored: Shape, union: Shape, *, can_hide: bool) -> Shape:
+        """Merge the ``stored`` shape with the first alternative of a declared union that can read it.
 
         Return the union, with the merged shape in place of that alternative. Raises ``Mismatch`` if there is
         no such alternative.
         """
         mismatches = []
-        for name in _alternatives_to_try(old, union):
+        for name in _alternatives_to_try(stored, union):
             try:
-                merged = self.merge(path, old, union.parts[name], can_hide=can_hide)
+                merged = self.merge(path, stored, union.parts[name], can_hide=can_hide)
             except Mismatch as mismatch:
                 mismatches.append(mismatch)
             else:
@@ -392,14 +398,14 @@ class Merger:
         raise Mismatch(f"{path} is stored as none, but the class does not allow it")
 
 
-def _alternatives_to_try(old: Shape, union: Shape) -> list[str]:
-    """Return the keys of the alternatives of ``union`` that might read the stored shape ``old``, best first.
+def _alternatives_to_try(stored: Shape, union: Shape) -> list[str]:
+    """Return the keys of the alternatives of ``union`` that might read the ``stored`` shape, best first.
 
     One of the same kind fits best, and gives the most helpful error. One of another kind may have a
     conversion, or be a float that reads an int. Neither applies to a stored None.
     """
-    same_kind = [name for name, alternative in union.parts.items() if alternative.kind == old.kind]
-    if old.kind == "none":
+    same_kind = [name for name, alternative in union.parts.items() if alternative.kind == stored.kind]
+    if stored.kind == "none":
         return same_kind
     other_kinds = [name for name in union.parts if name not in same_kind]
     return same_kind + other_kinds
@@ -423,10 +429,10 @@ def _can_be_hidden(part: Shape, container: Shape) -> bool:
     return part.is_optional and container.is_record and not container.is_array
 
 
-def _check_required_parts(path: str, old: Shape, new: Shape) -> None:
-    """Raise ``Mismatch`` if ``new`` requires a part that values with the stored shape ``old`` may lack."""
-    for name, part in new.parts.items():
-        may_be_absent = name not in old.parts or old.parts[name].is_optional
+def _check_required_parts(path: str, stored: Shape, declared: Shape) -> None:
+    """Raise ``Mismatch`` if ``declared`` requires a part that values with the ``stored`` shape may lack."""
+    for name, part in declared.parts.items():
+        may_be_absent = name not in stored.parts or stored.parts[name].is_optional
         if may_be_absent and not part.is_optional:
             raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
 
@@ -448,7 +454,7 @@ def _with_tables_as_dicts(shape: Shape) -> Shape:
     )
 
 
-def _check_conversion_order(path: str, old: Shape, new: Shape) -> None:
+def _check_conversion_order(path: str, stored: Shape, declared: Shape) -> None:
     """Raise ``Mismatch`` if a deployment that skips a version would miss the values of a conversion.
 
     For example, version 2 converts a nested record, and version 3 renames the attribute that holds it.
@@ -457,11 +463,11 @@ def _check_conversion_order(path: str, old: Shape, new: Shape) -> None:
     name, before the conversion to version 3 has renamed it.
 
     Args:
-        old, new: The stored and the declared shape of the outer record, which has a conversion.
+        stored, declared: The shapes of the outer record, which has a conversion.
     """
-    last_outer_version = max(new.conversions)
-    for name, attribute in new.parts.items():
-        if name in old.parts:
+    last_outer_version = max(declared.conversions)
+    for name, attribute in declared.parts.items():
+        if name in stored.parts:
             continue  # the stored values already have it under this name
         # The name is new, so it may exist only once the outer record's last conversion has run.
         inner_versions = attribute.conversion_versions()  # in ascending order

@@ -113,31 +113,35 @@ class Sessions:
 
     def _rebuild_index(self) -> None:
         """Read all sessions and their results from the rows, as a new leader must."""
-        rows = self._rows[SESSIONS]
         sessions: dict[int, _Session] = {}  # by ID
-        results: dict[bytes, _Results] = {}  # by the key of their row
-        for key, data in rows.items():
+        results_by_key: dict[bytes, _Results] = {}
+        for key, data in self._rows[SESSIONS].items():
             # The key is "SESSION/LAST_SEQUENCE" for a row of results, and "SESSION" for the session itself.
             if b"/" in key:
-                results[key] = msgspec.msgpack.decode(data, type=_Results)
+                results_by_key[key] = msgspec.msgpack.decode(data, type=_Results)
             else:
                 user_name, opened_at = msgspec.msgpack.decode(data)
                 session_id = _session_id(key)
                 sessions[session_id] = _Session(session_id, self._user(user_name), last_used=opened_at)
-
-        # The row of a session never changes. Instead, each row of results has the session's time of last use,
-        # and its floor: the lowest sequence number that it accepts. Replay those rows, the oldest first.
-        for key in sorted(results, key=lambda key: results[key].used):
-            row = results[key]
-            session = sessions[_session_id(key)]
-            session.last_used = row.used
-            session.floor = max(session.floor, row.floor)
-            self._add_to_index(session, key, row, size=len(rows[key]))
+        self._replay_results(results_by_key, sessions)
 
         # Add the sessions to their users, the least recently used first.
         for session_id in sorted(sessions, key=lambda session_id: sessions[session_id].last_used):
             session = sessions[session_id]
             session.user.sessions[session_id] = session
+
+    def _replay_results(self, results_by_key: dict[bytes, _Results], sessions: dict[int, _Session]) -> None:
+        """Add stored rows of results to their ``sessions``, the oldest row first.
+
+        This also restores each session's floor and time of last use. Only the rows of results store those,
+        because the session's own row never changes.
+        """
+        for key in sorted(results_by_key, key=lambda key: results_by_key[key].used):
+            results = results_by_key[key]
+            session = sessions[_session_id(key)]
+            session.last_used = results.used
+            session.floor = max(session.floor, results.floor)
+            self._add_to_index(session, key, results, size=len(self._rows[SESSIONS][key]))
 
     def _user(self, name: str) -> _UserSessions:
         """Return the sessions of a user, creating the entry if there is none."""
@@ -163,12 +167,15 @@ class Sessions:
             return
         self._last_expiry_check = now
         for user in self._users.values():
-            for _ in range(min(len(user.sessions), _EXPIRED_PER_CHECK_MAX)):
-                # The sessions are ordered by their last use, so none after a recently used one is idle.
-                oldest = next(iter(user.sessions.values()))
-                if oldest.last_used + IDLE_SECONDS > now:
-                    break
-                self._close_least_recently_used(user)
+            self._close_idle_sessions(user, now)
+
+    def _close_idle_sessions(self, user: _UserSessions, now: float) -> None:
+        """Close up to ``_EXPIRED_PER_CHECK_MAX`` sessions of a user that were idle for ``IDLE_SECONDS``."""
+        for _ in range(min(len(user.sessions), _EXPIRED_PER_CHECK_MAX)):
+            least_recently_used = next(iter(user.sessions.values()))
+            if least_recently_used.last_used + IDLE_SECONDS > now:
+                break
+            self._close_least_recently_used(user)
 
     def calls_to_skip(self, user_name: str, calls: Calls) -> dict[int, bytes | Failure]:
         """Find the calls that must not run, and return a value for each by its position in ``calls``.
@@ -242,7 +249,8 @@ class Sessions:
         while session.result_rows:
             last_sequence_in_oldest_row, _key, _sequences = session.result_rows[0]
             may_be_retried = last_sequence_in_oldest_row >= session.floor
-            if may_be_retried and len(session.row_by_sequence) < COMMANDS_PER_SESSION_MAX:
+            has_room = len(session.row_by_sequence) < COMMANDS_PER_SESSION_MAX
+            if may_be_retried and has_room:
                 break
             self._delete_oldest_results(session)
 
@@ -301,10 +309,13 @@ class Sessions:
         while len(user.sessions) > SESSIONS_MAX or user.command_count > COMMANDS_MAX:
             self._close_least_recently_used(user)
         while user.result_bytes > RESULT_BYTES_MAX:
-            # ``result_sizes`` has the rows that still hold outcomes, the oldest first.
-            key, size = user.result_sizes.popitem(last=False)
-            user.result_bytes -= size
-            # Keep the row with its sequence numbers, so that a retry fails instead of running again.
-            row = self._load_results(key)
-            row.outcomes = None
-            self._rows.write(SESSIONS, key, encode(row))
+            self._drop_oldest_outcomes(user)
+
+    def _drop_oldest_outcomes(self, user: _UserSessions) -> None:
+        """Remove the outcomes from the oldest of a user's rows of results that still has them."""
+        key, size = user.result_sizes.popitem(last=False)
+        user.result_bytes -= size
+        # Keep the row with its sequence numbers, so that a retry fails instead of running again.
+        row = self._load_results(key)
+        row.outcomes = None
+        self._rows.write(SESSIONS, key, encode(row))

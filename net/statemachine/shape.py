@@ -134,15 +134,17 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.with_conversions_after(VERSION_MAX + 1)  # no conversion has such a version
 
 
-def shape_of(kind: Any, conversions: ConversionsByClass | None = None, *, defaults: bool = False) -> Shape:
+def shape_of(
+    annotation: Any, conversions: ConversionsByClass | None = None, *, defaults: bool = False
+) -> Shape:
     """Return the shape of a type annotation.
 
     Args:
         conversions: The user's conversions, which are attached to the shapes of the classes they convert.
         defaults: Include the defaults of attributes. This calls their factories.
     """
-    builder = _ShapeBuilder(conversions or {}, defaults)
-    return builder.shape(type_info(kind), records=())
+    builder = _ShapeBuilder(conversions or {}, includes_defaults=defaults)
+    return builder.shape(type_info(annotation), outer_records=())
 
 
 def table_shape(key: Any, value: Shape) -> Shape:
@@ -187,40 +189,43 @@ def _as_key_shape(shape: Shape) -> Shape:
 class _ShapeBuilder(msgspec.Struct):
     """Translates the type descriptions of ``msgspec.inspect`` into shapes.
 
-    In all methods, ``info`` is such a description, and ``records`` has those of the enclosing records.
+    In all methods, ``info`` is such a description, and ``outer_records`` has those of the enclosing records.
     """
 
     conversions: ConversionsByClass
     includes_defaults: bool  # whether to include the defaults of attributes
 
-    def shape(self, info: Any, records: tuple[object, ...]) -> Shape:
-        """Return the shape of the type ``info``, which occurs inside ``records``, outermost first."""
+    def shape(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
+        """Return the shape of the type ``info``, which occurs inside ``outer_records``, outermost first."""
         if isinstance(info, types.Metadata):  # this only wraps a type with documentation
-            return self.shape(info.type, records)
+            return self.shape(info.type, outer_records)
         # A record that contains itself would have an infinite shape, so the inner occurrence is a reference.
-        for levels_up, record in enumerate(reversed(records), start=1):
+        for levels_up, record in enumerate(reversed(outer_records), start=1):
             if record is info:
                 return Shape("recursive", levels=levels_up)
 
-        is_record = hasattr(info, "fields")
-        if is_record:
-            shape = self._record_shape(info, records=(*records, info))
-        elif isinstance(info, types.EnumType):
-            shape = _enum_shape([member.value for member in info.cls])
-        elif isinstance(info, types.LiteralType):
-            shape = _enum_shape(info.values)
-        elif isinstance(info, types.UnionType):
-            shape = Shape(UNION, self._numbered_parts(info.types, records))
-        elif isinstance(info, types.TupleType):
-            shape = Shape("tuple", self._numbered_parts(info.item_types, records))
-        else:
-            shape = self._scalar_or_collection_shape(info, records)
+        shape = self._shape_without_own_conversions(info, outer_records)
 
         # Only a class, such as a record or an enum, can have conversions.
         cls = getattr(info, "cls", None)
         if cls is None:
             return shape
         return replace(shape, conversions=self._conversions_of(cls))
+
+    def _shape_without_own_conversions(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
+        """Return the kind and the parts of a type. The caller adds the conversions of the type's class."""
+        is_record = hasattr(info, "fields")
+        if is_record:
+            return self._record_shape(info, (*outer_records, info))
+        if isinstance(info, types.EnumType):
+            return _enum_shape([member.value for member in info.cls])
+        if isinstance(info, types.LiteralType):
+            return _enum_shape(info.values)
+        if isinstance(info, types.UnionType):
+            return Shape(UNION, self._numbered_parts(info.types, outer_records))
+        if isinstance(info, types.TupleType):
+            return Shape("tuple", self._numbered_parts(info.item_types, outer_records))
+        return self._scalar_or_collection_shape(info, outer_records)
 
     def _conversions_of(self, cls: Any) -> dict[int, str]:
         """Return the name of the function that converts a class to each version.
@@ -246,44 +251,44 @@ class _ShapeBuilder(msgspec.Struct):
                         f"@tercet.convert({cls.__name__}, to_version={version}) to it or to another method"
                     )
 
-    def _record_shape(self, info: Any, records: tuple[object, ...]) -> Shape:
+    def _record_shape(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
         """Return the shape of a record, which may also be a NamedTuple.
 
         Args:
             info: The class, as ``msgspec.inspect`` describes it.
-            records: That description and those of the enclosing records, which reveal a recursive type.
+            outer_records: That description and those of the enclosing records, to detect a recursive type.
         """
         is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
         parts = {}
         for position, field in enumerate(info.fields):
             stored_name = field.encode_name
             key = f"{position}:{stored_name}" if is_array else stored_name
-            parts[key] = self._attribute_shape(field, records)
+            parts[key] = self._attribute_shape(field, outer_records)
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
         # A tag tells the records of a union apart. As part of the kind, another tag makes it another type.
         kind = f"record({info.tag_field}={info.tag!r})"
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 
-    def _attribute_shape(self, field: types.Field, records: tuple[object, ...]) -> Shape:
+    def _attribute_shape(self, field: types.Field, outer_records: tuple[object, ...]) -> Shape:
         """Return the shape of one attribute of a record: that of its type, plus how it is declared.
 
         The record lists this shape under the attribute's stored name. So the shape has the name in Python
-        only if that differs. ``records`` has the enclosing record classes, to detect a recursive type.
+        only if that differs. ``outer_records`` serves to detect a recursive type.
         """
         is_stored_under_other_name = field.encode_name != field.name
         return replace(
-            self.shape(field.type, records),
+            self.shape(field.type, outer_records),
             is_optional=not field.required,
             attribute=field.name if is_stored_under_other_name else "",
             default=_encoded_default(field) if self.includes_defaults else None,
         )
 
-    def _numbered_parts(self, infos: Iterable[Any], records: tuple[object, ...]) -> dict[str, Shape]:
+    def _numbered_parts(self, infos: Iterable[Any], outer_records: tuple[object, ...]) -> dict[str, Shape]:
         """Return the shapes of the members of a union or a tuple, with the keys "0", "1" and so on."""
-        return {str(position): self.shape(info, records) for position, info in enumerate(infos)}
+        return {str(position): self.shape(info, outer_records) for position, info in enumerate(infos)}
 
-    def _scalar_or_collection_shape(self, info: Any, records: tuple[object, ...]) -> Shape:
+    def _scalar_or_collection_shape(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
         """Return the shape of a type such as ``int``, ``list[str]`` or ``dict[str, int]``.
 
         It is derived from the attributes of msgspec's description. ``IntType(ge=0)`` gets the kind
@@ -294,7 +299,7 @@ class _ShapeBuilder(msgspec.Struct):
         for attribute, value in asdict(info).items():
             name = attribute.removesuffix("_type")
             if isinstance(value, types.Type):
-                parts[name] = self.shape(value, records)
+                parts[name] = self.shape(value, outer_records)
             elif value is not None and name != "cls":  # ``cls`` is a Python class, and not a constraint
                 constraints.append(f"{name}={value}")
         if "key" in parts:
@@ -349,6 +354,11 @@ def as_plain(data: bytes) -> Any:
     # the elements of the container one by one.
     if _is_array(data):
         return [as_plain(bytes(element)) for element in _split_array(data)]
+    return _map_as_plain(data)
+
+
+def _map_as_plain(data: bytes) -> dict[Any, Any]:
+    """Decode a msgpack map one element at a time, so that its keys may be records."""
     keys_and_values = [as_plain(bytes(element)) for element in _split_array(_map_as_array(data))]
     keys = [_hashable(key) for key in keys_and_values[0::2]]
     values = keys_and_values[1::2]
@@ -408,17 +418,17 @@ def _resolve_union(union: Shape, data: Any, enclosing: EnclosingRecords) -> tupl
     ``enclosing`` has the shapes of the records around the value, to which a recursive type may refer. The
     second result is the same for the chosen alternative.
     """
-    with_conversions = []  # the alternatives for which the user has written a conversion
+    convertible_alternatives = []  # those for which the user has written a conversion
     for part in union.parts.values():
-        alternative, enclosing_alternative = resolve_shape(part, data, enclosing)
+        alternative, its_enclosing = resolve_shape(part, data, enclosing)
         if _matches_alternative(alternative, data):
-            return alternative, enclosing_alternative
+            return alternative, its_enclosing
         if alternative.conversions:
-            with_conversions.append((alternative, enclosing_alternative))
+            convertible_alternatives.append((alternative, its_enclosing))
     # No alternative matches, so the value is in an earlier form that has yet to be converted. If only one
     # alternative has conversions, the value must belong to it.
-    if len(with_conversions) == 1:
-        return with_conversions[0]
+    if len(convertible_alternatives) == 1:
+        return convertible_alternatives[0]
     # Otherwise the alternative is unknown. This shape has no parts, so a traversal leaves the value as it is.
     return Shape("any"), enclosing
 
@@ -456,14 +466,14 @@ def children_to_visit(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
 
     Each is a pair of its key or index in ``data``, and its shape.
     """
-    parts = {key: part for key, part in shape.parts.items() if _needs_visit(part)}
+    parts_to_visit = {key: part for key, part in shape.parts.items() if _needs_visit(part)}
     # The parts of an enum are its allowed values, not components of ``data``.
-    if not parts or shape.kind == "enum":
+    if not parts_to_visit or shape.kind == "enum":
         return []
     if isinstance(data, dict):
-        return _children_of_dict(shape, parts, data)
+        return _children_of_dict(shape, parts_to_visit, data)
     if isinstance(data, list):
-        return _children_of_list(shape, parts, data)
+        return _children_of_list(shape, parts_to_visit, data)
     return []
 
 
@@ -472,39 +482,43 @@ def _needs_visit(shape: Shape) -> bool:
     return bool(shape.parts or shape.conversions) or shape.is_recursive_reference
 
 
-def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any]) -> list[tuple[Any, Shape]]:
+def _children_of_dict(
+    shape: Shape, parts_to_visit: dict[str, Shape], data: dict[Any, Any]
+) -> list[tuple[Any, Shape]]:
     """Return the key and the shape of each value to visit in a dict, or in a record that is stored as one.
 
     Args:
-        parts: The subset of ``shape.parts`` that needs a visit.
+        parts_to_visit: A subset of ``shape.parts``.
     """
     if shape.is_record:
-        by_name = [(shape.part_name(key), part) for key, part in parts.items()]
+        by_name = [(shape.part_name(key), part) for key, part in parts_to_visit.items()]
         return [(name, part) for name, part in by_name if name in data]
     # All values of a dict share one shape. Its keys are never converted, so they are not visited.
-    if "value" in parts:
-        return [(key, parts["value"]) for key in data]
+    if "value" in parts_to_visit:
+        return [(key, parts_to_visit["value"]) for key in data]
     return []
 
 
-def _children_of_list(shape: Shape, parts: dict[str, Shape], data: list[Any]) -> list[tuple[Any, Shape]]:
+def _children_of_list(
+    shape: Shape, parts_to_visit: dict[str, Shape], data: list[Any]
+) -> list[tuple[Any, Shape]]:
     """Return the index and the shape of each element to visit in a value that is stored as a list.
 
     The value is a list, a set, a tuple, or a record whose attributes are stored by position (``is_array``).
 
     Args:
-        parts: The subset of ``shape.parts`` that needs a visit. The keys of a tuple or a record start with a
+        parts_to_visit: A subset of ``shape.parts``. The keys of a tuple or a record start with a
             position, as in "0" or "1:name". A list or a set has only the key "item".
     """
     has_shape_per_position = shape.is_array or shape.kind == "tuple"
     if has_shape_per_position:
         first_index = 1 if shape.tag else 0  # in a union, a record starts with a tag that names its class
-        by_index = [(first_index + _position_in(key), part) for key, part in parts.items()]
+        by_index = [(first_index + _position_in(key), part) for key, part in parts_to_visit.items()]
         # An older value may lack the last attributes.
         return [(index, part) for index, part in by_index if index < len(data)]
     # All elements of a list or a set share one shape.
-    if "item" in parts:
-        return [(index, parts["item"]) for index in range(len(data))]
+    if "item" in parts_to_visit:
+        return [(index, parts_to_visit["item"]) for index in range(len(data))]
     return []
 
 

@@ -89,7 +89,10 @@ class Standalone:
         self._store_direct_changes(machine)
         end = self._time + seconds
         fired_at_this_instant = 0
-        while (timer := self._timers.first_due(end)) is not None:
+        while True:
+            timer = self._timers.first_due(end)
+            if timer is None:
+                break
             # A timer that sets itself again without a delay would keep this loop from ever ending.
             if timer.due == self._time:
                 fired_at_this_instant += 1
@@ -134,11 +137,7 @@ class Standalone:
         """
         # The call reads the rows, so they must first get what the test has assigned to the instance.
         self._store_direct_changes(machine)
-        function = self._definition.methods[name]
-        if timer is None:
-            transaction = Transaction(self._scope(), function, arguments)
-        else:
-            transaction = TimerCall(self._scope(), function, arguments, timer=timer)
+        transaction = self._new_transaction(name, arguments, timer)
         try:
             # As in a cluster, the method runs with the ``decimal`` context that its class was defined with.
             with localcontext(self._definition.machine.__decimal_context__):
@@ -151,6 +150,12 @@ class Standalone:
         self._apply_writes(outcome)
         self._reload_fields(machine)
         return outcome.result
+
+    def _new_transaction(self, method_name: str, arguments: str, timer: Timer | None) -> Transaction:
+        function = self._definition.methods[method_name]
+        if timer is None:
+            return Transaction(self._scope(), function, arguments)
+        return TimerCall(self._scope(), function, arguments, timer=timer)
 
     def _reload_fields(self, machine: Any) -> None:
         """Give the test's instance the state that is stored in the rows."""

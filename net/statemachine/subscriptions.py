@@ -98,26 +98,26 @@ def change_subscription(
     """
     group = machine + SUBSCRIPTIONS
     key = change.name.encode()
-    log = EventLog(rows[machine + EVENTS])
+    events = EventLog(rows[machine + EVENTS])
     # A request without a position asks for all retained events, so it starts just before the oldest.
-    requested_position = log.first - 1 if change.position is None else change.position
-    stored = _decode(rows[group][key]) if key in rows[group] else None
+    requested_position = events.first - 1 if change.position is None else change.position
+    subscription = _decode(rows[group][key]) if key in rows[group] else None
 
-    if stored is None:  # OPEN creates the subscription, and any other action fails
-        failure = _why_not_created(rows[group], machine, change, requested_position, log)
+    if subscription is None:  # OPEN creates the subscription, and any other action fails
+        failure = _why_not_created(rows[group], machine, change, requested_position, events)
         if failure is not None:
             return failure
         position = requested_position
     elif change.action == rpc.SubscriptionRequest.REMOVE:
         rows.write(group, key, value=None)
-        return stored.position
+        return subscription.position
     elif change.action == rpc.SubscriptionRequest.OPEN:
-        position = stored.position  # the new consumer continues where the last one stopped
+        position = subscription.position  # the new consumer continues where the last one stopped
     else:  # the consumer acknowledges the events up to ``requested_position``
-        failure = _why_not_acknowledged(stored, machine, held, requested_position, log)
+        failure = _why_not_acknowledged(subscription, machine, held, requested_position, events)
         if failure is not None:
             return failure
-        position = max(requested_position, stored.position)  # a delayed retry must not move it back
+        position = max(requested_position, subscription.position)  # a delayed retry must not move it back
 
     assert held is not None
     rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, consumer=held)))
@@ -125,20 +125,20 @@ def change_subscription(
 
 
 def _why_not_acknowledged(
-    subscription: _Subscription, machine: str, held: Fence | None, position: int, log: EventLog
+    subscription: _Subscription, machine: str, held: Fence | None, position: int, events: EventLog
 ) -> Failure | None:
     """Return why the consumer with the lock ``held`` may not acknowledge an event; None if it may."""
     # Another consumer may have opened the subscription since, and only the last one may acknowledge.
     if held is None or subscription.consumer != held:
         return NOT_HELD
-    if position > log.last:
-        text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
+    if position > events.last:
+        text = f"cannot acknowledge event {position}: the last event of {machine} is {events.last}"
         return Failure(Status.OUT_OF_RANGE, text)
     return None
 
 
 def _why_not_created(
-    subscriptions: Group, machine: str, change: SubscriptionChange, position: int, log: EventLog
+    subscriptions: Group, machine: str, change: SubscriptionChange, position: int, events: EventLog
 ) -> Failure | None:
     """Return the failure of a change to a subscription that does not exist; None if it may create one."""
     if change.action != rpc.SubscriptionRequest.OPEN:
@@ -149,7 +149,7 @@ def _why_not_created(
         text = f"{machine} already has {SUBSCRIPTIONS_MAX} named subscriptions: remove one"
         return Failure(Status.RESOURCE_EXHAUSTED, text)
     # The first event to deliver is ``position + 1``. It must be retained, or be the next to be emitted.
-    if not log.first - 1 <= position <= log.last:
-        text = f"a subscription of {machine} can start after event {log.first - 1} to {log.last}"
+    if not events.first - 1 <= position <= events.last:
+        text = f"a subscription of {machine} can start after event {events.first - 1} to {events.last}"
         return Failure(Status.OUT_OF_RANGE, f"{text}, not after {position}")
     return None

@@ -31,6 +31,9 @@ V = TypeVar("V")
 _MISSING: Final[Any] = object()
 #: In ``Table._ordered_rows``, this marks an item that the call has inserted. No stored row is empty.
 _INSERTED: Final = b""
+# The values of ``Table._pending_order_changes``.
+_ADD_KEY: Final = True
+_REMOVE_KEY: Final = False
 #: A call cannot change such a value in place, so a table need not remember that it has read it.
 _IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 # These select from the pairs that a scan yields.
@@ -111,7 +114,7 @@ class Table(MutableMapping[K, V]):
         self._deleted_keys: dict[bytes, None] = {}
         #: The rows in key order, as of the last scan. An inserted item has the value ``_INSERTED`` here.
         self._ordered_rows = rows
-        #: By row key: the insertions (True) and deletions (False) that ``_ordered_rows`` lacks. Applying them
+        #: By row key: each ``_ADD_KEY`` or ``_REMOVE_KEY`` that ``_ordered_rows`` lacks. Applying them
         #: copies parts of a tree, so that is put off until the next scan.
         self._pending_order_changes: dict[bytes, bool] = {}
 
@@ -125,20 +128,20 @@ class Table(MutableMapping[K, V]):
         """Return the value of an item, taking the changes into account; ``_MISSING`` if there is none."""
         value = self._live_values.get(row_key, _MISSING)
         if value is _MISSING and row_key not in self._deleted_keys:
-            data = self._stored_rows.get(row_key)
-            if data is not None:
-                value = self._decode_and_track(row_key, data)
+            row = self._stored_rows.get(row_key)
+            if row is not None:
+                value = self._decode_and_track(row_key, row)
         return value
 
-    def _decode_and_track(self, row_key: bytes, data: bytes) -> V:
+    def _decode_and_track(self, row_key: bytes, row: bytes) -> V:
         """Decode a stored value. Keep it if it is mutable, so that a change in place is written."""
-        value: V = self._codec.decode_value(row_key, data)
+        value: V = self._codec.decode_value(row_key, row)
         if type(value) not in _IMMUTABLE_TYPES:
             self._live_values[row_key] = value
             # Pydantic models are validated when they are written, unless they equal ones that the call has
             # read. Record the bytes for that comparison, because the call may change ``value`` in place.
             if self._codec.value.has_models and self._stored_models is not None:
-                self._stored_models.record_read(self._codec.value.decode, data)
+                self._stored_models.record_read(self._codec.value.decode, row)
         return value
 
     def __contains__(self, key: object) -> bool:
@@ -154,8 +157,8 @@ class Table(MutableMapping[K, V]):
         row_key = self._codec.key.encode_for_insert(key)
         if not self._has_item(row_key):
             self._deleted_keys.pop(row_key, None)  # this call may have deleted the item earlier
-            # Updating the sorted keys is costly, so it is put off until the next scan. True means "insert".
-            self._pending_order_changes[row_key] = True
+            # Updating the sorted keys is costly, so it is put off until the next scan.
+            self._pending_order_changes[row_key] = _ADD_KEY
             self._size += 1
         self._live_values[row_key] = value
 
@@ -167,7 +170,7 @@ class Table(MutableMapping[K, V]):
         if row_key in self._stored_rows:
             self._deleted_keys[row_key] = None  # this dict serves as an ordered set
         self._live_values.pop(row_key, None)
-        self._pending_order_changes[row_key] = False  # the next scan removes the key
+        self._pending_order_changes[row_key] = _REMOVE_KEY  # the next scan applies this
         self._size -= 1
 
     def __len__(self) -> int:
@@ -186,7 +189,7 @@ class Table(MutableMapping[K, V]):
         return key, self.pop(key)
 
     def _scan(
-        self, start: bytes | None, stop: bytes | None, reverse: bool, with_values: bool = False
+        self, start: bytes | None, stop: bytes | None, *, reverse: bool, with_values: bool
     ) -> Iterator[tuple[bytes, V]]:
         """Return an iterator over the items that are in a range now, as pairs of row key and value.
 
@@ -204,8 +207,8 @@ class Table(MutableMapping[K, V]):
     def _apply_order_changes(self) -> None:
         """Bring ``_ordered_rows`` up to date with the insertions and deletions since the last scan."""
         ordered_rows = self._ordered_rows.copy()  # an unfinished scan still reads the previous one
-        for row_key, is_inserted in self._pending_order_changes.items():
-            if is_inserted:
+        for row_key, change in self._pending_order_changes.items():
+            if change is _ADD_KEY:
                 ordered_rows[row_key] = _INSERTED  # a placeholder: the item is in ``_live_values``
             else:
                 ordered_rows.discard(row_key)
@@ -225,20 +228,20 @@ class Table(MutableMapping[K, V]):
             rows_at_start: What ``_stored_rows`` was when the scan began.
             with_values: If false, stored values need not be decoded, and ``_MISSING`` stands for them.
         """
-        for row_key, data in scanned:
+        for row_key, row in scanned:
             if row_key in self._live_values:  # it was assigned, or has already been decoded
                 yield row_key, self._live_values[row_key]
             elif self._stored_rows is not rows_at_start:
-                # The table has been reset, so ``data`` is stale. The loop has called ``clear`` or, in a unit
+                # The table has been reset, so ``row`` is stale. The loop has called ``clear`` or, in a unit
                 # test, a method of the state machine, after which its tables are reopened.
                 if self._has_item(row_key):
                     yield row_key, self._value_or_missing(row_key)
             elif row_key in self._deleted_keys:
                 continue  # the loop has deleted this stored item
-            elif data == _INSERTED:
+            elif row == _INSERTED:
                 continue  # the loop has deleted this inserted item, or it would be in ``_live_values``
             elif with_values:
-                yield row_key, self._decode_and_track(row_key, data)
+                yield row_key, self._decode_and_track(row_key, row)
             else:
                 yield row_key, _MISSING
 
@@ -331,7 +334,7 @@ class _RangeView(MappingView):
         self._reverse = reverse
 
     def _scan(self, reverse: bool, with_values: bool = False) -> Iterator[tuple[bytes, Any]]:
-        return self._mapping._scan(self._start, self._stop, reverse, with_values)
+        return self._mapping._scan(self._start, self._stop, reverse=reverse, with_values=with_values)
 
     def _is_in_range(self, key: object) -> bool:
         """Return whether a key lies between the bounds, whether or not the table has it."""
@@ -469,14 +472,14 @@ class ItemCodec:
             writes.append((group, row_key, None))  # the value None deletes the row
         # ``_live_values`` has the items that the call has assigned, or has read and may have mutated.
         for row_key, value in table._live_values.items():
-            stored = table._stored_rows.get(row_key)
-            data = codec.encode(value, stored)  # keeps the attributes of ``stored`` that the class lacks
-            if data == stored:
+            old_row = table._stored_rows.get(row_key)
+            new_row = codec.encode(value, old_row)  # keeps the stored attributes that the class lacks
+            if new_row == old_row:
                 continue  # the call has only read this item, or has assigned the same value
             # Different bytes do not prove a change: a set, for example, may be encoded in another order.
-            if stored is None or self._has_changed(value, data, stored):
-                codec.check(value, data, stored_models)  # raises unless it would be read back equal
-                writes.append((group, row_key, data))
+            if old_row is None or self._has_changed(value, new_row, old_row):
+                codec.check(value, new_row, stored_models)  # raises unless it would be read back equal
+                writes.append((group, row_key, new_row))
         return writes
 
     def _table_replacing_all(self, items: object, owner: object) -> Table[Any, Any]:
@@ -488,8 +491,8 @@ class ItemCodec:
         table.update(items)
         return table
 
-    def _has_changed(self, value: Any, data: bytes, stored: bytes) -> bool:
-        """Return whether the call has changed ``value``, whose new encoding ``data`` differs from ``stored``.
+    def _has_changed(self, value: Any, new_row: bytes, old_row: bytes) -> bool:
+        """Return whether the call changed ``value``, whose encoding ``new_row`` differs from ``old_row``.
 
         Different bytes do not prove a change. For example, a set may be encoded in another order, or a stored
         int may have been read as a float. If such items were written back, a command that only reads a large
@@ -499,7 +502,7 @@ class ItemCodec:
             return True  # a table keeps such a value only if the call has assigned it, not if it has read it
         try:
             # Decoding and encoding the stored value gives the bytes that an untouched value would have now.
-            unchanged = self.value.decode(stored)
-            return self.value.encode(unchanged) != data
+            unchanged = self.value.decode(old_row)
+            return self.value.encode(unchanged) != new_row
         except Exception:  # the call has replaced an item that cannot be read
             return True

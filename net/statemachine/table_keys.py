@@ -65,11 +65,11 @@ class KeyCodec:
     """
 
     def __init__(self, kind: Any, name: str) -> None:
-        self._kind = kind
+        self._key_type = kind
         self._name = name
-        self._encode = _encoder_for(types.type_info(kind), enclosing=())
+        self._encode = _encoder_for(types.type_info(kind), outer_types=())
         #: Whether ``decode_key`` already returns the declared type, which it does not for an enum or a tuple.
-        self._needs_no_conversion = kind in (int, str, bytes, float, bool, UUID, date, datetime)
+        self._is_simple_type = kind in (int, str, bytes, float, bool, UUID, date, datetime)
 
     def encode_for_lookup(self, key: Any) -> bytes:
         """Return the row key of ``key``. If it is not a valid key, return b"", which no row has."""
@@ -109,7 +109,7 @@ class KeyCodec:
                 f"the key {repr(key)[:40]}... of {self._name} needs {len(data):,} bytes, but the limit is "
                 f"{KEY_BYTES_MAX}: use a hash of it as the key, and keep it in the value"
             )
-        may_be_tuple = not self._needs_no_conversion  # the flag is set for simple types such as int and str
+        may_be_tuple = not self._is_simple_type
         if may_be_tuple:
             self.decode(data)  # raises for an incomplete tuple
         return data
@@ -117,11 +117,11 @@ class KeyCodec:
     def decode(self, data: bytes) -> Any:
         """Return the key of a row. Raises ``TypeError`` if it does not have the declared type."""
         key, _end = _decode_part(data, offset=0)
-        if self._needs_no_conversion:
+        if self._is_simple_type:
             return key
         # The bytes hold only the value of an enum and the parts of a named tuple, so restore their classes.
         try:
-            return msgspec.convert(key, self._kind)
+            return msgspec.convert(key, self._key_type)
         except msgspec.ValidationError as problem:
             raise TypeError(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
 
@@ -132,30 +132,30 @@ def decode_key(data: bytes) -> Any:
     return key
 
 
-def _encoder_for(info: Any, enclosing: tuple[object, ...]) -> _Encoder:
+def _encoder_for(info: Any, outer_types: tuple[object, ...]) -> _Encoder:
     """Return the function that encodes keys of a type. Raises ``TypeError`` if the type cannot be a key.
 
     Args:
         info: The type, as ``msgspec.inspect`` describes it.
-        enclosing: The types that enclose it.
+        outer_types: The types that enclose it.
     """
-    is_recursive = any(info is outer for outer in enclosing)
+    is_recursive = any(info is outer for outer in outer_types)
     if is_recursive:
         raise TypeError(_UNSUPPORTED_KEY_MESSAGE)
-    enclosing = (*enclosing, info)
+    outer_types = (*outer_types, info)
     if isinstance(info, types.Metadata):  # this only wraps a type with documentation
-        return _encoder_for(info.type, enclosing)
+        return _encoder_for(info.type, outer_types)
     if isinstance(info, types.EnumType):
         return _enum_encoder(info.cls)
     if isinstance(info, types.LiteralType):
         return _encoder_of_values(info.values)
     if isinstance(info, types.VarTupleType):  # ``tuple[X, ...]``
-        return _tuple_encoder(repeat(_encoder_for(info.item_type, enclosing)), length=None)
+        return _tuple_encoder(repeat(_encoder_for(info.item_type, outer_types)), length=None)
     if isinstance(info, types.TupleType):
-        encoders = [_encoder_for(item_type, enclosing) for item_type in info.item_types]
+        encoders = [_encoder_for(item_type, outer_types) for item_type in info.item_types]
         return _tuple_encoder(encoders, len(encoders))
     if isinstance(info, types.NamedTupleType):
-        encoders = [_encoder_for(field.type, enclosing) for field in info.fields]
+        encoders = [_encoder_for(field.type, outer_types) for field in info.fields]
         return _tuple_encoder(encoders, len(encoders))
     if isinstance(info, types.DateTimeType):
         return _encode_naive_datetime if info.tz is False else _encode_aware_datetime
@@ -173,16 +173,16 @@ def _encoder_of_values(values: Any) -> _Encoder:
     raise TypeError("the values of an enum in the key of a Table must all be int or all be str")
 
 
-def _enum_encoder(kind: Any) -> _Encoder:
-    """Return a function that encodes a member of the enum ``kind`` as its value."""
-    encode_value = _encoder_of_values([member.value for member in kind])
+def _enum_encoder(enum_class: Any) -> _Encoder:
+    """Return a function that encodes a member of an enum as its value."""
+    encode_value = _encoder_of_values([member.value for member in enum_class])
 
     def encode(key: Any) -> bytes:
-        if issubclass(kind, int | str):
+        if issubclass(enum_class, int | str):
             # A member of an IntEnum or a StrEnum equals its value. So accept that value too, as a dict would.
-            member = kind(key)
+            member = enum_class(key)
         else:
-            member = _require_type(key, kind)
+            member = _require_type(key, enum_class)
         return encode_value(member.value)
 
     return encode

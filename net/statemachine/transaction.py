@@ -105,19 +105,23 @@ class Transaction(msgspec.Struct):
         try:
             return self.execute()
         except BaseException as problem:
-            try:
-                if self.function is None:  # an ``Activation``, which runs the user's ``upgrade``
-                    user_method = self.scope.definition.machine.upgrade
-                else:
-                    user_method = self.function.function
-                failure, trace = describe_exception(problem, user_method)
-            except BaseException:
-                # Describing an exception runs user code too, such as its ``__str__``.
-                trace = f"{self.name} raised an exception that cannot be formatted"
-                failure = unexpected_failure(trace)
-            if trace:  # only a bug has a traceback
-                self.report_bug(problem)
-            return Outcome(failure=failure, trace=trace)
+            return self._outcome_of_exception(problem)
+
+    def _outcome_of_exception(self, problem: BaseException) -> Outcome:
+        """Return the failure for an exception that the call has raised, and report it if it is a bug."""
+        try:
+            if self.function is None:  # an ``Activation``, which runs the user's ``upgrade``
+                user_method = self.scope.definition.machine.upgrade
+            else:
+                user_method = self.function.function
+            failure, trace = describe_exception(problem, user_method)
+        except BaseException:
+            # Describing an exception runs user code too, such as its ``__str__``.
+            trace = f"{self.name} raised an exception that cannot be formatted"
+            failure = unexpected_failure(trace)
+        if trace:  # only a bug has a traceback
+            self.report_bug(problem)
+        return Outcome(failure=failure, trace=trace)
 
     def report_bug(self, error: BaseException) -> None:
         """Pass an unexpected exception to ``on_unawaited_error``, unless a caller receives it."""
@@ -165,15 +169,15 @@ class Transaction(msgspec.Struct):
             table = definition.tables[name]
             return table.open(rows[table.group], owner=self, stored_models=self.stored_models)
 
-        data = rows[definition.name].get(field.row)
+        row = rows[definition.name].get(field.row)
         try:
-            value = field.codec.decode(field.default if data is None else data)
+            value = field.codec.decode(field.default if row is None else row)
         except (TypeError, msgspec.ValidationError) as problem:
             raise TypeError(f"the stored field {field.codec.name} cannot be read: {problem}") from problem
         # Remember the Pydantic models that were read, so that they are not validated again if they are
         # written back unchanged.
-        if field.codec.has_models and data is not None:
-            self.stored_models.record_read(field.codec.decode, data)
+        if field.codec.has_models and row is not None:
+            self.stored_models.record_read(field.codec.decode, row)
         return value
 
     def former_value(self, name: str) -> Any:
@@ -204,13 +208,13 @@ class Transaction(msgspec.Struct):
         for name, value in fields.items():
             if name in definition.scalars:
                 field = definition.scalars[name]
-                stored = None if name in replaced else rows[definition.name].get(field.row)
+                old_row = None if name in replaced else rows[definition.name].get(field.row)
                 # The codec needs the stored row to keep the attributes that this version of the class lacks.
-                data = field.codec.encode(value, stored)
-                if data != stored:
+                new_row = field.codec.encode(value, old_row)
+                if new_row != old_row:
                     # This raises unless the new bytes decode to an equal value.
-                    field.codec.check(value, data, self.stored_models)
-                    writes.append((definition.name, field.row, data))
+                    field.codec.check(value, new_row, self.stored_models)
+                    writes.append((definition.name, field.row, new_row))
             elif name in definition.tables:
                 writes += definition.tables[name].writes(value, owner, self.stored_models)
             else:
@@ -330,32 +334,19 @@ class Transaction(msgspec.Struct):
             ValueError: The event is too large.
         """
         self._require_command("emit")
+        class_name = _declared_event_name(self.scope.definition, event)
+        event_json = _encode_event(event, class_name)
+        self._check_subscribers_can_decode(event, class_name, event_json)
+        self.events.append((class_name, event_json.decode()))
+
+    def _check_subscribers_can_decode(self, event: object, class_name: str, event_json: bytes) -> None:
+        """Raise ``TypeError`` unless the JSON decodes to an equal event, which its validators accept."""
         event_class: Any = type(event)
-        if field_names(event) is None:
-            raise TypeError(
-                f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
-            )
-        definition = self.scope.definition
-        name = f"{event_class.__name__}"  # a plain str, even if user code has set it to a subclass of str
-        declared = definition.events.get(name)
-        declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
-        if declared_class is not event_class:
-            raise TypeError(_undeclared_event_message(definition, event_class))
-        # A dataclass that was stored before its class gained an attribute only inherits that default from the
-        # class. msgspec would omit it from the JSON, so copy it into the instance.
-        fill_defaults(event)
-        data = to_json(event)
-        if len(data) > EVENT_BYTES_MAX:
-            raise ValueError(
-                f"the event {name} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
-                "store the data in a field and emit its key"
-            )
-        # Check that a subscriber will decode an equal event, and that its validators accept it.
+        what = f"the event {class_name}"
         decoders = event_decoders(event_class)
-        check_round_trip(event, decoders.without_validators(data), f"the event {name}")
+        check_round_trip(event, decoders.without_validators(event_json), what)
         if decoders.with_validators is not None:
-            check_models(event, data, decoders.with_validators, f"the event {name}", self.stored_models)
-        self.events.append((name, data.decode()))
+            check_models(event, event_json, decoders.with_validators, what, self.stored_models)
 
     def last_event(self) -> int:
         """Return the number of the newest event, counting those that this call has emitted; 0 if none."""
@@ -381,11 +372,11 @@ class Transaction(msgspec.Struct):
         group = definition.name + EVENTS
         last_stored = last_event_number(self.scope.rows[group])
         writes: list[Write] = []
-        newest_by_class = {}
-        for number, (class_name, text) in enumerate(events, start=last_stored + 1):
-            event = Event(number, class_name, text, definition.schema.version)
+        newest_number_by_class = {}
+        for number, (class_name, event_json) in enumerate(events, start=last_stored + 1):
+            event = Event(number, class_name, event_json, definition.schema.version)
             writes.append((group, event_key(number), encode(event)))
-            newest_by_class[class_name] = number
+            newest_number_by_class[class_name] = number
         # Events are numbered from 1, so none expires before the numbers exceed the limit.
         if last_stored + len(events) > EVENTS_MAX:
             for number in self._expired_events(last_stored, emitted_count=len(events)):
@@ -393,7 +384,7 @@ class Transaction(msgspec.Struct):
         # Before a new version of the state machine is deployed, the leader checks that it can read the
         # retained events. A class has retained events exactly if its newest event is retained, so storing
         # that number saves a scan of all events.
-        for class_name, number in newest_by_class.items():
+        for class_name, number in newest_number_by_class.items():
             writes.append((definition.name + NEWEST_EVENTS, short_key(class_name.encode()), encode(number)))
         return writes
 
@@ -424,15 +415,19 @@ class Transaction(msgspec.Struct):
         if slowest is not None:
             last_acknowledged, subscription = slowest
             if last_emitted - last_acknowledged > UNACKNOWLEDGED_MAX:
-                backlog = last_stored - last_acknowledged
-                raise InvalidCall(
-                    Status.RESOURCE_EXHAUSTED,
-                    f"{self.name} cannot emit events, because the subscription {subscription!r} has not "
-                    f"acknowledged {backlog:,}, and the limit is {UNACKNOWLEDGED_MAX:,}: run its "
-                    f"consumer, or run tercetctl machine unsubscribe {machine} {subscription}",
-                )
+                raise self._backlog_error(subscription, backlog=last_stored - last_acknowledged)
             first_to_keep = min(first_to_keep, last_acknowledged + 1)
         return range(first_stored, first_to_keep)  # empty if even the oldest event must be kept
+
+    def _backlog_error(self, subscription: str, backlog: int) -> InvalidCall:
+        """Return the error for a command that cannot emit, because ``backlog`` events are unacknowledged."""
+        machine = self.scope.definition.name
+        return InvalidCall(
+            Status.RESOURCE_EXHAUSTED,
+            f"{self.name} cannot emit events, because the subscription {subscription!r} has not "
+            f"acknowledged {backlog:,}, and the limit is {UNACKNOWLEDGED_MAX:,}: run its "
+            f"consumer, or run tercetctl machine unsubscribe {machine} {subscription}",
+        )
 
 
 def _timer_key(name: object) -> bytes:
@@ -440,6 +435,35 @@ def _timer_key(name: object) -> bytes:
     if type(name) is not str:
         raise TypeError(f"the name of a timer must be a str, got {name!r}")
     return short_key(name.encode())
+
+
+def _declared_event_name(definition: Definition, event: object) -> str:
+    """Return the name of an event's class. Raises ``TypeError`` unless the state machine declares it."""
+    event_class: Any = type(event)
+    if field_names(event) is None:
+        raise TypeError(
+            f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
+        )
+    name = f"{event_class.__name__}"  # a plain str, even if user code has set it to a subclass of str
+    declared = definition.events.get(name)
+    declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
+    if declared_class is not event_class:
+        raise TypeError(_undeclared_event_message(definition, event_class))
+    return name
+
+
+def _encode_event(event: object, class_name: str) -> bytes:
+    """Return an event as JSON. Raises ``ValueError`` if it is too large."""
+    # A dataclass that was stored before its class gained an attribute only inherits that default from the
+    # class. msgspec would omit it from the JSON, so copy it into the instance.
+    fill_defaults(event)
+    event_json = to_json(event)
+    if len(event_json) > EVENT_BYTES_MAX:
+        raise ValueError(
+            f"the event {class_name} has {len(event_json):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
+            "store the data in a field and emit its key"
+        )
+    return event_json
 
 
 def _undeclared_event_message(definition: Definition, kind: type) -> str:

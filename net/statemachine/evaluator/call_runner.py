@@ -59,11 +59,11 @@ class CallRunner:
         outcomes_by_group = progress.outcomes
         # An earlier entry may have ended inside the last of those groups, so resume there.
         first_group = max(0, len(outcomes_by_group) - 1)
-        for index in range(first_group, len(request.groups)):
-            calls = request.groups[index]
-            if index == len(outcomes_by_group):
+        for group_index in range(first_group, len(request.groups)):
+            calls = request.groups[group_index]
+            if group_index == len(outcomes_by_group):
                 outcomes_by_group.append([])
-            outcomes = outcomes_by_group[index]
+            outcomes = outcomes_by_group[group_index]
             if len(outcomes) == len(calls.arguments):
                 continue  # every call of this group has an outcome
             yield from self._run_calls(batch, progress, calls, sessions)
@@ -71,7 +71,7 @@ class CallRunner:
                 return
             if batch.is_closed:
                 has_more_calls = len(outcomes) < len(calls.arguments)
-                has_more_groups = index + 1 < len(request.groups)
+                has_more_groups = group_index + 1 < len(request.groups)
                 if has_more_calls or has_more_groups:
                     return
         progress.is_complete = True
@@ -86,8 +86,8 @@ class CallRunner:
         outcomes = progress.outcomes[-1]  # those of ``calls``
         scope = self._entry.scope(self._served[calls.machine])
         function = scope.definition.methods.get(calls.method)
-        # By position: the calls that must not run, such as retries whose outcome the session has stored.
-        skipped = sessions.calls_to_skip(request.user.name, calls) if calls.session else {}
+        # By position, why a call must not run: a failure, or for a retry the key of the row with its outcome.
+        skip_reasons = sessions.calls_to_skip(request.user.name, calls) if calls.session else {}
         progress.wait_reason = None
         first_position = len(outcomes)  # an earlier entry may have run the calls before it
         error_count = 0
@@ -99,9 +99,9 @@ class CallRunner:
                 # Mark the call as skipped, so that the session does not store this failure as its outcome.
                 # The call can then still run when the client sends it again.
                 result = _RESPONSE_FULL
-                skipped[position] = result
-            elif position in skipped:
-                result = _outcome_of_skipped_call(batch, sessions, calls, position, skipped[position])
+                skip_reasons[position] = result
+            elif position in skip_reasons:
+                result = _outcome_of_skipped_call(batch, sessions, calls, position, skip_reasons[position])
             elif request.options is not None or request.is_retry:
                 # Such a request has only one call. Options, such as a required lock, need extra checks, and
                 # so does a retry, because its call may have crashed an earlier leader.
@@ -118,13 +118,13 @@ class CallRunner:
 
             outcomes.append(result)
             progress.result_bytes += len(result) if type(result) is bytes else outcome_size(result)
-            if type(result) is Failure and position not in skipped:
+            if type(result) is Failure and position not in skip_reasons:
                 error_count += 1
             if batch.is_closed:
                 break
 
         # Record the calls that have run: in the session, for later retries, and in the metrics.
-        sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skipped)
+        sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skip_reasons)
         if not new_outcomes:
             return
         if calls.session:
@@ -170,8 +170,7 @@ class CallRunner:
             result = yield from self._run_retry(batch, progress, call)
         else:
             outcome = yield call
-            failure = self._entry.add_call(batch, call, outcome)
-            result = outcome.result if failure is None else failure  # type: ignore[union-attr]
+            result = self._add_to_entry(batch, call, outcome)
 
         if keyed_call is not None and result is not None:
             # Store the outcome in the same entry as the writes, for later calls with the same key.
@@ -205,6 +204,12 @@ class CallRunner:
             # The earlier leader may have survived this call, but crashed in a timer that the call had set.
             # So the timers that are due now must also be recorded in the log before they run.
             self._timers.mark_due_timers_as_suspects(request.groups[0].machine)
+        return self._add_to_entry(batch, call, outcome)
+
+    def _add_to_entry(
+        self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted
+    ) -> bytes | Failure:
+        """Add the writes of a call to the entry. Return its JSON result, or why it has had no effect."""
         failure = self._entry.add_call(batch, call, outcome)
         if failure is not None:
             return failure
@@ -235,19 +240,21 @@ def _outcome_of_skipped_call(
 
 
 def _without_skipped(
-    calls: Calls, outcomes: Outcomes, first_position: int, skipped: Container[int]
+    calls: Calls, outcomes: Outcomes, first_position: int, skipped_positions: Container[int]
 ) -> tuple[list[int], Outcomes]:
     """Return the sequence numbers and the outcomes of those ``calls`` that have run for this log entry.
 
     Args:
         outcomes: The outcomes of ``calls`` so far, by position.
         first_position: The first call of this entry. A long list of calls is spread over several entries.
-        skipped: The positions of the calls that did not run, such as retries that got a stored outcome.
+        skipped_positions: The calls that did not run, such as retries that got a stored outcome.
     """
     # Calls without a session have no sequence numbers, so the first list is then empty.
-    if not skipped:
+    if not skipped_positions:
         return calls.sequences[first_position : len(outcomes)], outcomes[first_position:]
-    positions = [position for position in range(first_position, len(outcomes)) if position not in skipped]
+    positions = [
+        position for position in range(first_position, len(outcomes)) if position not in skipped_positions
+    ]
     sequences = [calls.sequences[position] for position in positions] if calls.session else []
     return sequences, [outcomes[position] for position in positions]
 

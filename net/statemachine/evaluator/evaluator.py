@@ -189,8 +189,8 @@ class Evaluator:
     def _expire_idempotency_keys(self, now: float) -> None:
         """Delete a bounded number of expired idempotency keys, and schedule the next deletion."""
         for name in sorted(self._served):
-            has_more = IdempotencyKeys(self._rows, name).expire(now)
-            if has_more:
+            has_reached_limit = IdempotencyKeys(self._rows, name).expire(now)
+            if has_reached_limit:
                 self._next_key_expiry = now  # the next entry continues
                 return
         self._next_key_expiry = now + _KEY_EXPIRY_INTERVAL_SECONDS

@@ -45,8 +45,8 @@ class RewriteRunner:
         outcome.
         """
         now = self._entry.time.elapsed
-        due = rewriter.next_due()
-        if due is None or due > now or batch.is_closed:
+        due_time = rewriter.next_due()
+        if due_time is None or due_time > now or batch.is_closed:
             return
 
         # ``suspect`` is None unless the call may have crashed an earlier leader. Such a call may have to

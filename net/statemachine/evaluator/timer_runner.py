@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from enum import Enum, auto
 from typing import Final
 
 import msgspec
@@ -33,15 +34,22 @@ _BLOCKED_RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
 _JSON_NULL: Final = b"null"
 
 
+class _TimerStatus(Enum):
+    """What has become of a due timer that the leader has tried to fire."""
+
+    HANDLED = auto()  # it was removed, postponed or suspended
+    STILL_DUE = auto()  # the later timers must wait too, because timers fire in order
+
+
 class _SuspectTimerRange(msgspec.Struct):
     """The timers of a state machine that an earlier leader may have run in entries that were lost."""
 
     latest_due: float  # that leader cannot have run a timer that is due later, as ``Time.elapsed``
-    remaining: int  # how many more timers that leader can have run; each one that this leader fires uses one
+    timers_left: int  # how many more timers that leader can have run; each one that fires now uses one
 
     def includes(self, timer: Timer) -> bool:
         """Return whether the earlier leader may have run ``timer``, which is the next to fire."""
-        return self.remaining > 0 and timer.due <= self.latest_due
+        return self.timers_left > 0 and timer.due <= self.latest_due
 
 
 class TimerRunner:
@@ -90,22 +98,21 @@ class TimerRunner:
             if timer is None:
                 return
             suspect = self._timer_suspect(machine, timer)
-            is_handled = yield from self._fire_timer(batch, scope, timer, suspect)
-            if not is_handled:
+            status = yield from self._fire_timer(batch, scope, timer, suspect)
+            if status is _TimerStatus.STILL_DUE:
                 return
             if suspect is not None:
                 # The previous leader can have run only a limited number of timers without committing them.
                 # Once this leader has got past that many, the later timers are no longer suspects.
-                self._suspect_ranges[machine].remaining -= 1
+                self._suspect_ranges[machine].timers_left -= 1
             if batch.is_closed:
                 return
 
     def _fire_timer(
         self, batch: Batch, scope: Scope, timer: Timer, suspect: CrashSuspect | None
-    ) -> Generator[Transaction, Outcome | Interrupted, bool]:
+    ) -> Generator[Transaction, Outcome | Interrupted, _TimerStatus]:
         """Run the command of a due timer, or record why it has failed.
 
-        Return whether the timer was handled. If not, it is still due, and the later timers must wait too.
         This yields the command to the runner of the job, which sends back its outcome.
 
         Args:
@@ -119,35 +126,41 @@ class TimerRunner:
             # member lacks. The timer fails and is retried later, when the leader may have that command.
             missing = unexpected_failure(f"the leader's class has no command {timer.method}")
             self._handle_failed_timer(batch, machine, timer, missing)
-            return True
+            return _TimerStatus.HANDLED
 
         call = TimerCall(scope, function, timer.arguments, timer=timer)
         started_at = self._clock()
         outcome = yield from run_if_allowed(call, suspect, self._attempts, self._entry.time.elapsed)
-        if not isinstance(outcome, Decision):
-            return self._finish_timer(batch, call, outcome, started_at)
-
-        # The command has not run, because it may have crashed an earlier leader.
-        if outcome is Decision.GIVE_UP:  # too many attempts have failed
+        if isinstance(outcome, Decision):
             assert suspect is not None
+            return self._hold_back_suspect(batch, call, suspect, decision=outcome)
+        return self._finish_timer(batch, call, outcome, started_at)
+
+    def _hold_back_suspect(
+        self, batch: Batch, call: TimerCall, suspect: CrashSuspect, decision: Decision
+    ) -> _TimerStatus:
+        """Suspend or delay a timer that has not run, because it may have crashed an earlier leader."""
+        timer = call.timer
+        assert timer is not None
+        machine = call.scope.definition.name
+        if decision is Decision.GIVE_UP:  # too many attempts have failed
             self._attempts.forget(suspect)  # so that the timer gets new attempts if an operator retries it
             given_up = unexpected_failure(f"{call.name} {GIVEN_UP}")
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
-            return True
-        if outcome is Decision.AWAIT_MEMBER:  # that leader has not yet reported whether it crashed in it
+            return _TimerStatus.HANDLED
+        if decision is Decision.AWAIT_MEMBER:  # that leader has not yet reported whether it crashed in it
             self._paused_until[machine] = self._entry.time.elapsed + CRASH_REPORT_POLL_SECONDS
         else:  # the log must first record this leader's attempt
             self._awaiting_attempt.add(machine)
-        return False
+        return _TimerStatus.STILL_DUE
 
     def _finish_timer(
         self, batch: Batch, call: TimerCall, outcome: Outcome | Interrupted, started_at: float
-    ) -> bool:
+    ) -> _TimerStatus:
         """Remove a timer in the same entry as the writes of its command, so that it fires exactly once.
 
-        Return False if the timer is still due, because the database is full or the member could not start the
-        command. If the command itself has failed, ``_handle_failed_timer`` ends, postpones or suspends the
-        timer, and the result is True.
+        The timer stays due if the database is full or the member could not start the command. If the command
+        itself has failed, ``_handle_failed_timer`` ends, postpones or suspends the timer.
         """
         timer = call.timer
         assert timer is not None and call.function is not None
@@ -161,7 +174,7 @@ class TimerRunner:
             machine, call.function.name, calls=1, errors=errors, seconds=self._clock() - started_at
         )
         if failure is None:
-            return True
+            return _TimerStatus.HANDLED
 
         could_not_start = isinstance(outcome, Interrupted) and not outcome.has_run
         if failure is DATABASE_FULL or could_not_start:
@@ -169,9 +182,9 @@ class TimerRunner:
             # order, so all timers of this state machine pause before the next try.
             timers.put(timer)
             self._paused_until[machine] = self._entry.time.elapsed + _BLOCKED_RETRY_SECONDS
-            return False
+            return _TimerStatus.STILL_DUE
         self._handle_failed_timer(batch, machine, timer, failure)
-        return True
+        return _TimerStatus.HANDLED
 
     def mark_due_timers_as_suspects(self, machine: str) -> None:
         """Mark the timers that an earlier leader may have run, because one of them may have crashed it.
@@ -183,7 +196,7 @@ class TimerRunner:
         # as many as fit into the entries that it can have had in flight.
         self._suspect_ranges[machine] = _SuspectTimerRange(
             latest_due=self._entry.time.elapsed + TOLERANCE_SECONDS,
-            remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
+            timers_left=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
         )
 
     def _timer_suspect(self, machine: str, timer: Timer) -> CrashSuspect | None:

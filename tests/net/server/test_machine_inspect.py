@@ -36,7 +36,7 @@ OPTIONS = {"machines": (definition_of(Shop),), "bcrypt_cost": 4}
 PARTS = {"items": {"field": "d"}, "timers": {"part": "TIMERS"}, "events": {"part": "EVENTS"}}
 
 _FIELDS = {"d": table_shape(int, shape_of(str)), "n": shape_of(int)}
-_SCHEMA = Schema(3, _FIELDS, stored=Plan(Schema(3, _FIELDS), None).after)
+_SCHEMA = Schema(3, _FIELDS, stored=Plan(Schema(3, _FIELDS), None).new_fields)
 
 
 class Point(msgspec.Struct, frozen=True):
