@@ -84,7 +84,7 @@ async def _serve_dns(
 def _banner(launcher: Launcher, data_dir: Path, dns_port: int, table: str) -> str:
     """Return the text that follows a successful start: the member ``table``, and commands to try."""
     plans = [member.plan for member in launcher.members.values()]
-    endpoints = ",".join(f"{HOST}:{plan.ports[0]}" for plan in plans)
+    endpoints = ",".join(f"{HOST}:{plan.client_port}" for plan in plans)
     dns_commands = (
         f"  {command('tercetctl', '--endpoints', endpoints, 'register', 'web', f'{HOST}:8080')}\n"
         f"  dig @{HOST} -p {dns_port} web.service.tercet SRV\n"
@@ -101,7 +101,7 @@ def _banner(launcher: Launcher, data_dir: Path, dns_port: int, table: str) -> st
     )
 
 
-def _occupied(ports: Sequence[int]) -> list[int]:
+def _occupied_ports(ports: Sequence[int]) -> list[int]:
     """Return the ports that are already in use."""
     taken = []
     for port in ports:
@@ -114,13 +114,14 @@ def _occupied(ports: Sequence[int]) -> list[int]:
     return taken
 
 
-def _plans(
+def _members_and_vacant_slots(
     context: click.Context, data_dir: Path, wanted: list[ClusterLayout]
 ) -> tuple[list[ClusterLayout], list[ClusterLayout]]:
-    """Return the members (from existing data, else ``wanted``) and the slots of removed members.
+    """Return the members to run, and the slots that ``replace`` can fill.
 
-    Raise ``ClickException`` if the cluster is already running, or if the command line selects ports of which
-    the existing cluster has none.
+    ``wanted`` is the layout that the flags describe, and a new cluster gets exactly that. An existing cluster
+    keeps its stored members, and the slots are those of ``wanted`` whose name and ports no member uses.
+    Raise ``ClickException`` if the cluster is already running, or if the flags contradict its ports.
     """
     try:
         stored_members = read_members(data_dir)
@@ -134,23 +135,31 @@ def _plans(
     # A member that was added but has never started has no name yet, and therefore no directory.
     started = [member for member in stored_members.all() if member.is_started]
     plans = sorted((plan_of(data_dir, member) for member in started), key=lambda plan: plan.ports)
-    sources = [context.get_parameter_source(name) for name in ("port", "port_step", "members")]
-    wants_other_ports = {plan.ports for plan in wanted}.isdisjoint(plan.ports for plan in plans)
-    if ParameterSource.COMMANDLINE in sources and wants_other_ports:
-        raise click.ClickException(
-            f"{data_dir} holds a cluster on ports {', '.join(str(plan.ports[0]) for plan in plans)}. "
-            "Start it without --port, or use a different --data-dir for the new cluster"
-        )
+    _reject_other_ports(context, data_dir, plans, wanted)
     used_names = {plan.name for plan in plans}
     used_ports = {port for plan in plans for port in plan.ports}
     vacant = [plan for plan in wanted if plan.name not in used_names and used_ports.isdisjoint(plan.ports)]
     return plans, vacant
 
 
+def _reject_other_ports(
+    context: click.Context, data_dir: Path, existing: list[ClusterLayout], wanted: list[ClusterLayout]
+) -> None:
+    """Raise ``ClickException`` if the command line selects ports of which the existing cluster has none."""
+    sources = [context.get_parameter_source(name) for name in ("port", "port_step", "members")]
+    wants_other_ports = {plan.ports for plan in wanted}.isdisjoint(plan.ports for plan in existing)
+    if ParameterSource.COMMANDLINE in sources and wants_other_ports:
+        client_ports = ", ".join(str(plan.client_port) for plan in existing)
+        raise click.ClickException(
+            f"{data_dir} holds a cluster on ports {client_ports}. "
+            "Start it without --port, or use a different --data-dir for the new cluster"
+        )
+
+
 def _check_ports(plans: Sequence[ClusterLayout]) -> None:
     if max(max(plan.ports) for plan in plans) > 65535:
         raise click.ClickException("ports would exceed 65535; choose a lower --port or --port-step")
-    taken = _occupied([port for plan in plans for port in plan.ports])
+    taken = _occupied_ports([port for plan in plans for port in plan.ports])
     if taken:
         ports = ", ".join(str(number) for number in taken)
         raise click.ClickException(
@@ -210,9 +219,9 @@ def cluster(
     _check_machines(machine)
     data_dir = data_dir.absolute()
     wanted = lay_out(data_dir, size=members, first_client_port=port, step=port_step)
-    plans, vacant = _plans(context, data_dir, wanted)
+    plans, vacant = _members_and_vacant_slots(context, data_dir, wanted)
     _check_ports(plans)
-    if dns and (taken := _occupied([dns_port, dns_port + 1])):
+    if dns and (taken := _occupied_ports([dns_port, dns_port + 1])):
         raise click.ClickException(f"port {taken[0]} on {HOST} is in use; choose a different --dns-port")
     data_dir.mkdir(parents=True, exist_ok=True)
     if machine:

@@ -20,8 +20,9 @@ from .launcher import Launcher, LauncherError
 
 __all__ = ["LauncherNotRunning", "command", "serve"]
 
-_NAME: Final = "control"
+_SOCKET_NAME: Final = "control"
 _REQUEST_BYTES_MAX: Final = 4096
+_QUEUED_LINES_MAX: Final = 64
 
 
 class LauncherNotRunning(Exception):
@@ -32,12 +33,12 @@ async def serve(
     launcher: Launcher, data_dir: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve control requests until cancelled."""
-    path = data_dir / _NAME
+    path = data_dir / _SOCKET_NAME
     with suppress(FileNotFoundError):
         path.unlink()  # left behind by a killed launcher
     bound = socket.socket(socket.AF_UNIX)
     with chdir(data_dir):  # a socket's path has at most about 100 bytes
-        bound.bind(_NAME)
+        bound.bind(_SOCKET_NAME)
     listener = trio.socket.from_stdlib_socket(bound)
     path.chmod(0o600)
     listener.listen()
@@ -50,7 +51,7 @@ async def serve(
 
 async def _handle_request(launcher: Launcher, stream: trio.SocketStream) -> None:
     """Execute one request, and send its output and status. A slow client loses lines of output."""
-    send, receive = trio.open_memory_channel[dict[str, object]](64)
+    send, receive = trio.open_memory_channel[dict[str, object]](_QUEUED_LINES_MAX)
 
     def report(text: str) -> None:
         with suppress(trio.WouldBlock):
@@ -86,7 +87,7 @@ def command(data_dir: Path, action: str, name: str, echo: Callable[[str], None],
     with socket.socket(socket.AF_UNIX) as connection:
         try:
             with chdir(data_dir):
-                connection.connect(_NAME)
+                connection.connect(_SOCKET_NAME)
         except OSError:
             raise LauncherNotRunning from None
         connection.sendall(json.dumps({"do": action, "name": name, "user": user}).encode())

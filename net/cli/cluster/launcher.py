@@ -6,10 +6,9 @@ JSON gateway. When a member exits, the launcher reports it and leaves the others
 
 from __future__ import annotations
 
-import math
 import shutil
 import signal
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Final, NamedTuple
@@ -42,9 +41,13 @@ LIST_SECONDS: Final = 5.0  # a live member may be slow; a dead one fails immedia
 SETTLE_SECONDS: Final = 10.0  # for an election, and for a started member to connect and catch up
 #: A membership change requires 5 s of connectivity between members, and a new member has to catch up.
 CHANGE_SECONDS: Final = 60.0  # Fixed: all members run on this host.
+#: The timeout of one login or membership request.
+REQUEST_SECONDS: Final = 10.0  # Fixed: all members run on this host.
 
 #: Errors that retrying cannot fix: auth is enabled and the caller is not root.
-_ROOT_ONLY: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
+_NOT_ROOT_ERRORS: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
+#: The ``lead`` in the status of a member that knows no leader.
+_NO_LEADER: Final = "0"
 
 Report = Callable[[str], None]
 
@@ -81,23 +84,27 @@ class Launcher:
     ) -> None:
         self._flags = tuple(flags)
         self.members = {plan.name: MemberProcess(plan) for plan in plans}
-        self._vacant = {plan.name: plan for plan in vacant}
+        self._vacant_slots = {plan.name: plan for plan in vacant}
         self._format_command = format_command
         self._echo = echo
-        self._listed: list[Json] = []  # the last known member list
-        self._changing = trio.Lock()
+        self._last_member_list: list[Json] = []
+        self._command_lock = trio.Lock()
 
     # ---- the whole cluster
 
     def start_all(self) -> None:
         """Start every member that has data, or all members if the cluster is new."""
-        urls = {name: member.plan.peer_url for name, member in self.members.items()}
         is_new_cluster = not any(member.plan.has_data for member in self.members.values())
         for member in self.members.values():
             if is_new_cluster or member.plan.has_data:
-                member.start([*command_line(member.plan, urls), *self._flags])
+                self._start_process(member)
             else:
                 self._echo(self._missing_data_message(member))
+
+    def _start_process(self, member: MemberProcess) -> None:
+        """Start a member's process, with all of the launcher's members as its initial cluster."""
+        peer_urls = {name: peer.plan.peer_url for name, peer in self.members.items()}
+        member.start([*command_line(member.plan, peer_urls), *self._flags])
 
     def _missing_data_message(self, member: MemberProcess) -> str:
         return (
@@ -110,14 +117,14 @@ class Launcher:
 
         A replacement is a membership change, so it is possible only if a quorum of the other voters can run.
         """
-        voters = [row.get("name", "") for row in self._listed if not row.get("isLearner")]
+        voters = [row.get("name", "") for row in self._last_member_list if not row.get("isLearner")]
         # If no member has responded yet, assume that all members are voters.
         voters = voters or list(self.members)
         # A member that has exited with an error status cannot run on its data either.
         usable = [
             name
             for name, member in self.members.items()
-            if name in voters and member is not lost and member.plan.has_data and (member.status or 0) <= 0
+            if name in voters and member is not lost and member.plan.has_data and not member.has_failed()
         ]
         if len(usable) > len(voters) // 2:
             return f"replace it: {self._format_command(f'replace {lost.plan.name}')}"
@@ -136,9 +143,10 @@ class Launcher:
     async def print_banner(self, banner: Callable[[str], str]) -> None:
         """Print the banner once all running members agree on a leader; warn once if that is slow."""
         deadline = trio.current_time() + READY_SECONDS
+        has_warned = False
         while not (table := await self.member_table()).has_leader:
-            if trio.current_time() > deadline:
-                deadline = math.inf
+            if not has_warned and trio.current_time() > deadline:
+                has_warned = True
                 directory = next(iter(self.members.values())).plan.data_dir.parent
                 self._echo(f"no leader within {READY_SECONDS:.0f} s; the logs are in {directory}")
             await trio.sleep(POLL_SECONDS)
@@ -146,14 +154,10 @@ class Launcher:
 
     async def member_table(self) -> MemberTable:
         """Query the members, and return one line for each, and whether they agree on a leader."""
-        states = {}
-        for name, member in self.members.items():
-            state = {} if member.paused else await _raft_status(member.plan.client_url)
-            if member.is_running() or state:  # a member may have been started elsewhere
-                states[name] = state
-        leaders = {state.get("lead", "0") for state in states.values()}
-        # A member reports "0" if it knows no leader. One that runs but does not respond counts the same.
-        has_leader = len(leaders) == 1 and "0" not in leaders
+        states = await self._raft_states()
+        # A member that runs but does not respond counts as one that knows no leader.
+        leaders = {state.get("lead", _NO_LEADER) for state in states.values()}
+        has_leader = len(leaders) == 1 and _NO_LEADER not in leaders
         lines = [f"  {'member':<6}  {'id':<16}  {'client':<22}  peer"]
         for name, member in self.members.items():
             plan = member.plan
@@ -171,6 +175,15 @@ class Launcher:
             lines.append(line.rstrip())
         return MemberTable("\n".join(lines), has_leader)
 
+    async def _raft_states(self) -> dict[str, Json]:
+        """Return the ``_raft_status`` of each member that runs or responds, by name."""
+        states = {}
+        for name, member in self.members.items():
+            state = {} if member.paused else await _raft_status(member.plan.client_url)
+            if member.is_running() or state:  # a member may have been started elsewhere
+                states[name] = state
+        return states
+
     async def report_exits(self) -> None:
         """Report member exits. Return when all members have exited with an error status."""
         while True:
@@ -179,7 +192,7 @@ class Launcher:
                 if status is not None and not member.exit_reported:
                     member.exit_reported = True
                     self._echo(await self._exit_message(member, status))
-            if all((member.status or 0) > 0 for member in self.members.values()):
+            if all(member.has_failed() for member in self.members.values()):
                 return
             await trio.sleep(POLL_SECONDS)
 
@@ -187,40 +200,51 @@ class Launcher:
         """Describe a member's exit, the quorum after it, and the command that brings the member back."""
         name = member.plan.name
         message = describe_exit(name, status, member.exit_reason())
-        if status == 0 and (listed := await self._fetch_members()) is not None and name not in _names(listed):
+        if status == 0 and await self._is_known_to_be_removed(name):
             return (
                 f"{name} was removed from the cluster and has stopped. "
-                f"{await self._quorum_status()}\n  Replace "
-                f"it: {self._format_command(f'replace {name}')}"
+                f"{await self._health_summary()}\n"
+                f"  Replace it: {self._format_command(f'replace {name}')}"
             )
         return (
-            f"{message} {await self._quorum_status()}\n  Restart it: {self._format_command(f'start {name}')}"
+            f"{message} {await self._health_summary()}\n  Restart it: {self._format_command(f'start {name}')}"
         )
 
-    async def _quorum_status(self, started: str = "") -> str:
-        return (await self._settled_health(started)).summary
+    async def _is_known_to_be_removed(self, name: str) -> bool:
+        """Return whether a member responds with a member list that lacks ``name``."""
+        member_list = await self._fetch_member_list()
+        return member_list is not None and all(row.get("name", "") != name for row in member_list)
 
-    async def _settled_health(self, started: str = "") -> Health:
-        """Return the health once no election is due and ``started`` has joined, or after a timeout.
+    async def _health_summary(self, *, after_start: bool = False) -> str:
+        return (await self._settled_health(after_start=after_start)).summary
 
-        ``started`` is the name of a member that has just been started, or "" if there is none.
+    async def _settled_health(self, *, after_start: bool = False) -> Health:
+        """Poll the health until no election is in progress, or for ``SETTLE_SECONDS``, and return it.
+
+        With ``after_start``, also wait for the member that has just been started to connect and catch up.
         """
         deadline = trio.current_time() + SETTLE_SECONDS
         while True:
             health = await self._health()
-            # While a started member connects to another follower, the health may report a problem for either
-            # of the two, so all running members are checked. "" matches a new member, which has no name yet.
-            running_names = {"", *(name for name, member in self.members.items() if member.is_running())}
-            running_ids = [row["id"] for row in self._listed if row.get("name", "") in running_names]
-            is_joining = started and any(health.problems.get(member_id) for member_id in running_ids)
             is_electing = health.state in (State.NO_LEADER, State.OUT_OF_REACH)
-            if not (is_electing or (is_joining and health.leader)) or trio.current_time() > deadline:
+            # While a started member connects to another follower, the health may report a problem for either
+            # of the two, so all running members are checked.
+            has_problem = self._running_member_has_problem(health)
+            is_joining = after_start and has_problem and bool(health.leader)
+            is_settled = not is_electing and not is_joining
+            if is_settled or trio.current_time() > deadline:
                 return health
             await trio.sleep(POLL_SECONDS)
 
+    def _running_member_has_problem(self, health: Health) -> bool:
+        running_names = {name for name, member in self.members.items() if member.is_running()}
+        running_names.add("")  # a new member has no name in the member list yet
+        running_ids = [row["id"] for row in self._last_member_list if row.get("name", "") in running_names]
+        return any(health.problems.get(member_id) for member_id in running_ids)
+
     async def _health(self) -> Health:
         """Fetch each member's report from its peer port, which needs no login, and assess them."""
-        self._listed = await self._fetch_members() or self._listed
+        await self._refresh_member_list()
         reports: list[MemberReport] = []
         stopped: list[int] = []
 
@@ -238,11 +262,12 @@ class Launcher:
                 stopped.append(row["id"])
 
         async with trio.open_nursery() as nursery:
-            for row in self._listed:
+            for row in self._last_member_list:
                 nursery.start_soon(fetch, row)
-        names = {row["id"]: row.get("name", "") for row in self._listed}
-        voters = [row["id"] for row in self._listed if not row.get("isLearner")]
-        if not voters:  # no member has responded yet, so their IDs are unknown
+        names = {row["id"]: row.get("name", "") for row in self._last_member_list}
+        voters = [row["id"] for row in self._last_member_list if not row.get("isLearner")]
+        if not voters:
+            # No member has responded yet, so their IDs are unknown. The numbers 1, 2, ... take their place.
             names = dict(enumerate(self.members, start=1))
             voters = list(names)
             stopped = [voter for voter in voters if not self.members[names[voter]].is_running()]
@@ -257,19 +282,27 @@ class Launcher:
         ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
         """
         if action == "status":
-            health = await self._settled_health()
-            table = await self.member_table()
-            report(f"{table.text}\n")
-            if not health.accepts_writes:
-                raise LauncherError(health.summary)
-            report(health.summary)
-            return
-        if action == "recover":
-            async with self._changing:
+            await self._report_status(report)
+        elif action == "recover":
+            async with self._command_lock:
                 await self._recover(report)
-            return
-        if action == "replace" and name in self._vacant:
-            self.members[name] = MemberProcess(self._vacant.pop(name))
+        else:
+            await self._execute_on_member(action, name, report, user)
+
+    async def _report_status(self, report: Report) -> None:
+        """Report the member table and the health. Raise ``LauncherError`` if writes are unavailable."""
+        health = await self._settled_health()
+        table = await self.member_table()
+        report(f"{table.text}\n")
+        if not health.accepts_writes:
+            raise LauncherError(health.summary)
+        report(health.summary)
+
+    async def _execute_on_member(self, action: str, name: str, report: Report, user: str) -> None:
+        """Kill, pause, start or replace the member ``name``, once the previous command has finished."""
+        # A member that was removed before this launcher started is not in ``members``, but can be replaced.
+        if action == "replace" and name in self._vacant_slots:
+            self.members[name] = MemberProcess(self._vacant_slots.pop(name))
         member = self.members.get(name)
         if member is None:
             raise LauncherError(f"unknown member {name!r}; the members are {', '.join(self.members)}")
@@ -277,9 +310,9 @@ class Launcher:
             "kill": self._kill, "pause": self._pause, "start": self._start,
             "replace": partial(self._replace, user=user),
         }  # fmt: skip
-        if self._changing.locked():
+        if self._command_lock.locked():
             report("waiting for the previous command to finish")
-        async with self._changing:
+        async with self._command_lock:
             await actions[action](member, report)
 
     async def _kill(self, member: MemberProcess, report: Report) -> None:
@@ -287,15 +320,15 @@ class Launcher:
         member.exit_reported = True
         member.signal(signal.SIGKILL)
         member.wait()
-        await self._broadcast(await self._exit_message(member, -signal.SIGKILL), report)
+        await self._announce(await self._exit_message(member, -signal.SIGKILL), report)
 
     async def _pause(self, member: MemberProcess, report: Report) -> None:
         self._require_process(member)
         member.signal(signal.SIGSTOP)
         name = member.plan.name
-        await self._broadcast(
+        await self._announce(
             f"{name} is paused: its connections stay open, but it does not respond. "
-            f"{await self._quorum_status()}\n  Resume it: {self._format_command(f'start {name}')}",
+            f"{await self._health_summary()}\n  Resume it: {self._format_command(f'start {name}')}",
             report,
         )
 
@@ -308,12 +341,14 @@ class Launcher:
             member.signal(signal.SIGCONT)
         elif member.plan.has_data:
             await self._require_free_port(member)
-            member.start([*command_line(member.plan, self._urls()), *self._flags])
+            self._start_process(member)
         else:
-            self._listed = await self._fetch_members() or self._listed
+            await self._refresh_member_list()
             raise LauncherError(self._missing_data_message(member))
         await self._wait_started(member)
-        await self._broadcast(f"{name} is running again. {await self._quorum_status(name)}", report)
+        await self._announce(
+            f"{name} is running again. {await self._health_summary(after_start=True)}", report
+        )
 
     async def _require_free_port(self, member: MemberProcess) -> None:
         """Fail if another server responds on the member's port: it would be mistaken for the member."""
@@ -325,51 +360,53 @@ class Launcher:
     async def _wait_started(self, member: MemberProcess) -> None:
         """Wait until a member serves requests. Raise ``LauncherError`` if it exits or takes too long."""
         name = member.plan.name
-        in_time = await _poll_while_running(member, _responds, CHANGE_SECONDS)
+        has_timed_out = not await _poll_while_running(member, _responds, CHANGE_SECONDS)
         # A member that was removed while it was down exits only when it contacts the others.
         await _poll_while_running(member, _knows_leader, LEADER_SECONDS)
         if member.status is not None:
-            self._listed = await self._fetch_members() or self._listed
+            await self._refresh_member_list()
             raise LauncherError(
                 f"{name} failed to start. {describe_exit(name, member.status, member.exit_reason())}\n"
                 f"  Its log is {member.log_path}\n"
                 f"  If its data is damaged or it was removed, {self._repair_advice(member)}"
             )
-        if not in_time:
+        if has_timed_out:
             raise LauncherError(f"{name} has not responded in {CHANGE_SECONDS:.0f} s; see {member.log_path}")
 
     async def _replace(self, member: MemberProcess, report: Report, user: str) -> None:
         """Remove a member and its data, add a learner in its place, and promote the learner."""
         name = member.plan.name
-        plan = member.plan
-        listed = await self._fetch_members()
-        if listed is None:
+        member_list = await self._fetch_member_list()
+        if member_list is None:
             raise LauncherError("no member is responding; start one before replacing a member")
         health = await self._settled_health()
         if health.state in (State.QUORUM_LOST, State.OUT_OF_REACH):
             raise LauncherError(f"{name} cannot be replaced without a quorum. {health.summary}")
-        change = partial(self._change_membership, member, report, await self._login(user))
-        # After a failed replacement, the learner has a peer URL but no name.
-        old_entry = next(
-            (row for row in listed if row.get("name") == name or plan.peer_url in row["peerURLs"]), None
-        )
+        token = await self._login(user)
+        change_membership = partial(self._change_membership, member, report, token)
+
+        old_entry = _find_entry(member_list, member.plan)
         if old_entry is not None:
-            await change("/v3/cluster/member/remove", {"ID": old_entry["id"]})
-        # This exit is intended, so ``report_exits`` must not announce it.
-        member.exit_reported = True
-        member.stop()
-        await trio.to_thread.run_sync(member.wait)
-        shutil.rmtree(plan.data_dir / "member", ignore_errors=True)
-        learner = {"peerURLs": [plan.peer_url], "isLearner": True}
-        added = await change("/v3/cluster/member/add", learner)
-        # The new learner is the member without a name.
-        peer_urls = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
-        member.start([*command_line(plan, peer_urls, "existing"), *self._flags])
-        await self._wait_started(member)
-        report(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
-        await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
+            await change_membership("/v3/cluster/member/remove", {"ID": old_entry["id"]})
+        await _stop_unannounced(member)
+        shutil.rmtree(member.plan.data_dir / "member", ignore_errors=True)
+
+        learner = {"peerURLs": [member.plan.peer_url], "isLearner": True}
+        added = await change_membership("/v3/cluster/member/add", learner)
+        await self._start_learner(member, added["members"])
+        learner_id = added["member"]["ID"]
+        report(f"{name} joined as learner {int(learner_id):x} and is catching up")
+
+        await change_membership("/v3/cluster/member/promote", {"ID": learner_id})
         message = f"{name} was replaced by a new member."
-        await self._broadcast(f"{message} {await self._quorum_status(name)}", report)
+        await self._announce(f"{message} {await self._health_summary(after_start=True)}", report)
+
+    async def _start_learner(self, learner: MemberProcess, member_list: list[Json]) -> None:
+        """Start a learner that has just been added to ``member_list``, and wait until it serves requests."""
+        # The new learner is the member without a name.
+        peer_urls = {row.get("name") or learner.plan.name: row["peerURLs"][0] for row in member_list}
+        learner.start([*command_line(learner.plan, peer_urls, "existing"), *self._flags])
+        await self._wait_started(learner)
 
     async def _recover(self, report: Report) -> None:
         """Stop all members, make the one with the newest data the only member, and start it."""
@@ -378,24 +415,22 @@ class Launcher:
             raise LauncherError(f"the cluster still has a quorum, so it needs no recovery. {health.summary}")
         stopped = [member for member in self.members.values() if member.has_process()]
         for member in stopped:
-            member.exit_reported = True
-            member.stop()
-            await trio.to_thread.run_sync(member.wait)
+            await _stop_unannounced(member)
         try:
             survivor = await self._recover_newest(report)
         except (TercetError, OSError) as error:
             # The recovery has failed, so restart the members that this command has stopped.
             for member in stopped:
-                member.start([*command_line(member.plan, self._urls()), *self._flags])
+                self._start_process(member)
             raise LauncherError(str(error)) from None
-        survivor.start([*command_line(survivor.plan, self._urls()), *self._flags])
+        self._start_process(survivor)
         await self._wait_started(survivor)
         name = survivor.plan.name
-        lines = [f"Recovered: {name} is now the only member. {await self._quorum_status(name)}"]
+        lines = [f"Recovered: {name} is now the only member. {await self._health_summary(after_start=True)}"]
         for other in self.members:
             if other != name:
                 lines.append(f"  Add a new {other}: {self._format_command(f'replace {other}')}")
-        await self._broadcast("\n".join(lines), report)
+        await self._announce("\n".join(lines), report)
 
     async def _recover_newest(self, report: Report) -> MemberProcess:
         """Do what ``tercetutl recover`` does with all data directories, and return the chosen member."""
@@ -416,17 +451,18 @@ class Launcher:
             name = member.plan.name
             raise LauncherError(f"{name} is not running; start it: {self._format_command(f'start {name}')}")
 
-    async def _broadcast(self, text: str, report: Report) -> None:
+    async def _announce(self, text: str, report: Report) -> None:
         """Print to both the launcher's terminal and the requesting one."""
         self._echo(text)
         report(text)
 
     # ---- requests to members
 
-    def _urls(self) -> Mapping[str, str]:
-        return {name: member.plan.peer_url for name, member in self.members.items()}
+    async def _refresh_member_list(self) -> None:
+        """Update ``_last_member_list``. If no member responds, the previous list stays."""
+        self._last_member_list = await self._fetch_member_list() or self._last_member_list
 
-    async def _fetch_members(self) -> list[Json] | None:
+    async def _fetch_member_list(self) -> list[Json] | None:
         """Return the member list from the first member that responds, or None. It needs no login."""
         for member in self.members.values():
             if member.is_running():
@@ -443,11 +479,16 @@ class Launcher:
         The result is also "" if no member responds. Raise ``LauncherError`` if a member rejects the login.
         """
         name, _, password = user.partition(":")
+        if not name:
+            return ""
         for member in self.members.values():
-            if not name or not member.is_running():
+            if not member.is_running():
                 continue
             response = await request_json(
-                member.plan.client_url, "/v3/auth/authenticate", {"name": name, "password": password}, 10.0
+                member.plan.client_url,
+                "/v3/auth/authenticate",
+                {"name": name, "password": password},
+                REQUEST_SECONDS,
             )
             if "token" in response or response.get("message") == AUTH_NOT_ENABLED.message:
                 return str(response.get("token", ""))
@@ -470,11 +511,11 @@ class Launcher:
             for member in self.members.values():
                 if member is changed or not member.is_running():
                     continue
-                response = await request_json(member.plan.client_url, path, body, 10.0, token)
+                response = await request_json(member.plan.client_url, path, body, REQUEST_SECONDS, token)
                 if "error" not in response:
                     return response
                 reason = response["error"]
-                if reason in _ROOT_ONLY:
+                if reason in _NOT_ROOT_ERRORS:
                     command_as_root = self._format_command(f"replace {changed.plan.name} --user root")
                     raise LauncherError(
                         f"{reason}. Membership changes require the root role: {command_as_root}"
@@ -485,9 +526,25 @@ class Launcher:
             if trio.current_time() > deadline:
                 raise LauncherError(
                     f"membership change timed out after {CHANGE_SECONDS:.0f} s: {last_reason}. "
-                    f"{await self._quorum_status()}"
+                    f"{await self._health_summary()}"
                 )
             await trio.sleep(POLL_SECONDS)
+
+
+def _find_entry(member_list: list[Json], plan: ClusterLayout) -> Json | None:
+    """Return a member's entry in the member list, or None if it has been removed."""
+    for row in member_list:
+        # After a failed replacement, the learner has a peer URL but no name.
+        if row.get("name") == plan.name or plan.peer_url in row["peerURLs"]:
+            return row
+    return None
+
+
+async def _stop_unannounced(member: MemberProcess) -> None:
+    """Stop a member gracefully. The exit is intended, so ``report_exits`` does not announce it."""
+    member.exit_reported = True
+    member.stop()
+    await trio.to_thread.run_sync(member.wait)
 
 
 async def _poll_while_running(
@@ -503,7 +560,7 @@ async def _poll_while_running(
 
 
 async def _knows_leader(member: MemberProcess) -> bool:
-    return bool((await _raft_status(member.plan.client_url)).get("lead", "0") != "0")
+    return bool((await _raft_status(member.plan.client_url)).get("lead", _NO_LEADER) != _NO_LEADER)
 
 
 async def _responds(member: MemberProcess) -> bool:
@@ -517,7 +574,3 @@ async def _responds(member: MemberProcess) -> bool:
 async def _raft_status(client_url: str) -> Json:
     """Return a member's ``id`` and ``lead`` in hexadecimal, or {} if it is down. It needs no login."""
     return dict((await request_json(client_url, "/debug/vars", method="GET")).get("raft.status", {}))
-
-
-def _names(rows: list[Json]) -> set[str]:
-    return {row.get("name", "") for row in rows}

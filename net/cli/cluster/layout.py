@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from tercet.core.backend_schema import load_members
 from tercet.core.errors import Corruption
@@ -40,6 +40,10 @@ class ClusterLayout:
         return read_url(self.client_url).port, read_url(self.peer_url).port
 
     @property
+    def client_port(self) -> int:
+        return read_url(self.client_url).port
+
+    @property
     def has_data(self) -> bool:
         """Whether the member has a WAL on disk."""
         return any((self.data_dir / "member" / "wal").glob("*.wal"))
@@ -57,7 +61,7 @@ def lay_out(
             32379. Each peer port is one higher.
         step: Port offset between members, from the second member on.
     """
-    ports = [first_client_port] + [first_client_port + step * (number + 1) for number in range(1, size)]
+    ports = [first_client_port] + [first_client_port + step * number for number in range(2, size + 1)]
     return [
         ClusterLayout(
             f"n{number}", data_dir / f"n{number}", f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}"
@@ -79,7 +83,7 @@ def browser_flags(
 
     ``hosts`` are accepted in a Host header in addition to the loopback names. "*" allows all in both.
     """
-    member_origins = [f"http://{host}:{plan.ports[0]}" for plan in plans for host in (HOST, "localhost")]
+    member_origins = [f"http://{host}:{plan.client_port}" for plan in plans for host in (HOST, "localhost")]
     flags = [] if "*" in origins else ["--reject-cross-origin"]
     flags += ["--cors", ",".join([*member_origins, *origins])]
     flags += ["--host-whitelist", ",".join([HOST, "localhost", "::1", *hosts])]
@@ -94,6 +98,11 @@ def plan_of(data_dir: Path, member: MemberView) -> ClusterLayout:
     return ClusterLayout(member.name, data_dir / member.name, client_url, peer_url)
 
 
+class _StoredState(NamedTuple):
+    applied_index: int
+    members: Members
+
+
 def read_members(data_dir: Path) -> Members | None:
     """Return the membership from the most recent backend in ``data_dir``, or None if there is none.
 
@@ -101,7 +110,7 @@ def read_members(data_dir: Path) -> Members | None:
     a member is running.
     """
     disk = RealDisk()
-    states: list[tuple[int, Members]] = []
+    states: list[_StoredState] = []
     for path in sorted(data_dir.glob("*/member/backend")):
         lock = disk.lock(str(path.parent / "wal" / "lock"))
         try:
@@ -112,15 +121,15 @@ def read_members(data_dir: Path) -> Members | None:
             lock.release()
     if not states:
         return None
-    _applied_index, members = max(states, key=lambda state: state[0])
+    members = max(states, key=lambda state: state.applied_index).members
     return members if len(members) else None
 
 
-def _read_state(disk: Disk, path: Path) -> tuple[int, Members]:
+def _read_state(disk: Disk, path: Path) -> _StoredState:
     """Return a backend's last applied index and its membership."""
     backend = disk.open_backend(str(path))
     try:
         meta, members = load_members(backend)
-        return (0 if meta is None else meta.index), members
+        return _StoredState(0 if meta is None else meta.index, members)
     finally:
         backend.close()

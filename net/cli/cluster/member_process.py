@@ -34,13 +34,18 @@ class MemberProcess:
         self.plan = plan
         self.log_path = plan.data_dir / "log"
         self.paused = False
-        self.exit_reported = True  # its exit has been reported
+        self.exit_reported = True  # the launcher has no exit of this member left to announce
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def status(self) -> int | None:
         """The exit status (negative: killed by that signal), or None if running or never started."""
         return None if self._process is None else self._process.poll()
+
+    def has_failed(self) -> bool:
+        """Return whether the process has exited with an error status. A kill by a signal does not count."""
+        status = self.status
+        return status is not None and status > 0
 
     def has_process(self) -> bool:
         """Return whether the process exists, even if paused."""
@@ -54,8 +59,10 @@ class MemberProcess:
         """Start the process with its output appended to the log file."""
         self.plan.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         argv = [*portable.parent_death_prefix(), *TERCET, *arguments]
-        self._process = spawn(argv, self.log_path, os.environ, new_session=True)  # the launcher gets Ctrl-C
-        self.paused = self.exit_reported = False
+        # The member gets a session of its own, so that Ctrl-C reaches only the launcher.
+        self._process = spawn(argv, self.log_path, os.environ, new_session=True)
+        self.paused = False
+        self.exit_reported = False
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal if the process exists. A paused process defers it, except for SIGKILL."""
