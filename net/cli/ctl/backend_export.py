@@ -29,7 +29,8 @@ __all__ = ["as_snapshot"]
 _CHUNK_BYTES: Final = 1 << 20
 #: LMDB's magic number, which follows the 16-byte header of the first page.
 _LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, "little")
-_KEYS_NAMED: Final = 20
+_LMDB_HEADER_BYTES: Final = 16
+_LISTED_KEYS_MAX: Final = 20
 
 
 @contextmanager
@@ -73,14 +74,15 @@ def _reject_etcd_path(path: str) -> None:
 def _is_tercet_backend(path: str) -> bool:
     try:
         with open(path, "rb") as file:
-            return file.read(20)[16:] == _LMDB_MAGIC
+            start = file.read(_LMDB_HEADER_BYTES + len(_LMDB_MAGIC))
+            return start[_LMDB_HEADER_BYTES:] == _LMDB_MAGIC
     except OSError:
         return False
 
 
 def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
     """Yield the snapshot file of a backend in chunks. Raises ``Failure`` if it is empty or corrupt."""
-    damaged: dict[tuple[str, bytes], None] = {}
+    damaged: dict[tuple[str, bytes], None] = {}  # an ordered set of (bucket, row key)
 
     def record_damage(bucket: str, key: bytes) -> None:
         damaged[bucket, key] = None
@@ -88,14 +90,7 @@ def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
     try:
         backend = RealBackend(path, DiskThreads(1), record_damage if allow_damaged else None)
         try:
-            loaded = load_machine(backend)
-            if loaded.meta is None:
-                raise Failure(ERROR, f"{path} is empty: the member has never committed any state")
-            store = loaded.machine.store
-            keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
-            export = Export(StoredState(backend, loaded.meta, keys).buckets)
-            for _ in export.measure():  # the first pass, which computes the layout
-                pass
+            export = _prepare_export(backend, path)
             yield from export.chunks(_CHUNK_BYTES)
             if damaged:
                 _report_damage(damaged, backend)
@@ -109,9 +104,23 @@ def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
         ) from None
 
 
+def _prepare_export(backend: RealBackend, path: str) -> Export:
+    """Return an export of the backend's state that is ready to yield chunks. Raises ``Failure`` if empty."""
+    loaded = load_machine(backend)
+    if loaded.meta is None:
+        raise Failure(ERROR, f"{path} is empty: the member has never committed any state")
+    store = loaded.machine.store
+    keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
+    export = Export(StoredState(backend, loaded.meta, keys).buckets)
+    for _ in export.measure():  # the first pass, which computes the layout
+        pass
+    return export
+
+
 def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
     """Print the keys whose values are in rows with bad checksums, and the buckets of other damaged rows."""
-    names: dict[str, None] = {}
+    # Both dictionaries serve as ordered sets.
+    quoted_keys: dict[str, None] = {}
     other_buckets: dict[str, None] = {}
     for bucket, key in damaged:
         # The index row with the same row key lists the records in a data row.
@@ -119,10 +128,12 @@ def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend)
         if index is None:
             other_buckets[bucket] = None
         else:
-            names.update((repr(record.key).removeprefix("b"), None) for record in decode_index(index))
-    if names:
-        shown = ", ".join(list(names)[:_KEYS_NAMED])
-        more = f" and {len(names) - _KEYS_NAMED} more" if len(names) > _KEYS_NAMED else ""
+            for record in decode_index(index):
+                quoted_keys[repr(record.key).removeprefix("b")] = None
+    if quoted_keys:
+        shown = ", ".join(list(quoted_keys)[:_LISTED_KEYS_MAX])
+        omitted_count = len(quoted_keys) - _LISTED_KEYS_MAX
+        more = f" and {omitted_count} more" if omitted_count > 0 else ""
         write_error(f"One or more values of these keys are damaged: {shown}{more}\n")
     if other_buckets:
         write_error(f"Damaged rows were copied unchanged from these buckets: {', '.join(other_buckets)}\n")

@@ -92,10 +92,10 @@ class BlockingClient:
     ) -> None:
         self._identity = identity
         self._settings = settings
-        self._given = endpoints or settings.endpoints
-        self._endpoints = dialable(self._given)
-        self._rotation = 0
-        self._unreachable: dict[str, str] = {}  # by endpoint, since the last successful dial
+        self._given_endpoints = endpoints or settings.endpoints
+        self._endpoints = dialable(self._given_endpoints)
+        self._endpoint_index = 0  # of the current endpoint, modulo the number of endpoints
+        self._dial_errors: dict[str, str] = {}  # by endpoint, since the last successful dial
         self._connection: _Connection | None = None
         self._resolver = _Resolver()
         self._metadata: tuple[tuple[str, str], ...] = (("token", settings.token),) if settings.token else ()
@@ -155,7 +155,11 @@ class BlockingClient:
         self._metadata = (("token", rpc.AuthenticateResponse.FromString(response).token),)
 
     def _call(self, path: str, request: Any, deadline: float, response_deadline: float) -> bytes:
-        """Return the serialized response, given monotonic deadlines for connecting and for the response."""
+        """Make a call with retries, and return the serialized response. Raises ``TercetError``.
+
+        ``deadline`` limits connecting and retrying, and ``response_deadline`` limits the wait for a response.
+        Both are times of the monotonic clock.
+        """
         idempotent = path in READS or path.endswith("/Authenticate")
         retry = RetryState(path, request.SerializeToString(), idempotent)
         try:
@@ -166,7 +170,7 @@ class BlockingClient:
             # Report the error of the last attempt, if there was one. Dial errors since then become its cause.
             if retry.last is None:
                 raise unreachable from None
-            raise retry.last from (unreachable if self._unreachable else None)
+            raise retry.last from (unreachable if self._dial_errors else None)
         # The first response determines the cluster to which later connections must lead.
         if self._identity is not None and not self._identity.cluster_id:
             self._identity.cluster_id = cluster_id_of(path, response)
@@ -175,13 +179,14 @@ class BlockingClient:
     def _call_with_retries(self, retry: RetryState, deadline: float, response_deadline: float) -> bytes:
         """Retry until there is a response or a non-retryable error."""
         while True:
-            connection = self._connected(deadline)
+            connection = self._ensure_connected(deadline)
             retry.begin()
             try:
                 return connection.unary(retry.path, retry.message, self._metadata, response_deadline)
             except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                # A token from --auth-jwt-token cannot be renewed, so it does not count.
-                decision = retry.decide(error, has_token=bool(self._metadata) and not self._settings.token)
+                # This client cannot renew a token that the settings supply, such as --auth-jwt-token.
+                has_renewable_token = bool(self._metadata) and not self._settings.token
+                decision = retry.decide(error, has_token=has_renewable_token)
                 if decision.switch_endpoint:
                     self._disconnect()
                 if decision.give_up:
@@ -189,24 +194,29 @@ class BlockingClient:
             if decision.log_in:
                 self._log_in()
             else:
-                time.sleep(min(_remaining(deadline), RETRY_SECONDS))
+                time.sleep(min(_seconds_left_or_raise(deadline), RETRY_SECONDS))
 
-    def _connected(self, deadline: float) -> _Connection:
+    def _ensure_connected(self, deadline: float) -> _Connection:
         """Return the current connection, or dial the endpoints in turn until the deadline."""
         while self._connection is None or not self._connection.usable:
-            url = self._endpoints[self._rotation % len(self._endpoints)]
+            url = self._endpoints[self._endpoint_index % len(self._endpoints)]
             try:
                 self._connection = self._open(url, deadline)
             except OSError as problem:
-                why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
-                given_url = self._given[self._rotation % len(self._given)]
-                # If the deadline has cut this dial short, the error of an earlier dial is more informative.
-                if time.monotonic() < deadline or given_url not in self._unreachable:
-                    self._unreachable[given_url] = why
-                self._rotation += 1
-                time.sleep(min(_remaining(deadline), RETRY_SECONDS))
-        self._unreachable.clear()
+                self._record_dial_error(url, problem, deadline)
+                self._endpoint_index += 1
+                time.sleep(min(_seconds_left_or_raise(deadline), RETRY_SECONDS))
+        self._dial_errors.clear()
         return self._connection
+
+    def _record_dial_error(self, url: str, problem: OSError, deadline: float) -> None:
+        """Remember why the dial of the current endpoint has failed, under the URL that the user gave."""
+        given_url = self._given_endpoints[self._endpoint_index % len(self._given_endpoints)]
+        # If the deadline has cut this dial short, the error of an earlier dial is more informative.
+        if time.monotonic() >= deadline and given_url in self._dial_errors:
+            return
+        reason = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
+        self._dial_errors[given_url] = reason
 
     def _open(self, url: str, deadline: float) -> _Connection:
         """Connect to a server of the client's cluster. Raises ``OSError`` or ``_DeadlineExceeded``."""
@@ -233,14 +243,14 @@ class BlockingClient:
         raise ConnectionError(f"cannot read the cluster ID: {cause}")
 
     def _why_unreachable(self) -> str:
-        reasons = "; ".join(f"{url}: {why}" for url, why in self._unreachable.items())
+        reasons = "; ".join(f"{url}: {why}" for url, why in self._dial_errors.items())
         return f"timed out connecting to all endpoints: {reasons}"
 
     def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-            self._rotation += 1
+            self._endpoint_index += 1
 
 
 class _Lookup(threading.Thread):
@@ -288,7 +298,7 @@ class _Resolver:
 
 
 def _get_addresses(address: Address) -> list[Any]:
-    return socket.getaddrinfo(_host(address.host), address.port, type=socket.SOCK_STREAM)
+    return socket.getaddrinfo(_encoded_host(address.host), address.port, type=socket.SOCK_STREAM)
 
 
 def _is_numeric(host: str) -> bool:
@@ -331,8 +341,9 @@ class _Connection:
             self._connection.sendall(self._framing.take_output())
         try:
             while not self._framing.has_settings:
-                self._connection.settimeout(_remaining(deadline))
-                if not (data := self._connection.recv(RECEIVE_BYTES)):
+                self._connection.settimeout(_seconds_left_or_raise(deadline))
+                data = self._connection.recv(RECEIVE_BYTES)
+                if not data:
                     raise ConnectionError("connection closed by the server")
                 if any(kind == "goaway" for kind, _, _ in self._framing.receive(data)):
                     raise ConnectionError("the server is going away")
@@ -356,8 +367,9 @@ class _Connection:
         failure = reply.outcome()
         if failure is not None:
             raise failure
-        if (size := max(map(len, reply.messages), default=0)) > self._receive_limit:
-            raise message_too_large(size, self._receive_limit)
+        largest_size = max(map(len, reply.messages), default=0)
+        if largest_size > self._receive_limit:
+            raise message_too_large(largest_size, self._receive_limit)
         if path == RANGE_STREAM:
             return b"".join(reply.messages)  # protobuf merges concatenated messages
         if len(reply.messages) != 1:
@@ -378,11 +390,12 @@ class _Connection:
                 sent_bytes = self._framing.send(stream, data, end=True)
                 has_more_to_send = sent_bytes < len(data)
                 data = data[sent_bytes:]
-            self._send(deadline)
+            self._flush_output(deadline)
             for event in self._framing.receive(self._receive(deadline)):
-                if self._handle_event(event, stream, reply):
-                    ended = True
-        self._send(deadline)
+                ends_call = self._handle_event(event, stream, reply)
+                ended = ended or ends_call
+        # The last frames may have produced output of their own, such as the acknowledgment of a ping.
+        self._flush_output(deadline)
         return reply
 
     def _handle_event(self, event: Event, stream: int, reply: Reply) -> bool:
@@ -404,10 +417,10 @@ class _Connection:
             raise _reset_error(cast("int", value))
         return kind == "end"
 
-    def _send(self, deadline: float) -> None:
+    def _flush_output(self, deadline: float) -> None:
         output = self._framing.take_output()
         if output:
-            self._connection.settimeout(_remaining(deadline))
+            self._connection.settimeout(_seconds_left_or_raise(deadline))
             try:
                 self._connection.sendall(output)
             except TimeoutError:
@@ -418,22 +431,23 @@ class _Connection:
         last_received = time.monotonic()
         ping_sent = False
         while True:
+            # The time at which a ping is due, or once it is sent, at which it has timed out.
             expires_at = last_received + self._keepalive_time
             if ping_sent:
                 expires_at += self._keepalive_timeout
             keepalive_wait = max(expires_at - time.monotonic(), SHORTEST_SECONDS)
-            self._connection.settimeout(min(_remaining(deadline), keepalive_wait))
+            self._connection.settimeout(min(_seconds_left_or_raise(deadline), keepalive_wait))
             try:
                 data = self._connection.recv(RECEIVE_BYTES)
             except TimeoutError:
-                # The deadline of the call has ended the wait. ``_remaining`` raises in the next iteration.
+                # If the deadline of the call has ended the wait, the next iteration raises.
                 if time.monotonic() < expires_at:
                     continue
                 if ping_sent:
                     raise ConnectionLost("keepalive ping timed out") from None
                 ping_sent = True
                 self._framing.ping()
-                self._send(deadline)
+                self._flush_output(deadline)
                 continue
             if not data:
                 raise ConnectionLost("connection closed by the server")
@@ -446,7 +460,7 @@ def _reset_error(code: int) -> TercetError:
     return ConnectionLost(f"the server reset the stream with code {code}")
 
 
-def _remaining(deadline: float) -> float:
+def _seconds_left_or_raise(deadline: float) -> float:
     """Return the seconds until the deadline. Raises ``_DeadlineExceeded`` if it has passed."""
     left = deadline - time.monotonic()
     if left <= 0:
@@ -461,7 +475,7 @@ def _dial_timeout(settings: Settings) -> float:
 def _dial(settings: Settings, resolver: _Resolver, url: str, deadline: float) -> socket.socket:
     """Connect, with a TLS handshake if required. Raises ``OSError`` on failure or timeout."""
     address = read_url(url)
-    timeout = min(_dial_timeout(settings), _remaining(deadline))
+    timeout = min(_dial_timeout(settings), _seconds_left_or_raise(deadline))
     if address.path:
         connection = _connect_socket(portable.unix_family(), address.path, timeout)
     else:
@@ -498,7 +512,7 @@ def _connect_host(address: Address, rows: list[Any], timeout: float, deadline: f
     raise failure or ConnectionAbortedError(f"{address.host} has no address")
 
 
-def _host(name: str) -> str | bytes:
+def _encoded_host(name: str) -> str | bytes:
     """Encode an ASCII host name as bytes, which avoids the slow import of the IDNA codec."""
     return name.encode() if name.isascii() else name
 
@@ -511,7 +525,7 @@ def _wrap_tls(settings: Settings, connection: socket.socket, address: Address) -
 
     tls = settings.tls or ClientTls()
     try:
-        name = _host(tls.server_name or address.server_name)
+        name = _encoded_host(tls.server_name or address.server_name)
         return tls_context(tls, ("h2",)).wrap_socket(connection, server_hostname=name)
     except TlsError as problem:
         connection.close()

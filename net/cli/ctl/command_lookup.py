@@ -38,8 +38,10 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
     rest = list(argv)
     while path[-1].children:
         position = _first_positional(all_flags(program, path), rest)
-        child = path[-1].child(rest[position]) if position is not None else None
-        if child is None or position is None:
+        if position is None:
+            break
+        child = path[-1].child(rest[position])
+        if child is None:
             break
         del rest[position]
         path = (*path, child)
@@ -49,39 +51,49 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
     if len(path) == 1:
         position = _first_positional(all_flags(program, path), rest)
         if position is not None:
-            word = rest[position]
-            text = f'unknown command {quoted(word)} for "{program.root.name}"'
-            likely = suggestions(program.root, word)
-            if likely:
-                text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in likely)
-            raise UnknownCommand(text)
+            raise _unknown_command(program.root, rest[position])
     return path, rest
 
 
-def _first_positional(flags: dict[str, Flag], argv: list[str]) -> int | None:
-    """Return the index of the first positional argument, or None.
+def _unknown_command(root: Command, word: str) -> UnknownCommand:
+    text = f'unknown command {quoted(word)} for "{root.name}"'
+    similar_names = suggestions(root, word)
+    if similar_names:
+        text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in similar_names)
+    return UnknownCommand(text)
 
-    The flags are not parsed yet. Each flag that may take a value is skipped together with the next argument,
-    unless the value is attached to it. Empty arguments and those after ``--`` do not count.
+
+def _first_positional(flags: dict[str, Flag], argv: list[str]) -> int | None:
+    """Return the index of the first argument that is neither a flag nor a flag's value, or None.
+
+    Empty arguments and those after ``--`` do not count.
     """
-    shorts = {flag.short: flag for flag in flags.values() if flag.short}
     position = 0
     while position < len(argv):
         word = argv[position]
         if word == "--":
             return None
-        if word.startswith("--"):
-            flag = flags.get(word[2:])
-            takes_next = "=" not in word and word != "--help" and not (flag and flag.kind == "bool")
-        elif word.startswith("-"):
-            flag = shorts.get(word[1:])
-            takes_next = len(word) == 2 and word not in ("-h", "-=") and not (flag and flag.kind == "bool")
-        elif word:
+        if word and not word.startswith("-"):
             return position
-        else:
-            takes_next = False
-        position += 2 if takes_next else 1
+        position += 2 if _takes_next_argument(word, flags) else 1
     return None
+
+
+def _takes_next_argument(word: str, flags: dict[str, Flag]) -> bool:
+    """Return whether ``word`` is a flag whose value is the next argument, as in ``--rev 5`` or ``-w json``.
+
+    The command is not known yet, so an unknown flag is assumed to have a value.
+    """
+    if "=" in word or word in ("--help", "-h"):
+        return False
+    if word.startswith("--"):
+        flag = flags.get(word.removeprefix("--"))
+    elif word.startswith("-") and len(word) == 2:
+        flags_by_letter = {flag.short: flag for flag in flags.values() if flag.short}
+        flag = flags_by_letter.get(word.removeprefix("-"))
+    else:  # not a flag, or a short one with its value attached, as in -wjson
+        return False
+    return flag is None or flag.kind != "bool"
 
 
 def suggestions(command: Command, typed: str) -> list[str]:

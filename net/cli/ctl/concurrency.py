@@ -69,29 +69,35 @@ class Mutex:
         self._session = owner
         self.prefix = name + b"/"
         self.key = contender_key(self.prefix, owner.lease)
-        self.revision = 0
+        self._create_revision = 0
         self.header = rpc.ResponseHeader()
 
     async def acquire(self, value: bytes) -> None:
         """Create the key if it does not exist, and wait until no older key is left under the prefix."""
-        if not await self._enter(value):
-            await self._wait()
+        is_oldest = await self._enqueue(value)
+        if not is_oldest:
+            await self._wait_for_predecessors()
 
-    async def _enter(self, value: bytes) -> bool:
+    async def _enqueue(self, value: bytes) -> bool:
         """Create the key if it does not exist, and return whether it is the oldest under the prefix."""
         put = Put(self.key, value, self._session.lease)
         oldest = _oldest(self.prefix)
-        txn = Txn((Compare.create_revision(self.key, "=", 0),), (put, oldest), (Get(self.key), oldest))
+        is_absent = Compare.create_revision(self.key, "=", 0)
+        if_absent = (put, oldest)
+        if_present = (Get(self.key), oldest)
+        txn = Txn((is_absent,), if_absent, if_present)
         response = await unary_call(self._session.client, TXN, txn.request(), rpc.TxnResponse)
-        self.revision = response.header.revision
-        # The key already exists, so it keeps its position in the queue.
-        if not response.succeeded:
-            self.revision = response.responses[0].response_range.kvs[0].create_revision
-        oldest_keys = response.responses[1].response_range.kvs
+        own_key_result, oldest_result = response.responses
+        if response.succeeded:
+            self._create_revision = response.header.revision
+        else:
+            # The key already exists, so it keeps its position in the queue.
+            self._create_revision = own_key_result.response_range.kvs[0].create_revision
+        oldest_keys = oldest_result.response_range.kvs
         self.header = response.header
-        return not oldest_keys or oldest_keys[0].create_revision == self.revision
+        return not oldest_keys or oldest_keys[0].create_revision == self._create_revision
 
-    async def _wait(self) -> None:
+    async def _wait_for_predecessors(self) -> None:
         """Wait until no key under the prefix is older than this one, by watching each predecessor in turn."""
         predecessor = Get(
             self.prefix,
@@ -99,7 +105,7 @@ class Mutex:
             limit=1,
             sort_order="descend",
             sort_target="create",
-            max_create_revision=self.revision - 1,
+            max_create_revision=self._create_revision - 1,
         )
         client = self._session.client
         while True:
@@ -107,12 +113,13 @@ class Mutex:
             if not response.kvs:
                 self.header = response.header
                 return
+            # Wait for the deletion of the predecessor. A key that is created again is no longer older.
             await watch_while(
                 client,
                 response.kvs[0].key,
                 response.header.revision,
                 self._session.ttl,
-                lambda row: row.create_revision < self.revision,
+                lambda row: row.create_revision < self._create_revision,
             )
 
     @asynccontextmanager
@@ -123,7 +130,7 @@ class Mutex:
             Failure: With ``message``, if either was lost. The body did not start or was cancelled.
         """
         owner = self._session
-        owned = OwnedKey(self.key, self.revision, owner.lease, owner.ttl)
+        owned = OwnedKey(self.key, self._create_revision, owner.lease, owner.ttl)
 
         async def raise_on_expiry() -> None:
             await owner.lost.wait()
@@ -138,5 +145,5 @@ class Mutex:
 
     async def leave(self) -> None:
         """Delete the key if it still has the create revision from ``acquire``."""
-        txn = Txn((Compare.create_revision(self.key, "=", self.revision),), (Delete(self.key),))
+        txn = Txn((Compare.create_revision(self.key, "=", self._create_revision),), (Delete(self.key),))
         await unary_call(self._session.client, TXN, txn.request(), rpc.TxnResponse)

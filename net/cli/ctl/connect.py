@@ -21,6 +21,9 @@ from .settings import Settings
 
 __all__ = ["connect", "lookup_services", "world"]
 
+#: The flags allow a duration of 0, but ``KeepaliveParams`` does not.
+_SHORTEST_SECONDS = 1e-3  # Fixed: a lower bound of the caller's timeout.
+
 
 def world() -> World:
     """Return a real ``World`` without logging or metrics."""
@@ -46,11 +49,11 @@ async def connect(
         tls=settings.tls,
         login=settings.login,
         keepalive=KeepaliveParams(
-            dial=max(settings.dial_timeout, 1e-3),  # flags allow 0, but ``KeepaliveParams`` does not
-            ping_after=max(settings.keepalive_time, 1e-3),
-            ping_timeout=max(settings.keepalive_timeout, 1e-3),
+            dial=max(settings.dial_timeout, _SHORTEST_SECONDS),
+            ping_after=max(settings.keepalive_time, _SHORTEST_SECONDS),
+            ping_timeout=max(settings.keepalive_timeout, _SHORTEST_SECONDS),
             wait_for_settings=True,
-            probe=max(timeout * PROBE_FRACTION, 1e-3),
+            probe=max(timeout * PROBE_FRACTION, _SHORTEST_SECONDS),
         ),
         identity=identity,
     )

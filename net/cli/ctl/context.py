@@ -124,24 +124,23 @@ class Context:
             self._print_flags()
         endpoints = self._endpoints()
         for name in ("cert", "key", "cacert"):
-            self.require(
-                bool(self.text(name)) or name not in self.given,
-                f"empty string is passed to --{name} option",
-            )
+            if name in self.given:
+                self.require(bool(self.text(name)), f"empty string is passed to --{name} option")
         token = self.text("auth-jwt-token")
         login = None if token else self._login(self.text("user"), self.text("password"))
         _ = self.printer  # raises for an unknown format
         # An endpoint from secure DNS discovery must have a certificate for the domain.
         server_name = "" if self.flag("insecure-discovery") else self.text("discovery-srv")
-        return self._settings(endpoints, self._tls("", server_name), login)._replace(token=token)
+        tls = self._tls(flag_prefix="", server_name=server_name)
+        return self._make_settings(endpoints, tls, login)._replace(token=token)
 
     def destination(self, endpoint: str) -> Settings:
         """Return the connection settings for the destination cluster of ``make-mirror``."""
-        tls = self._tls("dest-")
+        tls = self._tls(flag_prefix="dest-")
         login = self._login(self.text("dest-user"), self.text("dest-password"), "Destination Password: ")
-        return self._settings((endpoint,), tls, login)
+        return self._make_settings((endpoint,), tls, login)
 
-    def _settings(
+    def _make_settings(
         self, endpoints: tuple[str, ...], tls: ClientTls | None, login: tuple[str, str] | None
     ) -> Settings:
         """Return settings with the timeouts and size limits of the flags. Raises ``Failure``."""
@@ -167,7 +166,7 @@ class Context:
             receive_limit=receive or RECEIVE_BYTES_MAX,
         )
 
-    def _variables(self) -> dict[str, Flag]:
+    def _flags_by_variable(self) -> dict[str, Flag]:
         """Map environment variable names to the command's global and inherited flags."""
         shared = (*self.program.flags, *(flag for ancestor in self.path[:-1] for flag in ancestor.inherited))
         return {
@@ -177,10 +176,12 @@ class Context:
 
     def _print_flags(self) -> None:
         """Print the effective global flags as environment variables, with secrets masked."""
-        for variable, flag in self._variables().items():
+        for variable, flag in self._flags_by_variable().items():
             value = self._values[flag.name]
-            if value and flag.name in ("auth-jwt-token", "password", "user"):
-                value = str(value).partition(":")[0] if flag.name == "user" else "********"
+            if value and flag.name in ("auth-jwt-token", "password"):
+                value = "********"
+            elif value and flag.name == "user":
+                value, _, _password = str(value).partition(":")
             write_error(f"{variable}={value_text(value)}\n")
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> Result:
@@ -208,7 +209,7 @@ class Context:
 
         As in etcdctl, an empty variable counts as unrecognized, and a flag that is also given is fatal.
         """
-        flags = self._variables()
+        flags = self._flags_by_variable()
         for variable, text in self.environment.items():
             flag = flags.get(variable)
             if flag is not None and flag.name in self.given:
@@ -228,7 +229,7 @@ class Context:
         self.chosen.add(flag.name)
         try:
             self._values[flag.name] = flag_value(flag, text)
-        except ValueError:  # as in Go
+        except ValueError:  # as in Go, an invalid value is not an error
             self._values[flag.name] = False if flag.kind == "bool" else flag.default
 
     def _is_unrecognized(self, variable: str, text: str) -> bool:
@@ -236,6 +237,7 @@ class Context:
         prefix = f"{self.program.prefix}_"
         if not variable.startswith(prefix):
             return False
+        # ETCDCTL_API selects the v2 or v3 commands. An empty variable is unrecognized in any case.
         other_uses = ("API", *WATCH_VARIABLES) if self.path[-1].name == "watch" else ("API",)
         return not text or variable.removeprefix(prefix) not in other_uses
 
@@ -250,13 +252,15 @@ class Context:
                 return discovered
         return tuple(url.strip() for url in self.texts("endpoints"))
 
-    def _tls(self, prefix: str, server_name: str = "") -> ClientTls | None:
-        """Return validated TLS settings, or None for plaintext. The flags' ``prefix`` is "" or "dest-"."""
-        authorities, cert, key = (self.text(prefix + name) for name in ("cacert", "cert", "key"))
-        # The flag has no "dest-" form, so it does not apply to the destination of make-mirror.
-        skip_verify = not prefix and self.flag("insecure-skip-tls-verify")
+    def _tls(self, *, flag_prefix: str, server_name: str = "") -> ClientTls | None:
+        """Return validated TLS settings, or None for plaintext. ``flag_prefix`` is "" or "dest-"."""
+        authorities = self.text(flag_prefix + "cacert")
+        cert = self.text(flag_prefix + "cert")
+        key = self.text(flag_prefix + "key")
+        # The next flag has no "dest-" form, so it does not apply to the destination of make-mirror.
+        skip_verify = not flag_prefix and self.flag("insecure-skip-tls-verify")
         has_tls_option = authorities or cert or key or server_name or skip_verify
-        if not has_tls_option and self.flag(prefix + "insecure-transport"):
+        if not has_tls_option and self.flag(flag_prefix + "insecure-transport"):
             return None
         from tercet.net.tls.settings import ClientTls
 

@@ -76,13 +76,14 @@ def read_credentials(given: GivenFlags, environment: Mapping[str, str]) -> Crede
         click.UsageError: A certificate is unusable, or both a flag and its variable are set.
     """
     variables = {
-        _variable(name): environment[_variable(name)] for name in _NAMES if _variable(name) in environment
+        variable: environment[variable] for variable in map(_variable, _NAMES) if variable in environment
     }
     for name in given:
         if _variable(name) in variables:
             raise click.UsageError(f"both --{name} and {_variable(name)} are set; remove either")
     try:
-        settings = Context(ETCDCTL, (ETCDCTL.root,), Parsed(given, []), variables, []).settings()
+        context = Context(ETCDCTL, (ETCDCTL.root,), Parsed(given, arguments=[]), variables, argv=[])
+        settings = context.settings()
     except Failure as failure:
         raise click.UsageError(f"{failure.text}; check --cacert, --cert and --key") from None
     return Credentials(settings.tls, settings.login, settings.token)

@@ -28,6 +28,8 @@ CHUNK_BYTES: Final = 1 << 20
 POLL_SECONDS: Final = 0.05  # Fixed: only the interval of a poll.
 #: The storage versions that ``migrate`` knows. They differ only in the recorded version number.
 STORAGE_VERSIONS: Final = ((3, 5), (3, 6), (3, 7))
+#: The version of a database that records none.
+_ETCD_3_5: Final = (3, 5)
 
 
 def check_data_format(data_dir: str, wal_dir: str = "") -> None:
@@ -57,17 +59,21 @@ def defragment(data_dir: str, wal_dir: str = "", timeout: float | None = None) -
     check_data_format(data_dir, wal_dir)
     path = os.path.join(data_dir, "member", "backend")
     if os.path.exists(path):
-        wal_path = wal_dir or os.path.join(data_dir, "member", "wal")
-        if not glob.glob(os.path.join(glob.escape(wal_path), "*.wal")):
-            raise Failure(ERROR, f"there is no WAL in {wal_path}: specify its directory with --wal-dir")
-        _wait_until_closed(path, is_open, timeout)
-        try:
-            trio.run(_defragment, os.path.join(wal_path, "lock"), path)
-        except OSError as problem:
-            raise Failure(ERROR, f"{path} is unchanged: {problem.strerror}") from None
+        _defragment_backend(path, wal_dir or os.path.join(data_dir, "member", "wal"), timeout)
     else:
         with _rewritten(data_dir, timeout):  # etcd's format: the rewrite itself compacts it
             pass
+
+
+def _defragment_backend(path: str, wal_dir: str, timeout: float | None) -> None:
+    """Defragment Tercet's backend at ``path`` under the WAL's lock. See ``defragment`` for ``timeout``."""
+    if not glob.glob(os.path.join(glob.escape(wal_dir), "*.wal")):
+        raise Failure(ERROR, f"there is no WAL in {wal_dir}: specify its directory with --wal-dir")
+    _wait_until_closed(path, is_open, timeout)
+    try:
+        trio.run(_defragment, os.path.join(wal_dir, "lock"), path)
+    except OSError as problem:
+        raise Failure(ERROR, f"{path} is unchanged: {problem.strerror}") from None
 
 
 def set_storage_version(data_dir: str, target: tuple[int, int], force: bool, timeout: float) -> None:
@@ -89,12 +95,13 @@ def set_storage_version(data_dir: str, target: tuple[int, int], force: bool, tim
         meta = dict(buckets[b"meta"]()) if b"meta" in buckets else {}
         current = minor_version(meta.pop(b"storageVersion", b"").decode(errors="replace"))
         # A database of etcd 3.5 has no storage version, but a nonzero term. One with neither is rejected.
-        if current is None and not any(meta.get(b"term", b"")):
+        has_term = any(meta.get(b"term", b""))  # one of its bytes is not 0
+        if current is None and not has_term:
             raise Failure(ERROR, "missing term information")
         if not force:
-            _check_migration(data_dir, current or STORAGE_VERSIONS[0], target)
+            _check_migration(data_dir, current or _ETCD_3_5, target)
         # The field was removed above, and stays absent for 3.5.
-        if target > STORAGE_VERSIONS[0]:
+        if target > _ETCD_3_5:
             meta[b"storageVersion"] = b"%d.%d.0" % target
         buckets[b"meta"] = partial(sorted, meta.items())
 
@@ -122,7 +129,10 @@ def _wait_until_closed(path: str, is_held: Callable[[str], bool], timeout: float
     """Poll until ``is_held`` is false, or raise ``Failure``. See ``defragment`` for ``timeout``."""
     started = time.monotonic()
     while is_held(path):
-        if timeout is None or (timeout and time.monotonic() - started >= timeout):
+        if timeout is None:
+            raise in_use(path)
+        waits_forever = timeout == 0
+        if not waits_forever and time.monotonic() - started >= timeout:
             raise in_use(path)
         time.sleep(POLL_SECONDS)
 
@@ -158,22 +168,27 @@ def _rewritten(data_dir: str, timeout: float | None) -> Iterator[dict[bytes, Ent
         _wait_until_closed(path, _is_locked, timeout)
     except OSError as problem:
         raise Failure(ERROR, f"stat {path}: {reason(problem)}") from None
-    with _locked(path, path), opened(path) as (read, size):
+    with _locked(lock_path=path, path=path), opened(path) as (read, size):
         buckets: dict[bytes, Entries] = {name: bucket.items for name, bucket in Import(read, size).buckets()}
         yield buckets
-        export = Export(sorted(buckets.items()))
-        for _ in export.measure():  # the first pass, which computes the layout
-            pass
-        file = PartFile(path)
-        offset = 0
-        try:
-            for chunk in export.chunks(CHUNK_BYTES):
-                if offset < export.size:  # omit the snapshot's trailing hash
-                    file.write(chunk)
-                offset += len(chunk)
-            file.finish()
-        finally:
-            file.close()
+        _replace_database(path, buckets)
+
+
+def _replace_database(path: str, buckets: dict[bytes, Entries]) -> None:
+    """Atomically replace the file at ``path`` with an etcd database that holds ``buckets``."""
+    export = Export(sorted(buckets.items()))
+    for _ in export.measure():  # the first pass, which computes the layout
+        pass
+    file = PartFile(path)
+    offset = 0
+    try:
+        for chunk in export.chunks(CHUNK_BYTES):
+            if offset < export.size:  # omit the snapshot's trailing hash
+                file.write(chunk)
+            offset += len(chunk)
+        file.finish()
+    finally:
+        file.close()
 
 
 @contextmanager

@@ -31,7 +31,7 @@ class RawWatch:
         self._client = client
         self._create = create
         self._call: Call | None = None
-        self._progress_wanted = 0  # requested before the stream existed
+        self._unsent_progress_requests = 0  # requested before the stream existed
 
     async def receive(self) -> rpc.WatchResponse:
         """Wait for the next response, skipping successful creation responses.
@@ -42,34 +42,44 @@ class RawWatch:
             RpcError: The server rejected the watch with a non-retryable error.
         """
         while True:
-            try:
-                if self._call is None:
-                    connection = await self._client.connection()
-                    self._call = connection.start(PATH, self._client.metadata)
-                    request = rpc.WatchRequest(create_request=self._create)
-                    self._call.send(request.SerializeToString())
-                    for _ in range(self._progress_wanted):
-                        self._call.send(_PROGRESS)
-                    self._progress_wanted = 0
-                message = await self._call.receive()
-            except RpcError as error:
-                if not self._client.stream_may_reopen(error):
-                    raise
-                message = None
-            except TercetError:
-                message = None
+            message = await self._next_message()
             if message is None:
                 await self._reconnect()
                 continue
             response = rpc.WatchResponse.FromString(message)
-            self._advance(response)
-            if not response.created or response.canceled:
+            self._advance_start_revision(response)
+            only_confirms_creation = response.created and not response.canceled
+            if not only_confirms_creation:
                 return response
+
+    async def _next_message(self) -> bytes | None:
+        """Return the next message, or None if the stream has ended or has failed with a retryable error."""
+        try:
+            call = self._call
+            if call is None:
+                call = await self._open_stream()
+            return await call.receive()
+        except RpcError as error:
+            if not self._client.stream_may_reopen(error):
+                raise
+            return None
+        except TercetError:
+            return None
+
+    async def _open_stream(self) -> Call:
+        """Create the watch on a new stream, and send the progress requests that have waited for one."""
+        connection = await self._client.connection()
+        self._call = connection.start(PATH, self._client.metadata)
+        self._call.send(rpc.WatchRequest(create_request=self._create).SerializeToString())
+        for _ in range(self._unsent_progress_requests):
+            self._call.send(_PROGRESS)
+        self._unsent_progress_requests = 0
+        return self._call
 
     def request_progress(self) -> None:
         """Request a progress notification."""
         if self._call is None or self._call.ended:
-            self._progress_wanted += 1
+            self._unsent_progress_requests += 1
         else:
             self._call.send(_PROGRESS)
 
@@ -84,12 +94,15 @@ class RawWatch:
         self._client.rotate()
         await self._client.world.clock.sleep(RETRY_SECONDS)
 
-    def _advance(self, response: rpc.WatchResponse) -> None:
+    def _advance_start_revision(self, response: rpc.WatchResponse) -> None:
         """Move the start revision of the next stream past everything that ``response`` covers."""
         start = self._create.start_revision
         if response.events:
             self._create.start_revision = response.events[-1].kv.mod_revision + 1
-        elif not start or not (response.created or response.canceled):
-            # The watch has started at the header's revision, or this is a progress notification. The header
-            # of any other response without events may be ahead of events that have yet to arrive.
+            return
+        # A watch without a start revision has started at the revision in the header of its first response.
+        has_started_now = start == 0
+        is_progress_notification = not response.created and not response.canceled
+        # The header of any other response without events may be ahead of events that have yet to arrive.
+        if has_started_now or is_progress_notification:
             self._create.start_revision = max(start, response.header.revision + 1)

@@ -32,13 +32,14 @@ def run_program(program: Program, argv: Sequence[str], environment: Mapping[str,
         path, rest = find(program, argv)
     except UnknownCommand as error:
         return _usage_error(program, error, f"Run '{name} --help' for usage.\n")
+    command = path[-1]
     try:
-        parsed = Parsed({}, rest) if path[-1].raw_arguments else parse_flags(all_flags(program, path), rest)
-        if parsed.help or not path[-1].run:
+        parsed = Parsed({}, rest) if command.raw_arguments else parse_flags(all_flags(program, path), rest)
+        if parsed.help or not command.run:  # a group of commands only shows its help
             write(help_text(program, path))
             return 0
-        _check_usage(path[-1], parsed)
-        with portable.block_signals(HELD_SIGNALS if path[-1].holds_signals else ()):
+        _check_usage(command, parsed)
+        with portable.block_signals(HELD_SIGNALS if command.holds_signals else ()):
             return _run(Context(program, path, parsed, environment, list(argv)))
     except FlagError as error:
         return _usage_error(program, error, usage_text(program, path) + "\n")
@@ -53,7 +54,9 @@ def _check_usage(command: Command, parsed: Parsed) -> None:
 
 def _usage_error(program: Program, error: Exception, usage: str) -> int:
     """Report an invalid command line. etcdutl repeats the error after the usage."""
-    write_error(f"Error: {error}\n{usage}" + ("" if program.groups else f"Error: {error}\n"))
+    error_line = f"Error: {error}\n"
+    repetition = "" if program.has_etcdctl_layout else error_line
+    write_error(error_line + usage + repetition)
     return ERROR
 
 

@@ -62,7 +62,8 @@ async def download_snapshot(client: RpcClient, file: SnapshotFile, *, allow_stal
         Failure: The snapshot may be stale, the member stopped sending it, or it is damaged.
         TercetError: The member is unreachable, or it rejected or ended the call.
     """
-    # No lower bound is known yet (None) if the member is a learner.
+    # The snapshot must have at least this revision. A learner rejects the read, which gives None. If it is a
+    # Tercet member, it sends the revision in the first message of the stream instead.
     revision_min = 0 if allow_stale else await _read_current_revision(client)
     with client.opening("the snapshot stream"):
         connection = await client.connection()
@@ -101,11 +102,12 @@ async def _read_current_revision(client: RpcClient) -> int | None:
 async def _receive_confirmation(client: RpcClient, call: Call) -> int:
     """Return the revision in the message with which a Tercet member confirms that it is current."""
     try:
-        response = await _receive(client, call, 0)
+        response = await _receive(client, call, received_bytes=0)
     except TercetError as error:
         if _is_unavailable(error):
             raise _unconfirmed(error) from None
         raise
+    # The confirmation has a revision and no data. etcd starts with the data of the file instead.
     if response is None or response.blob or not response.header.revision:
         raise _possibly_stale("the member is an etcd learner, which cannot confirm that it is current")
     return response.header.revision

@@ -33,6 +33,17 @@ _FORWARDED_WITHOUT_TERMINAL: Final = ("TTIN", "TTOU")
 POLL_SECONDS: Final = 0.02  # Fixed: only the interval of a poll.
 #: The wait for the exit after SIGKILL, which does not end an uninterruptible sleep.
 KILL_SECONDS: Final = 5.0  # Fixed: a wait for a process or thread on this host.
+#: The exit statuses of a shell.
+_STATUS_NOT_EXECUTABLE: Final = 126
+_STATUS_NOT_FOUND: Final = 127
+_STATUS_SIGNAL_BASE: Final = 128
+_STATUS_KILLED: Final = _STATUS_SIGNAL_BASE + 9
+
+
+def _forwardable_signals() -> set[int]:
+    on_terminal = any(os.isatty(descriptor) for descriptor in (0, 1, 2))
+    names = _FORWARDED if on_terminal else (*_FORWARDED, *_FORWARDED_WITHOUT_TERMINAL)
+    return set(portable.signals_named(*names))
 
 
 class Supervisor:
@@ -58,11 +69,7 @@ class Supervisor:
         self._grace_period = grace_period
         self._report = report
         self._stop_signals = {*HELD_SIGNALS, stop_signal}
-        names: tuple[str, ...] = ()
-        if command:
-            on_terminal = any(map(os.isatty, range(3)))
-            names = _FORWARDED if on_terminal else (*_FORWARDED, *_FORWARDED_WITHOUT_TERMINAL)
-        self._forwarded = set(portable.signals_named(*names)) - self._stop_signals
+        self._forwarded = (_forwardable_signals() if command else set()) - self._stop_signals
         # Under nohup, the command must inherit that SIGHUP is ignored.
         self._ignored = [number for number in self._forwarded if signal.getsignal(number) == signal.SIG_IGN]
         self._process: subprocess.Popen[bytes] | None = None
@@ -80,8 +87,8 @@ class Supervisor:
             return 0
         status = self._process.returncode
         if status is None:  # ``stop`` has sent SIGKILL, but has not seen the exit
-            return 128 + 9
-        return 128 - status if status < 0 else status
+            return _STATUS_KILLED
+        return _STATUS_SIGNAL_BASE - status if status < 0 else status
 
     @asynccontextmanager
     async def handle_signals(self) -> AsyncIterator[None]:
@@ -100,7 +107,7 @@ class Supervisor:
             try:  # not in one of Trio's threads: the command would be signaled when that thread ends
                 self._process = subprocess.Popen(self._command, env=environment, close_fds=False, **options)
             except OSError as error:
-                status = 127 if isinstance(error, FileNotFoundError) else 126
+                status = _STATUS_NOT_FOUND if isinstance(error, FileNotFoundError) else _STATUS_NOT_EXECUTABLE
                 raise Failure(status, start_error(self._command[0], error)) from None
         self._started.set()
 
@@ -108,21 +115,11 @@ class Supervisor:
         """Stop the command and the rest of its process group, and kill them after the grace period."""
         self.serving.cancel()
         self.draining.cancel()
-        if (process := self._process) is None:
+        process = self._process
+        if process is None:
             return
-        # SIGCONT follows, as in systemd: a suspended process would not handle its stop signal.
-        signals = (self._stop_signal, *portable.signals_named("CONT"))
         with self._stopping, trio.move_on_after(self._grace_period):
-            if not self._exited.is_set():
-                self._report(f"sending {portable.signal_name(self._stop_signal)} to the command")
-                for number in signals:
-                    self._send(number)
-                await self._exited.wait()
-            for number in signals:
-                portable.signal_group(process.pid, number)
-            # Signal 0 only tests whether the group still has a process.
-            while portable.signal_group(process.pid, 0):  # noqa: ASYNC110 - there is no event for this
-                await trio.sleep(POLL_SECONDS)
+            await self._stop_gracefully(process.pid)
             return
         self._report("the grace period has ended; killing the command's processes")
         with suppress(OSError):  # they have just exited
@@ -130,7 +127,22 @@ class Supervisor:
         with trio.move_on_after(KILL_SECONDS):
             await self._exited.wait()
 
-    def _send(self, number: int) -> None:
+    async def _stop_gracefully(self, group_id: int) -> None:
+        """Send the stop signal to the command, and after its exit to its process group. Wait for both."""
+        # SIGCONT follows, as in systemd: a suspended process would not handle its stop signal.
+        signals = (self._stop_signal, *portable.signals_named("CONT"))
+        if not self._exited.is_set():
+            self._report(f"sending {portable.signal_name(self._stop_signal)} to the command")
+            for number in signals:
+                self._signal_command(number)
+            await self._exited.wait()
+        for number in signals:
+            portable.signal_group(group_id, number)
+        # Signal 0 only tests whether the group still has a process.
+        while portable.signal_group(group_id, 0):  # noqa: ASYNC110 - there is no event for this
+            await trio.sleep(POLL_SECONDS)
+
+    def _signal_command(self, number: int) -> None:
         if self._process is not None:
             try:
                 self._process.send_signal(number)
@@ -149,24 +161,29 @@ class Supervisor:
         """Forward each signal to the command, or let it end the current phase; see the class."""
         async for number in signals:
             if number in self._forwarded:
-                self._send(number)
+                self._signal_command(number)
             elif number not in self._stop_signals:  # SIGCHLD
                 await self._reap_orphans()
-            elif not self._started.is_set():
-                self.starting.cancel()
-            elif not self.serving.cancel_called:
-                self.serving.cancel()
-            elif number == signal.SIGINT:
-                # The phase of serving has ended, so Ctrl-C skips the rest of the draining or of the grace
-                # period.
-                current_phase = self._stopping if self.draining.cancel_called else self.draining
-                current_phase.cancel()
+            else:
+                self._end_current_phase(number)
+
+    def _end_current_phase(self, stop_signal: int) -> None:
+        """Cancel ``starting`` or ``serving``. After those, only Ctrl-C cuts a phase short."""
+        if not self._started.is_set():
+            self.starting.cancel()
+        elif not self.serving.cancel_called:
+            self.serving.cancel()
+        elif stop_signal == signal.SIGINT:
+            # Skip the rest of the draining, or if that has ended, the rest of the grace period.
+            current_phase = self._stopping if self.draining.cancel_called else self.draining
+            current_phase.cancel()
 
     async def _reap_orphans(self) -> None:
         """Reap exited children, except for the command and health checks, whose owners do that."""
         while pid := portable.exited_child():
             process = self._process
-            if may_be_check(pid) or (process and process.pid == pid and not self._exited.is_set()):
+            is_unreaped_command = process is not None and process.pid == pid and not self._exited.is_set()
+            if may_be_check(pid) or is_unreaped_command:
                 await trio.sleep(POLL_SECONDS)  # until its owner has read the exit status
             else:
                 with suppress(ChildProcessError):

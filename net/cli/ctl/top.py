@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain
@@ -46,6 +46,8 @@ _GATHER_SECONDS = 8.0  # Fixed: the longest that a member waits for the reports 
 _RETRY_SECONDS = 0.2  # Fixed: only the interval of a poll.
 #: An etcd member that is this many entries behind does not keep up. At that lag, it rejects writes itself.
 _ETCD_LAG_MAX = 5000
+#: A member that is more entries behind than this shows its lag instead of its applied index.
+_SHOWN_LAG_MIN = 1000
 
 ResponseT = TypeVar("ResponseT")
 
@@ -87,20 +89,10 @@ class StatusPoller:
     def poll(self) -> ClusterStatus:
         """Query all members concurrently. Members that time out count as unreachable.
 
-        First update the member list, or keep the previous one if that fails. Then request each member's
-        status, and the reports of those that respond. If none does, the result has an error message instead.
+        If no member responds, the result has an error message instead of their states.
         """
-        list_error: TercetError | None = None
-        try:
-            response = self._list_members()
-            self._members = tuple(sorted(response.members, key=lambda member: (not member.name, member.name)))
-        except TercetError as error:
-            list_error = error
-            # A paused member uses up the whole timeout, so the next poll starts at another endpoint.
-            first, *other_endpoints = self._settings.endpoints
-            self._settings = self._settings._replace(endpoints=(*other_endpoints, first))
-        with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
-            results = list(pool.map(self._fetch_status, self._members))
+        list_error = self._update_members()
+        results = _map_concurrently(self._fetch_status, self._members)
         states = {}
         errors = {}
         for member, result in zip(self._members, results, strict=True):
@@ -108,33 +100,45 @@ class StatusPoller:
                 states[member.ID] = result
             else:
                 errors[member.ID] = _describe_member_error(result)
-        writes_per_second = self._rate(states)
+        writes_per_second = self._measure_write_rate(states)
         if states:
             responding = [member for member in self._members if member.ID in states]
-            with ThreadPoolExecutor(max_workers=len(responding)) as pool:
-                reports = tuple(chain.from_iterable(pool.map(self._fetch_reports, responding)))
+            reports = tuple(chain.from_iterable(_map_concurrently(self._fetch_reports, responding)))
             return ClusterStatus(self._members, states, writes_per_second, errors=errors, reports=reports)
-        for failure in (list_error, *results):
-            # A wrong password, for example, is unrelated to the members' health, unlike a missing leader.
-            if isinstance(failure, RpcRejected) and failure.code != Status.UNAVAILABLE:
-                return ClusterStatus((), error_message=_describe(failure), is_rejected=True)
+        rejection = _first_rejection([list_error, *results])
+        if rejection is not None:
+            return ClusterStatus(members=(), error_message=_describe(rejection), is_rejected=True)
         error_message = "" if list_error is None else _describe(list_error)
         return ClusterStatus(self._members, error_message=error_message, errors=errors)
+
+    def _update_members(self) -> TercetError | None:
+        """Update the member list. If that fails, keep the previous one and return the error."""
+        try:
+            response = self._list_members()
+        except TercetError as error:
+            # A paused member uses up the whole timeout, so the next poll starts at another endpoint.
+            first, *other_endpoints = self._settings.endpoints
+            self._settings = self._settings._replace(endpoints=(*other_endpoints, first))
+            return error
+        # Members that have not started yet have no name, and come last.
+        self._members = tuple(sorted(response.members, key=lambda member: (not member.name, member.name)))
+        return None
 
     def _list_members(self) -> rpc.MemberListResponse:
         """Return the member list. Raises ``TercetError``.
 
-        A member that is cut off from its peers accepts the connection, but cannot complete a login. That says
-        nothing about the others, so each endpoint is the first one in turn.
+        A member that is cut off from its peers accepts the connection, but cannot complete a login. After
+        such a timeout, the call is repeated with the next endpoint first, until each one has been first.
         """
         known = tuple(url for member in self._members for url in member.clientURLs)
         endpoints = known or self._settings.endpoints
         path = "/etcdserverpb.Cluster/MemberList"
-        for _ in endpoints[1:]:
+        for _ in range(len(endpoints) - 1):
             try:
                 return self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
             except RequestTimedOut as error:
-                if self._login is None or isinstance(error.__cause__, Unreachable):  # all were dialed
+                has_dialed_all = isinstance(error.__cause__, Unreachable)
+                if self._login is None or has_dialed_all:
                     raise
             endpoints = (*endpoints[1:], endpoints[0])
         return self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
@@ -172,25 +176,27 @@ class StatusPoller:
         seconds; None uses that of the settings.
         """
         timeout = timeout or self._settings.command_timeout
-        with BlockingClient(
-            self._settings._replace(command_timeout=timeout), endpoints, self._identity
-        ) as client:
+        with self._client(endpoints, timeout) as client:
             try:
                 return client.call(path, request, response_type)
             except RpcError as error:
                 if self._login is None or not wants_token(error.message):
                     raise
-        name, password = self._login
-        login = rpc.AuthenticateRequest(name=name, password=password)
-        with BlockingClient(self._settings._replace(token=""), endpoints, self._identity) as client:
-            response = client.call("/etcdserverpb.Auth/Authenticate", login, rpc.AuthenticateResponse)
-        self._settings = self._settings._replace(token=response.token)
-        with BlockingClient(
-            self._settings._replace(command_timeout=timeout), endpoints, self._identity
-        ) as client:
+        self._renew_token(endpoints, *self._login)
+        with self._client(endpoints, timeout) as client:
             return client.call(path, request, response_type)
 
-    def _rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
+    def _client(self, endpoints: Sequence[str], timeout: float) -> BlockingClient:
+        """Return a client that sends the latest token."""
+        return BlockingClient(self._settings._replace(command_timeout=timeout), endpoints, self._identity)
+
+    def _renew_token(self, endpoints: Sequence[str], name: str, password: str) -> None:
+        request = rpc.AuthenticateRequest(name=name, password=password)
+        with BlockingClient(self._settings._replace(token=""), endpoints, self._identity) as client:
+            response = client.call("/etcdserverpb.Auth/Authenticate", request, rpc.AuthenticateResponse)
+        self._settings = self._settings._replace(token=response.token)
+
+    def _measure_write_rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
         """Record this poll, and return the revisions per second since the last one; None if unknown."""
         now = time.monotonic()
         revision = max((state.header.revision for state in states.values()), default=0)
@@ -200,6 +206,21 @@ class StatusPoller:
         self._last_polled_at = now
         self._last_revision = revision
         return rate
+
+
+def _map_concurrently(
+    fetch: Callable[[rpc.Member], ResponseT], members: Sequence[rpc.Member]
+) -> list[ResponseT]:
+    with ThreadPoolExecutor(max_workers=max(1, len(members))) as pool:
+        return list(pool.map(fetch, members))
+
+
+def _first_rejection(results: Sequence[object]) -> RpcRejected | None:
+    """Return the first error that is unrelated to the members' health, such as a wrong password."""
+    for result in results:
+        if isinstance(result, RpcRejected) and result.code != Status.UNAVAILABLE:
+            return result
+    return None
 
 
 def _describe(error: TercetError) -> str:
@@ -296,7 +317,8 @@ def _row(
     else:
         role = "learner" if member.isLearner else "follower"
     behind = newest - state.raftAppliedIndex
-    log = Text(f"{behind:,} behind", "yellow") if behind > 1000 else Text(f"{state.raftAppliedIndex:,}")
+    is_lagging = behind > _SHOWN_LAG_MIN
+    log = Text(f"{behind:,} behind", "yellow") if is_lagging else Text(f"{state.raftAppliedIndex:,}")
     alarms = [name for raised_by, name in _alarms(state) if raised_by == member.ID]
     size = Text(f"{state.dbSize / 1e6:,.1f} MB", "bold red" if alarms else "")
     if alarms:
@@ -339,14 +361,26 @@ def top(
         urls = DEFAULT_ENDPOINTS
         fallbacks = LOCAL_FALLBACKS
     poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)), fallbacks)
-    status = poller.poll()
     if once:
-        deadline = time.monotonic() + timeout
-        while status.health().state is State.NO_LEADER and time.monotonic() < deadline:
-            time.sleep(_RETRY_SECONDS)
-            status = poller.poll()
+        status = _poll_past_election(poller, timeout)
         console.print(render(status), soft_wrap=True)  # scripts read the summary as one line
         raise SystemExit(0 if status.health().accepts_writes else 1)
+    _show_live(poller, console, interval)
+
+
+def _poll_past_election(poller: StatusPoller, timeout: float) -> ClusterStatus:
+    """Poll once, and then for up to ``timeout`` seconds while the cluster has no leader."""
+    status = poller.poll()
+    deadline = time.monotonic() + timeout
+    while status.health().state is State.NO_LEADER and time.monotonic() < deadline:
+        time.sleep(_RETRY_SECONDS)
+        status = poller.poll()
+    return status
+
+
+def _show_live(poller: StatusPoller, console: Console, interval: float) -> None:
+    """Redraw the status every ``interval`` seconds until Ctrl-C."""
+    status = poller.poll()
     try:
         with Live(render(status), console=console, auto_refresh=False, screen=True) as live:
             while True:

@@ -1,6 +1,6 @@
 """Render help and usage texts in the layout of cobra, the command-line library of etcdctl and etcdutl.
 
-The layouts of the two tools differ. A program with ``groups`` gets etcdctl's, and one without gets etcdutl's.
+The layouts of the two tools differ; see ``Program.has_etcdctl_layout``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _NAME_WIDTH = 11
 
 def help_text(program: Program, path: tuple[Command, ...]) -> str:
     """Return the help of the last command in ``path``."""
-    if not program.groups:
+    if not program.has_etcdctl_layout:
         return usage_text(program, path)
     return (
         f"{path[-1].long or path[-1].short}\n\n{usage_text(program, path)}"
@@ -33,7 +33,7 @@ def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tr
     usage_line = _usage_line(path)
     sections = {"Usage:": f"  {usage_line}\n"}
     sections |= _command_sections(program, path)
-    if len(path) > 1 or not program.groups:  # etcdctl's top-level help lists no flags
+    if len(path) > 1 or not program.has_etcdctl_layout:  # etcdctl's top-level help lists no flags
         sections |= _flag_sections(program, path, help_flag)
     text = "\n".join(f"{title}\n{lines}" for title, lines in sections.items() if lines)
     if command.children:
@@ -60,10 +60,12 @@ def _command_sections(program: Program, path: tuple[Command, ...]) -> dict[str, 
     def lines(children: Iterable[Command]) -> str:
         return "".join(f"  {child.name:{width}} {child.short}\n" for child in children)
 
-    if is_root and program.groups:
-        sections = {title: lines(visible[name] for name in names.split()) for title, names in program.groups}
+    sections = {}
+    if is_root and program.has_etcdctl_layout:
+        for title, names in program.groups:
+            sections[title] = lines(visible[name] for name in names.split())
     else:
-        sections = {"Available Commands:": lines(visible.values())}
+        sections["Available Commands:"] = lines(visible.values())
     if is_root:
         sections["Tercet commands"] = lines(child for child in command.children if child.is_ours)
     return sections
@@ -74,7 +76,7 @@ def _flag_sections(program: Program, path: tuple[Command, ...], help_flag: bool)
     command = path[-1]
     local_flags = [*command.flags, *command.inherited]
     inherited_flags = [flag for ancestor in path[:-1] for flag in ancestor.inherited]
-    if not program.groups:  # etcdctl lists its global flags only in ``options``
+    if not program.has_etcdctl_layout:  # etcdctl lists its global flags only in ``options``
         if len(path) == 1:
             local_flags += program.flags
         else:

@@ -87,10 +87,10 @@ def user_add(context: Context) -> None:
     options = auth_pb2.UserAddOptions(no_password=context.flag("no-password"))
     if not password and not options.no_password:
         name, colon, password = name.partition(":")
-        if not colon:
-            password = new_password(name) if context.flag("interactive") else piped_password()
-        else:
+        if colon:
             context.require(bool(name), "empty user name is not allowed")
+        else:
+            password = _read_new_password(context, name)
     response = _call_auth(context, "UserAdd", name=name, password=password, options=options)
     context.show("user_add", response, name)
 
@@ -122,7 +122,7 @@ def user_list(context: Context) -> None:
 def passwd(context: Context) -> None:
     """``user passwd``."""
     name = _only_name(context, "user passwd", "user")
-    password = new_password(name) if context.flag("interactive") else piped_password()
+    password = _read_new_password(context, name)
     context.show("user_passwd", _call_auth(context, "UserChangePassword", name=name, password=password))
 
 
@@ -144,7 +144,7 @@ def revoke_role(context: Context) -> None:
     context.show("user_revoke", _call_auth(context, "UserRevokeRole", name=user, role=role), user, role)
 
 
-_KINDS: Final = {
+_PERMISSION_TYPES: Final = {
     "READ": auth_pb2.Permission.READ,
     "WRITE": auth_pb2.Permission.WRITE,
     "READWRITE": auth_pb2.Permission.READWRITE,
@@ -172,20 +172,23 @@ def role_list(context: Context) -> None:
     context.show("role_list", _call_auth(context, "RoleList"))
 
 
-def _parse_range(context: Context, first: int) -> tuple[bytes, bytes]:
-    """Return the key range from the arguments starting at ``first``. An empty key ignores the end."""
+def _parse_range(context: Context, key_position: int) -> tuple[bytes, bytes]:
+    """Return the key and the range end of a permission, from the arguments KEY [END] and the flags.
+
+    KEY is the argument at ``key_position``. If it is empty, END is ignored.
+    """
     prefix = context.flag("prefix")
     from_key = context.flag("from-key")
-    key = context.raw(first)
-    has_end = len(context.arguments) > first + 1
+    key = context.raw(key_position)
+    has_end = len(context.arguments) > key_position + 1
     if key and has_end:
         context.require(not prefix, "unexpected endkey argument with --prefix flag")
         context.require(not from_key, "unexpected endkey argument with --from-key flag")
-        return key, context.raw(first + 1)
+        return key, context.raw(key_position + 1)
     context.require(not (prefix and from_key), "--from-key and --prefix flags are mutually exclusive")
     if not key:  # with either flag, this selects all keys
         return key_range(b"\0", b"", prefix=False, from_key=from_key or prefix)
-    return key_range(key, b"", prefix, from_key)
+    return key_range(key, b"", prefix=prefix, from_key=from_key)
 
 
 def grant_permission(context: Context) -> None:
@@ -196,9 +199,9 @@ def grant_permission(context: Context) -> None:
     )
     role = context.arguments[0]
     kind = context.arguments[1].upper()
-    context.require(kind in _KINDS, f"invalid permission type: {context.arguments[1]}")
-    key, end = _parse_range(context, 2)
-    permission = auth_pb2.Permission(permType=_KINDS[kind], key=key, range_end=end)
+    context.require(kind in _PERMISSION_TYPES, f"invalid permission type: {context.arguments[1]}")
+    key, end = _parse_range(context, key_position=2)
+    permission = auth_pb2.Permission(permType=_PERMISSION_TYPES[kind], key=key, range_end=end)
     response = _call_auth(context, "RoleGrantPermission", name=role, perm=permission)
     context.show("role_grant", response, role)
 
@@ -210,7 +213,7 @@ def revoke_permission(context: Context) -> None:
         "role revoke-permission command requires role name and key [endkey] as its argument",
     )
     role = context.arguments[0]
-    key, end = _parse_range(context, 1)
+    key, end = _parse_range(context, key_position=1)
     response = _call_auth(context, "RoleRevokePermission", role=role, key=key, range_end=end)
     context.show("role_revoke", response, role, context.raw(1), end)
 
@@ -224,6 +227,10 @@ def _call_auth(context: Context, method: str, **fields: Any) -> Any:
     response_type = getattr(rpc, f"Auth{method}Response")
     path = f"/etcdserverpb.Auth/{method}"
     return call_once(context.settings(), path, request, response_type, long_running=True)
+
+
+def _read_new_password(context: Context, user: str) -> str:
+    return new_password(user) if context.flag("interactive") else piped_password()
 
 
 def _only_name(context: Context, command: str, subject: str) -> str:

@@ -55,21 +55,28 @@ def _listing(response: rpc.ListMachinesResponse) -> str:
         return "no state machines: start the members with --machine FILE.py:CLASS\n"
     lines = []
     for machine in response.machines:
-        state = f"version {machine.active_version} active" if machine.active_version else "not active yet"
-        if not machine.version:
-            state += "; this member lacks the class"
-        elif not machine.is_active:
-            is_old = machine.version < machine.active_version
-            why = machine.problem or ("it forwards all calls" if is_old else "a majority must have it")
-            state += f"; this member has version {machine.version}: {why}"
-        lines.append(f"{machine.name}  {_first_line(machine.description)}  ({state})")
+        lines.append(f"{machine.name}  {_first_line(machine.description)}  ({_activation_state(machine)})")
         signatures = [f"  {machine.name}.{method.name}{method.signature}" for method in machine.methods]
         width = max(map(len, signatures), default=0)
-        lines += [
-            f"{text:{width}}  {_first_line(method.description)}".rstrip()
-            for text, method in zip(signatures, machine.methods, strict=True)
-        ]
+        for signature, method in zip(signatures, machine.methods, strict=True):
+            lines.append(f"{signature:{width}}  {_first_line(method.description)}".rstrip())
     return "\n".join(lines) + "\n"
+
+
+def _activation_state(machine: rpc.MachineInfo) -> str:
+    """Describe the version that is active in the cluster, and why this member does not run it, if so."""
+    state = f"version {machine.active_version} active" if machine.active_version else "not active yet"
+    if not machine.version:
+        return f"{state}; this member lacks the class"
+    if machine.is_active:
+        return state
+    if machine.problem:
+        reason = machine.problem
+    elif machine.version < machine.active_version:
+        reason = "it forwards all calls"
+    else:
+        reason = "a majority must have it"
+    return f"{state}; this member has version {machine.version}: {reason}"
 
 
 def _first_line(text: str) -> str:

@@ -9,7 +9,7 @@ import time
 import urllib.error
 import urllib.request
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,7 +41,7 @@ LATENCIES_VARIABLE: Final = "TERCETCTL_LATENCIES"
 VALUE_BYTES: Final = 1024
 #: Size of a ``datascale`` key and value together, split equally.
 PAIR_BYTES: Final = 1024
-RESIDENT: Final = "process_resident_memory_bytes"
+RESIDENT_METRIC: Final = "process_resident_memory_bytes"
 #: Timeout for cleanup requests, which can be slow on large data sets.
 CLEAN_SECONDS: Final = 600.0  # Fixed: far above any round trip.
 KEY_BYTES: Final = 256
@@ -50,14 +50,14 @@ SHOW_SECONDS: Final = 0.2  # Fixed: only paces the load or its display.
 SLOWEST_SECONDS: Final = 0.5  # Fixed: part of etcdctl's test.
 DEVIATION_SECONDS: Final = 0.1  # Fixed: part of etcdctl's test.
 #: Load names -> (writes per second, clients).
-_PERF: Final = {
+_PERF_LOADS: Final = {
     ("s", "small"): (150, 50),
     ("m", "medium"): (1000, 200),
     ("l", "large"): (8000, 500),
     ("xl", "xLarge"): (15000, 1000),
 }
 #: Load names -> (keys, clients).
-_SCALE: Final = {
+_DATASCALE_LOADS: Final = {
     ("s", "small"): (10_000, 50),
     ("m", "medium"): (100_000, 200),
     ("l", "large"): (1_000_000, 500),
@@ -65,7 +65,7 @@ _SCALE: Final = {
 }
 
 
-def _load(context: Context, loads: dict[tuple[str, str], tuple[int, int]]) -> tuple[int, int]:
+def _selected_load(context: Context, loads: dict[tuple[str, str], tuple[int, int]]) -> tuple[int, int]:
     """Return the entry of ``loads`` that ``--load`` names. Raises ``Failure`` if there is none."""
     wanted = context.text("load")
     for names, load in loads.items():
@@ -82,13 +82,17 @@ class _Report:
     errors: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
 
+    def finished_writes(self) -> int:
+        """Return the number of writes that have succeeded or failed."""
+        return len(self.latencies) + sum(self.errors.values())
+
     @property
     def rate(self) -> float:
         """Writes per second."""
         return len(self.latencies) / self.seconds if self.seconds else 0.0
 
 
-async def _clients(stack: AsyncExitStack, settings: Settings, count: int) -> list[RpcClient]:
+async def _connect_clients(stack: AsyncExitStack, settings: Settings, count: int) -> list[RpcClient]:
     return [await stack.enter_async_context(connect(settings)) for _ in range(count)]
 
 
@@ -103,7 +107,7 @@ async def _check_prefix_unused(client: RpcClient, prefix: bytes) -> None:
         )
 
 
-async def _put(client: RpcClient, key: bytes, value: bytes, report: _Report) -> None:
+async def _timed_put(client: RpcClient, key: bytes, value: bytes, report: _Report) -> None:
     started = time.monotonic()
     try:
         await unary_call(client, KV + "Put", rpc.PutRequest(key=key, value=value), rpc.PutResponse)
@@ -111,13 +115,6 @@ async def _put(client: RpcClient, key: bytes, value: bytes, report: _Report) -> 
         report.errors[error_text(error)] += 1
     else:
         report.latencies.record(time.monotonic() - started)
-
-
-async def _keep_showing(bar: ProgressBar, done: Callable[[], int]) -> None:
-    while True:
-        bar.done = done()
-        bar.show()
-        await trio.sleep(SHOW_SECONDS)
 
 
 async def _clean_up(context: Context, settings: Settings, client: RpcClient, prefix: bytes) -> None:
@@ -134,28 +131,31 @@ async def _clean_up(context: Context, settings: Settings, client: RpcClient, pre
         write(f"Compacted with revision {revision}\n")
     if context.flag("auto-defrag"):
         for endpoint in settings.endpoints:
-            write(f"Defragmenting {quoted(endpoint)}\n")
-            async with connect(settings, (endpoint,)) as member:
-                path = "/etcdserverpb.Maintenance/Defragment"
-                empty = rpc.DefragmentRequest()
-                await unary_call(member, path, empty, rpc.DefragmentResponse, timeout=CLEAN_SECONDS)
-            write(f"Defragmented {quoted(endpoint)}\n")
+            await _defragment(settings, endpoint)
+
+
+async def _defragment(settings: Settings, endpoint: str) -> None:
+    write(f"Defragmenting {quoted(endpoint)}\n")
+    async with connect(settings, (endpoint,)) as client:
+        path = "/etcdserverpb.Maintenance/Defragment"
+        await unary_call(client, path, rpc.DefragmentRequest(), rpc.DefragmentResponse, timeout=CLEAN_SECONDS)
+    write(f"Defragmented {quoted(endpoint)}\n")
 
 
 def perf(context: Context) -> None:
     """Run ``check perf``: write at a fixed rate for 60 s. The exit status reports the result."""
-    rate, clients = _load(context, _PERF)
+    rate, clients = _selected_load(context, _PERF_LOADS)
     started = time.time()
     report = context.run(_perf, context, context.settings(), rate, clients)
     if stem := context.environment.get(LATENCIES_VARIABLE):
         write_latencies(Path(stem), {"put": report.latencies}, started)
-    ok = _evaluate(report, rate)
-    write("PASS\n" if ok else "FAIL\n")
-    if not ok:
+    has_passed = _print_verdicts(report, rate)
+    write("PASS\n" if has_passed else "FAIL\n")
+    if not has_passed:
         raise Failure(ERROR, "")
 
 
-def _evaluate(report: _Report, rate: int) -> bool:
+def _print_verdicts(report: _Report, rate: int) -> bool:
     """Print etcdctl's verdict on each criterion of ``check perf``, and return whether all are met."""
     if report.errors:
         _print_errors(report)
@@ -190,30 +190,32 @@ async def _perf(context: Context, settings: Settings, rate: int, client_count: i
     value = secrets.token_bytes(VALUE_BYTES)
     report = _Report()
     async with AsyncExitStack() as stack:
-        clients = await _clients(stack, settings, client_count)
+        clients = await _connect_clients(stack, settings, client_count)
         await _check_prefix_unused(clients[0], prefix)
         bar = ProgressBar(PERF_SECONDS)
         started = time.monotonic()
         # Each item in the channel allows one write. The channel buffers the permits of 1 s.
         send_permits, receive_permits = trio.open_memory_channel[None](rate)
 
+        def elapsed_seconds() -> int:
+            return min(PERF_SECONDS, int(time.monotonic() - started))
+
         async def work(client: RpcClient) -> None:
             async for _ in receive_permits.clone():
                 key = prefix + secrets.token_bytes(KEY_BYTES // 2).hex().encode()
-                await _put(client, key, value, report)
+                await _timed_put(client, key, value, report)
 
         async with trio.open_nursery() as nursery:
-            bar_scope = await nursery.start(_shown_until_cancelled, bar, _seconds_since(started))
-            await _in_workers(work, clients, lambda: _issue_permits(send_permits, rate, started))
+            bar_scope = await nursery.start(_shown_until_cancelled, bar, elapsed_seconds)
+            async with trio.open_nursery() as workers:
+                for client in clients:
+                    workers.start_soon(work, client)
+                await _issue_permits(send_permits, rate, started)
             report.seconds = time.monotonic() - started
             bar_scope.cancel()
         bar.finish()
         await _clean_up(context, settings, clients[0], prefix)
     return report
-
-
-def _seconds_since(started: float) -> Callable[[], int]:
-    return lambda: min(PERF_SECONDS, int(time.monotonic() - started))
 
 
 async def _shown_until_cancelled(
@@ -224,43 +226,34 @@ async def _shown_until_cancelled(
     """Redraw the bar with the value of ``done``, until the scope passed to ``task_status`` is cancelled."""
     with trio.CancelScope() as scope:
         task_status.started(scope)
-        await _keep_showing(bar, done)
-
-
-async def _in_workers(
-    work: Callable[[RpcClient], Awaitable[None]],
-    clients: list[RpcClient],
-    feed: Callable[[], Awaitable[None]],
-) -> None:
-    """Run one worker per client alongside ``feed`` until all work is done."""
-    async with trio.open_nursery() as nursery:
-        for client in clients:
-            nursery.start_soon(work, client)
-        await feed()
+        while True:
+            bar.done = done()
+            bar.show()
+            await trio.sleep(SHOW_SECONDS)
 
 
 async def _issue_permits(permits: trio.MemorySendChannel[None], rate: int, started: float) -> None:
     """Issue ``rate`` write permits per second, with backpressure if the cluster is slower."""
-    released = 0
+    issued_count = 0
     async with permits:
         with trio.move_on_after(PERF_SECONDS):
             while True:
-                due = int((time.monotonic() - started) * rate) - released
-                for _ in range(due):
+                due_count = int((time.monotonic() - started) * rate) - issued_count
+                for _ in range(due_count):
                     await permits.send(None)
-                released += due
+                issued_count += due_count
                 await trio.sleep(TICK_SECONDS)
 
 
 def datascale(context: Context) -> None:
     """Run ``check datascale``: write many keys and report the member's memory growth."""
-    keys, clients = _load(context, _SCALE)
+    keys, clients = _selected_load(context, _DATASCALE_LOADS)
     report = _Report()
-    grown = context.run(_datascale, context, context.settings(), keys, clients, report)
+    growth_bytes = context.run(_datascale, context, context.settings(), keys, clients, report)
     if report.errors:
         _print_errors(report)
         raise Failure(ERROR, "")
-    write(f"PASS: Approximate system memory used : {grown / (1 << 20):.2f} MB.\n")
+    write(f"PASS: Approximate system memory used : {growth_bytes / (1 << 20):.2f} MB.\n")
 
 
 async def _datascale(
@@ -270,7 +263,7 @@ async def _datascale(
     prefix = context.text("prefix").encode()
     value = secrets.token_bytes(PAIR_BYTES // 2)
     async with AsyncExitStack() as stack:
-        clients = await _clients(stack, settings, client_count)
+        clients = await _connect_clients(stack, settings, client_count)
         await _check_prefix_unused(clients[0], prefix)
         bytes_before = _memory(settings, "before")
         write(
@@ -278,19 +271,19 @@ async def _datascale(
             f" key-value, {client_count} concurrent clients].\n"
         )
         bar = ProgressBar(keys)
-        numbers = iter(range(keys))
+        numbers = iter(range(keys))  # shared by the workers, so each key is written once
 
         async def work(client: RpcClient) -> None:
             for number in numbers:
                 key = prefix + (b"%d" % number).zfill(PAIR_BYTES // 2)
-                await _put(client, key, value, report)
+                await _timed_put(client, key, value, report)
 
         async with trio.open_nursery() as nursery:
-            bar_scope = await nursery.start(
-                _shown_until_cancelled, bar, lambda: len(report.latencies) + sum(report.errors.values())
-            )
-            # The workers share the iterator ``numbers``, so no task has to feed them.
-            await _in_workers(work, clients, trio.lowlevel.checkpoint)
+            bar_scope = await nursery.start(_shown_until_cancelled, bar, report.finished_writes)
+            async with trio.open_nursery() as workers:
+                for client in clients:
+                    workers.start_soon(work, client)
+                await trio.lowlevel.checkpoint()  # lets the workers start
             bar_scope.cancel()
         bar.finish()
         growth_bytes = _memory(settings, "after") - bytes_before
@@ -299,14 +292,17 @@ async def _datascale(
 
 
 def _memory(settings: Settings, when: str) -> float:
-    """Return the first endpoint's resident memory from its metrics. Raises ``Failure`` if unavailable."""
+    """Return the first endpoint's resident memory in bytes. Raises ``Failure`` if unavailable.
+
+    ``when`` is "before" or "after", for the error message.
+    """
     try:
         return _resident_bytes(settings, settings.endpoints[0].strip())
     except (OSError, ValueError) as error:
         if isinstance(error, urllib.error.HTTPError):
             error.close()
         write(f"fetch error: {error}\n")
-    write(f"FAIL: Could not read {RESIDENT} {when} the put operations.\n")
+    write(f"FAIL: Could not read {RESIDENT_METRIC} {when} the put operations.\n")
     raise Failure(ERROR, "")
 
 
@@ -318,9 +314,9 @@ def _resident_bytes(settings: Settings, url: str) -> float:
     # Fixed: it limits silence, not the transfer.
     with urllib.request.urlopen(url + "/metrics", timeout=10, context=context) as response:
         for line in response.read().decode().splitlines():
-            if line.startswith(RESIDENT + " "):
+            if line.startswith(RESIDENT_METRIC + " "):
                 return float(line.split()[1])
-    raise ValueError(f"could not find: {RESIDENT}")
+    raise ValueError(f"could not find: {RESIDENT_METRIC}")
 
 
 def _tls_context(settings: Settings, url: str) -> ssl.SSLContext | None:
@@ -333,7 +329,7 @@ def _tls_context(settings: Settings, url: str) -> ssl.SSLContext | None:
     return tls_context(settings.tls or ClientTls())
 
 
-BAR_MIN = 3
+BAR_COLUMNS_MIN = 3
 
 
 class ProgressBar:
@@ -369,17 +365,18 @@ class ProgressBar:
         head = f" {self.done} / {self._total} "
         percent = f" {100 * self.done / self._total:7.2f}%"
         # The two ends of the bar take 2 columns, and the last column of the terminal stays empty.
-        width = self._width() - len(head) - len(percent) - len(tail) - 3
+        width = self._terminal_columns() - len(head) - len(percent) - len(tail) - 3
         bar = ""
-        if width >= BAR_MIN:
+        if width >= BAR_COLUMNS_MIN:
             filled = width * self.done // self._total
+            # The bar looks like "Booooo     !".
             bar = "B" + ("o" * filled).ljust(width) + "!"
         else:
             head = head.rstrip()
         write("\r" + head + bar + percent + tail)
 
     @staticmethod
-    def _width() -> int:
+    def _terminal_columns() -> int:
         try:
             return os.get_terminal_size(1).columns
         except OSError:

@@ -20,7 +20,7 @@ from ..settings import Settings
 
 __all__ = ["Health", "defrag", "hashkv", "health", "status"]
 
-FORBIDDEN = "etcdserver: permission denied"
+PERMISSION_DENIED = "etcdserver: permission denied"
 
 
 class Health(NamedTuple):
@@ -56,7 +56,7 @@ def health(context: Context) -> None:
     responses: list[Health] = []
 
     def probe(endpoint: str) -> None:
-        responses.append(_health(settings, endpoint))
+        responses.append(_check_health(settings, endpoint))
 
     threads = [Thread(target=probe, args=(endpoint,)) for endpoint in endpoints]
     for thread in threads:
@@ -68,7 +68,7 @@ def health(context: Context) -> None:
         raise Failure(ERROR, "unhealthy cluster")
 
 
-def _health(settings: Settings, endpoint: str) -> Health:
+def _check_health(settings: Settings, endpoint: str) -> Health:
     """Check one endpoint with a read and then for alarms. Only the read is timed."""
     try:
         with BlockingClient(settings, (endpoint,)) as client:
@@ -77,8 +77,8 @@ def _health(settings: Settings, endpoint: str) -> Health:
             took = duration_text(time.monotonic() - started)
             error = error or _alarm_error(client)
     except Failure as problem:  # authentication failed
-        return Health(endpoint, False, "", problem.text)
-    return Health(endpoint, not error, took, error)
+        return Health(endpoint, healthy=False, took="", error=problem.text)
+    return Health(endpoint, healthy=not error, took=took, error=error)
 
 
 def _read_error(client: BlockingClient) -> str:
@@ -87,7 +87,7 @@ def _read_error(client: BlockingClient) -> str:
         client.call("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
     except TercetError as error:
         text = report_error(error)
-        return "" if text == FORBIDDEN else text
+        return "" if text == PERMISSION_DENIED else text
     return ""
 
 
@@ -152,27 +152,25 @@ def defrag(context: Context) -> None:
 
         defragment(context.text("data-dir"), context.text("wal-dir"))
         return
-    failures = _defrag(context, context.settings())
-    if failures:
+    settings = context.settings()
+    successes = [_try_defragment(settings, endpoint) for endpoint in _endpoints(context, settings)]
+    if not all(successes):
         raise Failure(ERROR, "")
 
 
-def _defrag(context: Context, settings: Settings) -> int:
-    """Defragment each endpoint and return the number of failures."""
-    failures = 0
-    for endpoint in _endpoints(context, settings):
-        with BlockingClient(settings, (endpoint,)) as client:
-            started = time.monotonic()
-            problem = ""
-            try:
-                path = "/etcdserverpb.Maintenance/Defragment"
-                client.call(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)
-            except TercetError as error:
-                problem = report_error(error)
-        member = f"etcd member[{endpoint}]. took {duration_text(time.monotonic() - started)}"
-        if problem:
-            write_error(f"Failed to defragment {member}. ({problem})\n")
-            failures += 1
-        else:
-            write(f"Finished defragmenting {member}\n")
-    return failures
+def _try_defragment(settings: Settings, endpoint: str) -> bool:
+    """Defragment one member, print the result, and return whether it has succeeded."""
+    problem = ""
+    with BlockingClient(settings, (endpoint,)) as client:
+        started = time.monotonic()
+        try:
+            path = "/etcdserverpb.Maintenance/Defragment"
+            client.call(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)
+        except TercetError as error:
+            problem = report_error(error)
+    member = f"etcd member[{endpoint}]. took {duration_text(time.monotonic() - started)}"
+    if problem:
+        write_error(f"Failed to defragment {member}. ({problem})\n")
+        return False
+    write(f"Finished defragmenting {member}\n")
+    return True

@@ -61,13 +61,14 @@ def hashkv(context: Context) -> None:
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
         source = Import(read, size)
         compacted = source.state().compacted
-        history, newest = _histories(Database(read, size))
+        histories, newest = _histories(Database(read, size))
     revision = context.number("rev") or newest
     if revision > newest:
         raise Failure(ERROR, "mvcc: required revision is a future revision")
     if 0 < revision < compacted:
         raise Failure(ERROR, "mvcc: required revision has been compacted")
-    printer.show("db_hash", (_hash(history, compacted, revision), revision, compacted))
+    checksum = _checksum(_hashed_entries(histories, compacted, revision))
+    printer.show("db_hash", (checksum, revision, compacted))
 
 
 def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
@@ -78,7 +79,8 @@ def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
     if bucket is None:
         return histories, newest
     for name, value in bucket.items():
-        if not value:  # a revision bump
+        if not value:
+            # A record without a value only raises the revision, which is in the first 8 bytes of its name.
             newest = int.from_bytes(name[:8], "big")
             continue
         newest, _, deleted, content = decode_record(name, value)
@@ -86,29 +88,38 @@ def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
     return histories, newest
 
 
-def _hash(histories: dict[bytes, list[_Entry]], compacted: int, revision: int) -> int:
-    """Return the hash of the history up to ``revision``, as ``core.mvcc.hashing`` computes it.
+def _hashed_entries(histories: dict[bytes, list[_Entry]], compacted: int, revision: int) -> list[_Entry]:
+    """Return the records that ``core.mvcc.hashing`` includes in the hash at ``revision``.
 
     All records after the compaction count. An older one counts only if it is the newest of its key at
     ``revision``. But if no key exists at ``revision``, all records that the compaction has kept count.
     """
     counted: list[_Entry] = []
-    kept: list[_Entry] = []  # survived the compaction
-    current: list[_Entry] = []  # of those, still current at ``revision``
+    compaction_survivors: list[_Entry] = []
+    current_survivors: list[_Entry] = []  # those whose key has not changed again up to ``revision``
     has_live_key = False
     for history in histories.values():
         up_to_compaction = [entry for entry in history if entry.revision <= compacted]
         after_compaction = [entry for entry in history if compacted < entry.revision <= revision]
         counted += after_compaction
-        if up_to_compaction and not up_to_compaction[-1].deleted:
-            kept.append(up_to_compaction[-1])
+        if _ends_alive(up_to_compaction):
+            compaction_survivors.append(up_to_compaction[-1])
             if not after_compaction:
-                current.append(up_to_compaction[-1])
-        up_to_revision = up_to_compaction + after_compaction
-        has_live_key = has_live_key or bool(up_to_revision and not up_to_revision[-1].deleted)
-    counted += current if has_live_key else kept
+                current_survivors.append(up_to_compaction[-1])
+        if _ends_alive(up_to_compaction + after_compaction):
+            has_live_key = True
+    return counted + (current_survivors if has_live_key else compaction_survivors)
+
+
+def _ends_alive(history: list[_Entry]) -> bool:
+    """Return whether a key exists after these of its records."""
+    return bool(history) and not history[-1].deleted
+
+
+def _checksum(entries: list[_Entry]) -> int:
+    """Return the CRC-32C of the bucket's name and of the entries in revision order."""
     checksum = google_crc32c.value(b"key")
-    for entry in sorted(counted, key=lambda entry: entry.sort_key):
+    for entry in sorted(entries, key=lambda entry: entry.sort_key):
         checksum = google_crc32c.extend(checksum, entry.sort_key)
         checksum = google_crc32c.extend(checksum, entry.value)
     return int(checksum)

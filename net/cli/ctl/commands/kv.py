@@ -64,7 +64,7 @@ def _parse_range(context: Context) -> tuple[bytes, bytes]:
     if len(context.arguments) > 1:
         context.require(not (prefix or from_key), _TOO_MANY_ARGUMENTS)
         end = context.raw(1)
-    return key_range(context.raw(0), end, prefix, from_key)
+    return key_range(context.raw(0), end, prefix=prefix, from_key=from_key)
 
 
 def is_serializable(context: Context) -> bool:
@@ -77,10 +77,24 @@ def is_serializable(context: Context) -> bool:
 
 def _revision_filter(context: Context, kind: str) -> tuple[int, int]:
     """Return the bounds for the ``create`` or ``mod`` revision; 0 means none."""
-    low, high = (max(context.number(f"{bound}-{kind}-rev"), 0) for bound in ("min", "max"))
+    low = max(context.number(f"min-{kind}-rev"), 0)
+    high = max(context.number(f"max-{kind}-rev"), 0)
     if 0 < high < low:
         raise Failure(BAD_FEATURE, f"getMin{kind.title()}Rev(={low}) > getMax{kind.title()}Rev(={high})")
     return low, high
+
+
+def _parse_sorting(context: Context) -> tuple[int, int]:
+    """Return the protobuf values of ``--order`` and ``--sort-by``. Raises ``Failure``."""
+    order = context.text("order").upper()
+    target = context.text("sort-by").upper()
+    if order not in _ORDERS:
+        raise Failure(BAD_FEATURE, f"bad sort order {context.text('order')}")
+    if target not in _TARGETS:
+        raise Failure(BAD_FEATURE, f"bad sort target {context.text('sort-by')}")
+    if order == "ASCEND" and _TARGETS[target] == rpc.RangeRequest.KEY:
+        order = ""  # the natural order, which needs no sorting
+    return _ORDERS[order], _TARGETS[target]
 
 
 def get_request(context: Context) -> rpc.RangeRequest:
@@ -95,14 +109,7 @@ def get_request(context: Context) -> rpc.RangeRequest:
     )
     serializable = is_serializable(context)
     key, end = _parse_range(context)
-    order = context.text("order").upper()
-    target = context.text("sort-by").upper()
-    if order not in _ORDERS:
-        raise Failure(BAD_FEATURE, f"bad sort order {context.text('order')}")
-    if target not in _TARGETS:
-        raise Failure(BAD_FEATURE, f"bad sort target {context.text('sort-by')}")
-    if order == "ASCEND" and not _TARGETS[target]:
-        order = ""  # the natural order, which needs no sorting
+    sort_order, sort_target = _parse_sorting(context)
     min_create, max_create = _revision_filter(context, "create")
     min_mod, max_mod = _revision_filter(context, "mod")
     return rpc.RangeRequest(
@@ -111,8 +118,8 @@ def get_request(context: Context) -> rpc.RangeRequest:
         serializable=serializable,
         limit=context.number("limit"),
         revision=max(context.number("rev"), 0),
-        sort_order=rpc.RangeRequest.SortOrder.ValueType(_ORDERS[order]),
-        sort_target=rpc.RangeRequest.SortTarget.ValueType(_TARGETS[target]),
+        sort_order=rpc.RangeRequest.SortOrder.ValueType(sort_order),
+        sort_target=rpc.RangeRequest.SortTarget.ValueType(sort_target),
         keys_only=context.flag("keys-only"),
         count_only=context.flag("count-only"),
         min_create_revision=min_create,
@@ -125,7 +132,7 @@ def get_request(context: Context) -> rpc.RangeRequest:
 def get(context: Context) -> None:
     """``get``."""
     request = get_request(context)
-    response = _read(context.settings(), request, context.flag("stream"))
+    response = _read(context.settings(), request, must_stream=context.flag("stream"))
     printer = context.printer
     # As in etcdctl, the output format is checked only after the request.
     if context.flag("count-only"):
@@ -136,15 +143,17 @@ def get(context: Context) -> None:
     printer.show("get", response)
 
 
-def _read(settings: Settings, request: rpc.RangeRequest, stream: bool) -> rpc.RangeResponse:
-    """Run the request. Even without ``stream``, stream a large result if the server supports that."""
+def _read(settings: Settings, request: rpc.RangeRequest, *, must_stream: bool) -> rpc.RangeResponse:
+    """Run the request. Even without ``must_stream``, stream a large result if the server supports that."""
     with BlockingClient(settings) as client:
         # The receive limit applies to each message, so a stream would bypass a limit of --max-recv-bytes.
-        if stream or (may_be_long(request) and settings.receive_limit == RECEIVE_BYTES_MAX):
+        has_default_limit = settings.receive_limit == RECEIVE_BYTES_MAX
+        if must_stream or (may_be_long(request) and has_default_limit):
             try:
                 return client.call(RANGE_STREAM, request, rpc.RangeStreamResponse).range_response
             except RpcError as error:
-                if stream or error.code != Status.UNIMPLEMENTED:
+                may_fall_back = error.code == Status.UNIMPLEMENTED and not must_stream
+                if not may_fall_back:
                     raise
         return client.call("/etcdserverpb.KV/Range", request, rpc.RangeResponse)
 

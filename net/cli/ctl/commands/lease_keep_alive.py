@@ -18,6 +18,7 @@ __all__ = ["keep_alive"]
 
 #: Timeout for the first response, in addition to the dial timeout.
 FIRST_SECONDS = 1.0  # Fixed: checked only after a renewal has failed.
+RETRY_SECONDS = 0.5  # Fixed: only a pause between attempts.
 LEASE_NOT_FOUND = "etcdserver: requested lease not found"
 
 
@@ -69,10 +70,10 @@ async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
                 if error_text(error) == LEASE_NOT_FOUND:
                     return
                 response = None
-            if response is None:
+            if response is None:  # the renewal has failed or timed out
                 if clock.monotonic() > expires_at:
                     return
-                await clock.sleep(0.5)  # Fixed: only a pause between attempts.
+                await clock.sleep(RETRY_SECONDS)
                 continue
             if response.TTL <= 0:
                 return

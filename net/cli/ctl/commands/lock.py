@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 import trio
@@ -34,19 +34,25 @@ def lock(context: Context) -> None:
     context.require(
         bool(context.arguments), "lock takes a lock name argument and an optional command to execute"
     )
-    _run(context, _lock, context.settings())
+    _run_interruptibly(context, _lock, context.settings())
 
 
-def _run(context: Context, function: Callable[..., Coroutine[Any, Any, None]], settings: Settings) -> None:
+def _run_interruptibly(
+    context: Context, function: Callable[..., Coroutine[Any, Any, None]], settings: Settings
+) -> None:
     interruption = _Interruption()
     context.run(interruption.around, lambda: function(context, settings, interruption))
 
 
 class _Interruption:
-    """Signal handling: a signal cancels the current wait, or the whole command while ``starting``."""
+    """Handles SIGINT and SIGTERM.
+
+    Before the first call of ``until``, a signal fails the whole command. From then on, it only
+    cancels the work of that method, so that the command can still delete its key.
+    """
 
     def __init__(self) -> None:
-        self.starting = True
+        self._is_starting = True
         self._received = trio.Event()
 
     async def around(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -58,7 +64,7 @@ class _Interruption:
                 async def listen() -> None:
                     async for _ in signals:
                         self._received.set()
-                        if self.starting:
+                        if self._is_starting:
                             raise Failure(ERROR, "context canceled")
 
                 nursery.start_soon(listen)
@@ -67,7 +73,7 @@ class _Interruption:
 
     async def until(self, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Run ``work`` until it finishes or a signal arrives. Return whether it finished."""
-        self.starting = False
+        self._is_starting = False
         has_finished = False
         async with trio.open_nursery() as nursery:
 
@@ -85,7 +91,8 @@ class _Interruption:
 
 async def _acquire(contender: Mutex, value: bytes, interruption: _Interruption) -> Mutex:
     """Return the contender once it holds the lock. After a signal, leave the queue and raise ``Failure``."""
-    if not await interruption.until(lambda: contender.acquire(value)):
+    is_acquired = await interruption.until(lambda: contender.acquire(value))
+    if not is_acquired:
         await contender.leave()
         raise Failure(ERROR, "context canceled")
     return contender
@@ -97,29 +104,38 @@ async def _lock(context: Context, settings: Settings, interruption: _Interruptio
         contender = await _acquire(Mutex(owner, context.raw(0)), b"", interruption)
         command = context.arguments[1:]
         if command:
-            environment = {
-                **context.environment,
-                "ETCD_LOCK_KEY": os.fsdecode(contender.key),
-                "ETCD_LOCK_REV": str(contender.header.revision),
-            }
-            async with contender.holding("session expired"):
-                problem = await run_command(command, environment)
-            await contender.leave()
-            # The command's failure is raised only now, so that the lock is released first.
-            if problem:
-                raise problem
-            return
-        await _show_key(context, client, contender.key, "lock lost on init")
-        async with contender.holding("session expired"):
-            await interruption.until(trio.sleep_forever)
-        await contender.leave()
+            await _hold_during_command(contender, command, context.environment)
+        else:
+            await _show_key(context, client, contender.key, error_if_gone="lock lost on init")
+            await _hold_until_signal(contender, interruption, error_if_lost="session expired")
 
 
-async def _show_key(context: Context, client: RpcClient, key: bytes, lost: str) -> None:
-    """Print the contender's key and value. Raise ``Failure`` with the text ``lost`` if it is gone."""
+async def _hold_during_command(contender: Mutex, command: list[str], environment: Mapping[str, str]) -> None:
+    """Run a command under the acquired lock, and release the lock. Raise ``Failure`` if the command fails."""
+    lock_variables = {
+        "ETCD_LOCK_KEY": os.fsdecode(contender.key),
+        "ETCD_LOCK_REV": str(contender.header.revision),
+    }
+    async with contender.holding("session expired"):
+        failure = await run_command(command, {**environment, **lock_variables})
+    await contender.leave()
+    # The command's failure is raised only now, so that the lock is released first.
+    if failure:
+        raise failure
+
+
+async def _hold_until_signal(contender: Mutex, interruption: _Interruption, *, error_if_lost: str) -> None:
+    """Hold the acquired lock until a signal arrives, and release it. Raise ``Failure`` if it is lost."""
+    async with contender.holding(error_if_lost):
+        await interruption.until(trio.sleep_forever)
+    await contender.leave()
+
+
+async def _show_key(context: Context, client: RpcClient, key: bytes, *, error_if_gone: str) -> None:
+    """Print the contender's key and value. Raise ``Failure`` if the key is gone."""
     response = await unary_call(client, RANGE, rpc.RangeRequest(key=key), rpc.RangeResponse)
     if not response.kvs:
-        raise Failure(ERROR, lost)
+        raise Failure(ERROR, error_if_gone)
     context.show("get", response)
 
 
@@ -132,20 +148,18 @@ def elect(context: Context) -> None:
     settings = context.settings()
     if context.flag("listen"):
         context.require(len(context.arguments) == 1, "proposal given but -l is set")
-        _run(context, _observe, settings)
+        _run_interruptibly(context, _observe, settings)
     else:
         context.require(len(context.arguments) == 2, "no proposal argument but -l not set")
-        _run(context, _campaign, settings)
+        _run_interruptibly(context, _campaign, settings)
 
 
 async def _campaign(context: Context, settings: Settings, interruption: _Interruption) -> None:
     """Wait to be elected, print the proposal, and stay the leader until a signal arrives."""
     async with connect(settings) as client, session(client, ELECTION_SECONDS) as owner:
         contender = await _acquire(Mutex(owner, context.raw(0)), context.raw(1), interruption)
-        await _show_key(context, client, contender.key, "election lost on init")
-        async with contender.holding("elect: session expired"):
-            await interruption.until(trio.sleep_forever)
-        await contender.leave()
+        await _show_key(context, client, contender.key, error_if_gone="election lost on init")
+        await _hold_until_signal(contender, interruption, error_if_lost="elect: session expired")
 
 
 async def _observe(context: Context, settings: Settings, interruption: _Interruption) -> None:
@@ -161,16 +175,7 @@ async def _observe(context: Context, settings: Settings, interruption: _Interrup
 
 async def _follow_one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
     """Wait for a leader and print its proposals, until its key is deleted or the watch is canceled."""
-    response = await first_key(client, prefix)
-    while not response.kvs:
-        create = rpc.WatchCreateRequest(
-            key=prefix,
-            range_end=prefix_end(prefix),
-            start_revision=response.header.revision + 1,
-            filters=[rpc.WatchCreateRequest.NODELETE],
-        )
-        await _wait_for_response(client, create)
-        response = await first_key(client, prefix)
+    response = await _wait_for_leader(client, prefix)
     context.show("get", response)
     leader = response.kvs[0]
     create = rpc.WatchCreateRequest(key=leader.key, start_revision=response.header.revision + 1)
@@ -186,6 +191,21 @@ async def _follow_one_leader(context: Context, client: RpcClient, prefix: bytes)
                 return
     finally:
         watch.close()
+
+
+async def _wait_for_leader(client: RpcClient, prefix: bytes) -> rpc.RangeResponse:
+    """Wait until a key exists under the prefix, and return a response with the oldest one."""
+    response = await first_key(client, prefix)
+    while not response.kvs:
+        create = rpc.WatchCreateRequest(
+            key=prefix,
+            range_end=prefix_end(prefix),
+            start_revision=response.header.revision + 1,
+            filters=[rpc.WatchCreateRequest.NODELETE],
+        )
+        await _wait_for_response(client, create)
+        response = await first_key(client, prefix)
+    return response
 
 
 async def _wait_for_response(client: RpcClient, create: rpc.WatchCreateRequest) -> None:

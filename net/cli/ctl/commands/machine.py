@@ -30,11 +30,11 @@ def show(context: Context) -> None:
     field = context.arguments[1] if len(context.arguments) == 2 else ""
     response = _inspect(context, field=field)
     if not field:
-        _print(
+        _print_page(
             context, response, _overview_document(response), _overview_lines(context.arguments[0], response)
         )
     elif response.fields and not response.fields[0].is_table:
-        _print(context, response, _field(response.fields[0]), [response.fields[0].value])
+        _print_page(context, response, _field_document(response.fields[0]), [response.fields[0].value])
     else:
         _show_table(context, field, response)
 
@@ -61,7 +61,7 @@ def _overview_document(response: rpc.InspectResponse) -> dict[str, Any]:
         "size": response.size,
         "timers": response.timer_count,
         "events": response.event_count,
-        "fields": [_field(field) for field in response.fields],
+        "fields": [_field_document(field) for field in response.fields],
         "subscriptions": [
             {"name": subscription.name, "position": subscription.position, "lag": subscription.lag}
             for subscription in response.subscriptions
@@ -87,7 +87,7 @@ def _show_table(context: Context, name: str, response: rpc.InspectResponse) -> N
     ]
     item_count = sum(field.item_count for field in response.fields)
     document = {"name": name, "item_count": item_count, "items": items}
-    _print(context, response, document, [f"{item.key}: {item.value}" for item in response.items])
+    _print_page(context, response, document, [f"{item.key}: {item.value}" for item in response.items])
 
 
 def _field_line(field: rpc.InspectedField) -> str:
@@ -100,7 +100,7 @@ def _rewrite_line(rewrite: rpc.InspectedRewrite) -> str:
     return f"rewriting {rewrite.name.lstrip('/')}: {rewrite.visited} of {rewrite.total} values{failures}"
 
 
-def _field(field: rpc.InspectedField) -> dict[str, Any]:
+def _field_document(field: rpc.InspectedField) -> dict[str, Any]:
     if field.is_table:
         return {"name": field.name, "item_count": field.item_count}
     return {"name": field.name, "value": json.loads(field.value), "is_cut": field.is_cut}
@@ -109,29 +109,34 @@ def _field(field: rpc.InspectedField) -> dict[str, Any]:
 def timers(context: Context) -> None:
     """Run ``machine timers NAME``."""
     response = _inspect(context, part=rpc.InspectRequest.TIMERS)
-    documents = []
-    lines = []
-    for timer in response.timers:
-        documents.append(
-            {
-                "name": timer.name,
-                "due": timer.due_unix_ms / 1000,
-                "method": timer.method,
-                "arguments": json.loads(timer.arguments),
-                "is_cut": timer.is_cut,
-                "failures": timer.failures,
-                "error": timer.error,
-                "is_suspended": timer.is_suspended,
-            }
-        )
-        due = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=timer.due_unix_ms)
-        name = json.dumps(timer.name, ensure_ascii=False)  # it may contain control characters
-        lines.append(f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {timer.method} {timer.arguments}")
-        if timer.failures:
-            state = "suspended" if timer.is_suspended else "retrying"
-            error = json.dumps(timer.error)
-            lines[-1] += f"  {state} (failures: {timer.failures}, last: {error})"
-    _print(context, response, {"count": response.timer_count, "timers": documents}, lines)
+    documents = [_timer_document(timer) for timer in response.timers]
+    lines = [_timer_line(timer) for timer in response.timers]
+    _print_page(context, response, {"count": response.timer_count, "timers": documents}, lines)
+
+
+def _timer_document(timer: rpc.InspectedTimer) -> dict[str, Any]:
+    """Return a timer for ``-w json``. ``due`` is in seconds since the Unix epoch."""
+    return {
+        "name": timer.name,
+        "due": timer.due_unix_ms / 1000,
+        "method": timer.method,
+        "arguments": json.loads(timer.arguments),
+        "is_cut": timer.is_cut,
+        "failures": timer.failures,
+        "error": timer.error,
+        "is_suspended": timer.is_suspended,
+    }
+
+
+def _timer_line(timer: rpc.InspectedTimer) -> str:
+    """Return a timer's due time, name and call, followed by its failures if it has any."""
+    due = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=timer.due_unix_ms)
+    name = json.dumps(timer.name, ensure_ascii=False)  # it may contain control characters
+    line = f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {timer.method} {timer.arguments}"
+    if timer.failures:
+        state = "suspended" if timer.is_suspended else "retrying"
+        line += f"  {state} (failures: {timer.failures}, last: {json.dumps(timer.error)})"
+    return line
 
 
 def retry_timer(context: Context) -> None:
@@ -169,7 +174,7 @@ def events(context: Context) -> None:
         for event in response.events
     ]
     lines = [f"{event.number}  {event.type} {event.data}" for event in response.events]
-    _print(context, response, {"count": response.event_count, "events": documents}, lines)
+    _print_page(context, response, {"count": response.event_count, "events": documents}, lines)
 
 
 def unsubscribe(context: Context) -> None:
@@ -210,7 +215,7 @@ def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
     return call_once(context.settings(), "/tercetpb.Machines/Inspect", request, rpc.InspectResponse)
 
 
-def _print(
+def _print_page(
     context: Context, response: rpc.InspectResponse, document: dict[str, Any], lines: list[str]
 ) -> None:
     """Print ``document`` with ``-w json``, and otherwise ``lines``. Both tell how to get the next page."""

@@ -36,16 +36,16 @@ __all__ = ["delete", "export", "import_", "rename"]
 #: For how long a command that has started repeats a failing request, for example during an election.
 RETRY_SECONDS: Final = 30.0  # Fixed: it ends no attempt, and each attempt has --command-timeout.
 _POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
-_REQUEST_BYTES: Final = 256 << 10
+_PART_BYTES_MAX: Final = 256 << 10
 #: Every command calls this first, so that it gives up on an unreachable cluster after ``--command-timeout``.
 _LIST: Final = "/tercetpb.Machines/List"
 
-#: Shows the activity, and how many of how many rows are done.
-_Show: TypeAlias = Callable[[str, int, int], None]
+#: Updates the progress bar. The arguments are the activity, the finished rows and the total rows.
+_ShowProgress: TypeAlias = Callable[[str, int, int], None]
 
 
 @contextmanager
-def _progress_bar() -> Iterator[_Show]:
+def _progress_bar() -> Iterator[_ShowProgress]:
     """Draw a bar on standard error if that is a terminal. Meanwhile, SIGINT raises instead of exiting."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
@@ -64,11 +64,19 @@ def _progress_bar() -> Iterator[_Show]:
             raise Failure(INTERRUPTED, "interrupted; nothing was changed") from None
 
 
-def _report(context: Context, document: dict[str, object], *lines: str) -> None:
-    write((json.dumps(document, separators=(",", ":")) if is_json(context) else "\n".join(lines)) + "\n")
+def _check_format_and_settings(context: Context) -> None:
+    """Reject an unsupported output format, and prompt for any password, before a progress bar appears."""
+    is_json(context)
+    context.settings()
 
 
-def _message(error: TercetError) -> str:
+def _print_result(context: Context, document: dict[str, object], *lines: str) -> None:
+    """Print ``document`` with ``-w json``, and otherwise ``lines``."""
+    text = json.dumps(document, separators=(",", ":")) if is_json(context) else "\n".join(lines)
+    write(text + "\n")
+
+
+def _error_message(error: TercetError) -> str:
     if isinstance(error, DamagedExport):
         return str(error)
     return error.message if isinstance(error, RpcError) else report_error(error)
@@ -81,19 +89,19 @@ def export(context: Context) -> None:
     """Run ``machine export NAME FILE``."""
     context.require(len(context.arguments) == 2, "machine export needs NAME and FILE")
     name, path = context.arguments
-    is_json(context)  # rejects an unsupported format before the work begins
-    settings = context.settings()
+    _check_format_and_settings(context)
     with _progress_bar() as show:
-        rows = context.run(_export, settings, name, path, show)
-    _report(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
+        rows = context.run(_export, context.settings(), name, path, show)
+    _print_result(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
 
 
-async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
+async def _export(settings: Settings, name: str, path: str, show: _ShowProgress) -> int:
     """Stream the state of ``name`` into a file, which appears only once complete. Return its row count."""
     file = PartFile(path)
     writer = ExportWriter(name)
     try:
         async with connect(settings) as client:
+            # This call fails after --command-timeout if the cluster is unreachable.
             await client.call(_LIST, rpc.ListMachinesRequest(), bytes, idempotent=True)
             call = (await client.connection()).start("/tercetpb.Machines/Export", client.metadata)
             call.send(rpc.ExportRequest(machine=name).SerializeToString(), end=True)
@@ -104,8 +112,9 @@ async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
         file.finish()
         return writer.rows_written
     except TercetError as error:
-        advice = "" if writer.row_count is None else f"; {path} was not written: run the command again"
-        raise Failure(ERROR, _message(error) + advice) from None
+        has_started = writer.row_count is not None
+        advice = f"; {path} was not written: run the command again" if has_started else ""
+        raise Failure(ERROR, _error_message(error) + advice) from None
     finally:
         file.close()
 
@@ -116,11 +125,11 @@ async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
 class _Operation:
     """Sends the requests of one operation. All of them are safe to repeat."""
 
-    def __init__(self, client: BlockingClient, request: rpc.ManageRequest, show: _Show) -> None:
+    def __init__(self, client: BlockingClient, request: rpc.ManageRequest, show: _ShowProgress) -> None:
         self.request = request
         self._client = client
         self._show = show
-        self._totals: dict[str, int] = {}
+        self._total_rows_by_activity: dict[str, int] = {}
         request.id = secrets.randbits(64) | 1  # never 0
 
     def send(self, part: rpc.ManageRequest | None = None) -> rpc.ManageResponse:
@@ -145,11 +154,14 @@ class _Operation:
         """Poll until the operation is done or, without ``until_done``, has deleted the earlier rows."""
         while True:
             response = self.send()
-            if response.is_done or not (until_done or response.is_deleting):
+            must_wait = until_done or response.is_deleting
+            if response.is_done or not must_wait:
                 return response
             activity = "deleting" if response.is_deleting else "renaming"
             # The first response of each activity determines the total of its progress bar.
-            total = self._totals.setdefault(activity, response.rows_left + response.rows_stored)
+            total = self._total_rows_by_activity.setdefault(
+                activity, response.rows_left + response.rows_stored
+            )
             self._show(activity, total - response.rows_left, total)
             time.sleep(_POLL_SECONDS)
 
@@ -162,15 +174,16 @@ def _is_transient(error: TercetError) -> bool:
 
 @contextmanager
 def _operation(
-    context: Context, request: rpc.ManageRequest, show: _Show, advice: str
+    context: Context, request: rpc.ManageRequest, show: _ShowProgress, advice: str
 ) -> Iterator[_Operation]:
     """Yield an operation. If it may be left unfinished, the error ends with ``advice``."""
     with BlockingClient(context.settings()) as client:
+        # Unlike the operation's requests, this call is not repeated if the cluster is unreachable.
         client.call(_LIST, rpc.ListMachinesRequest(), rpc.ListMachinesResponse)
         try:
             yield _Operation(client, request, show)
         except TercetError as error:
-            text = _message(error)
+            text = _error_message(error)
             # After a transient error, the leader may have started the operation without responding. A
             # superseded operation no longer exists, so the advice does not apply to it.
             may_be_unfinished = (request.has_started or _is_transient(error)) and text != SUPERSEDED.message
@@ -180,7 +193,7 @@ def _operation(
             raise Failure(INTERRUPTED, f"interrupted\n{advice}") from None
 
 
-def _class_note(name: str, response: rpc.ManageResponse) -> list[str]:
+def _missing_class_note(name: str, response: rpc.ManageResponse) -> list[str]:
     return [] if response.members else [f"No member has a class for {name} yet: deploy one with --machine."]
 
 
@@ -188,8 +201,7 @@ def import_(context: Context) -> None:
     """Run ``machine import FILE [NAME]``."""
     context.require(len(context.arguments) in (1, 2), "machine import needs FILE [NAME]")
     path = context.arguments[0]
-    is_json(context)  # rejects an unsupported format before the work begins
-    context.settings()  # may ask for a password, which must precede the bar
+    _check_format_and_settings(context)
     try:
         with open(path, "rb") as file, _progress_bar() as show:
             request = _verify(file, path, show)
@@ -207,10 +219,12 @@ def import_(context: Context) -> None:
     except OSError as problem:
         raise Failure(IO, f"read {path}: {reason(problem)}") from None
     text = f"Imported {name} from {path} (rows: {request.row_count})"
-    _report(context, {"machine": name, "rows": request.row_count}, text, *_class_note(name, response))
+    _print_result(
+        context, {"machine": name, "rows": request.row_count}, text, *_missing_class_note(name, response)
+    )
 
 
-def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
+def _verify(file: BinaryIO, path: str, show: _ShowProgress) -> rpc.ManageRequest:
     """Read the whole file, and return the request that starts its import."""
     try:
         reader = ExportReader(file)
@@ -232,7 +246,7 @@ def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
     )
 
 
-def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.ManageResponse:
+def _send_rows(operation: _Operation, reader: ExportReader, show: _ShowProgress) -> rpc.ManageResponse:
     """Send the rows that the leader has not stored yet, in bounded requests. Return the last response."""
     request = operation.request
     part_bytes = 0
@@ -245,8 +259,10 @@ def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.
             continue  # an interrupted command has sent this row
         part_bytes += len(key) + len(value)
         # If this row does not fit, send the rows before it, and start the next part with this one.
-        if part.rows and (len(part.rows) == ROWS_MAX or part_bytes > _REQUEST_BYTES):
-            part = rpc.ManageRequest(offset=operation.send(part).rows_stored)
+        is_part_full = len(part.rows) == ROWS_MAX or part_bytes > _PART_BYTES_MAX
+        if part.rows and is_part_full:
+            response = operation.send(part)
+            part = rpc.ManageRequest(offset=response.rows_stored)
             part_bytes = len(key) + len(value)
             show("importing", number, request.row_count)
         part.rows.add(group=group, key=key, value=value)
@@ -260,8 +276,7 @@ def rename(context: Context) -> None:
     """Run ``machine rename OLD NEW``."""
     context.require(len(context.arguments) == 2, "machine rename needs the OLD and the NEW name")
     old, new = context.arguments
-    is_json(context)  # rejects an unsupported format before the work begins
-    context.settings()  # may ask for a password, which must precede the bar
+    _check_format_and_settings(context)
     request = rpc.ManageRequest(
         kind=rpc.ManageRequest.RENAME, machine=new, source=old, replace=context.flag("replace")
     )
@@ -271,8 +286,9 @@ def rename(context: Context) -> None:
     )
     with _progress_bar() as show, _operation(context, request, show, advice) as operation:
         response = operation.wait(until_done=True)
-    _report(
-        context, {"machine": new, "former_name": old}, f"Renamed {old} to {new}", *_class_note(new, response),
+    _print_result(
+        context, {"machine": new, "former_name": old}, f"Renamed {old} to {new}",
+        *_missing_class_note(new, response),
         f"Clients and subscribers must use the new name. Permissions on machine/{old}/ were not changed: "
         f"grant them on machine/{new}/.",
     )  # fmt: skip
@@ -282,8 +298,7 @@ def delete(context: Context) -> None:
     """Run ``machine delete NAME``."""
     context.require(len(context.arguments) == 1, "machine delete needs NAME")
     name = context.arguments[0]
-    is_json(context)  # rejects an unsupported format before the work begins
-    context.settings()  # may ask for a password, which must precede the bar
+    _check_format_and_settings(context)
     if not context.flag("yes"):
         _confirm(name)
     request = rpc.ManageRequest(kind=rpc.ManageRequest.DELETE, machine=name)
@@ -301,7 +316,7 @@ def delete(context: Context) -> None:
             "again with its initial values. To remove it for good, restart those members without its "
             "--machine flag, and delete it again."
         )
-    _report(context, {"machine": name, "members_with_class": members}, *lines)
+    _print_result(context, {"machine": name, "members_with_class": members}, *lines)
 
 
 def _confirm(name: str) -> None:

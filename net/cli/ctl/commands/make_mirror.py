@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import trio
@@ -21,7 +22,7 @@ from ..settings import Settings
 
 __all__ = ["make_mirror"]
 
-PAGE: Final = 1000
+PAGE_KEYS: Final = 1000
 REPORT_SECONDS: Final = 30.0  # Fixed: only decides what is logged.
 #: Writes wait indefinitely for an unavailable destination.
 FOREVER: Final = 10 * 365 * 86400.0
@@ -57,7 +58,7 @@ class _Mirror:
     def _destination_key(self, key: bytes) -> bytes:
         return key.replace(self._prefix, self._destination_prefix, 1)
 
-    def _range(self) -> tuple[bytes, bytes]:
+    def _source_range(self) -> tuple[bytes, bytes]:
         return (self._prefix, prefix_end(self._prefix)) if self._prefix else (b"\0", b"\0")
 
     async def copy_all(self) -> int:
@@ -67,9 +68,9 @@ class _Mirror:
             self._source, "/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"foo"), rpc.RangeResponse
         )
         revision = response.header.revision
-        key, end = self._range()
+        key, end = self._source_range()
         while True:
-            request = rpc.RangeRequest(key=key, range_end=end, limit=PAGE, revision=revision)
+            request = rpc.RangeRequest(key=key, range_end=end, limit=PAGE_KEYS, revision=revision)
             page = await unary_call(self._source, "/etcdserverpb.KV/Range", request, rpc.RangeResponse)
             for kv in page.kvs:
                 put = rpc.PutRequest(key=self._destination_key(kv.key), value=kv.value)
@@ -77,14 +78,14 @@ class _Mirror:
                 self.copied += 1
             if not page.more:
                 return revision
-            key = page.kvs[-1].key + b"\0"
+            key = page.kvs[-1].key + b"\0"  # the smallest key after this page
 
     async def follow(self, revision: int) -> None:
         """Copy every change after ``revision``, one transaction for each revision.
 
         A revision with more than ``--max-txn-ops`` changes is split into several transactions.
         """
-        key, end = self._range()
+        key, end = self._source_range()
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision + 1)
         watch = RawWatch(self._source, create)
         while True:
@@ -93,21 +94,26 @@ class _Mirror:
                 raise Failure(ERROR, COMPACTED)
             if response.canceled:
                 raise Failure(ERROR, response.cancel_reason or "watch is canceled by the server")
-            operations: list[rpc.RequestOp] = []
-            last_revision = 0
-            for event in response.events:
-                if operations and event.kv.mod_revision > last_revision:
-                    await self._commit(operations)
-                    operations = []
-                last_revision = event.kv.mod_revision
-                operations.append(self._operation(event))
-                if len(operations) == self._operations_max:
-                    await self._commit(operations)
-                    operations = []
-            if operations:
-                await self._commit(operations)
+            await self._copy_events(response.events)
 
-    def _operation(self, event: kv_pb2.Event) -> rpc.RequestOp:
+    async def _copy_events(self, events: Iterable[kv_pb2.Event]) -> None:
+        """Commit the events in transactions that end with each revision, or at ``--max-txn-ops``."""
+        operations: list[rpc.RequestOp] = []
+        last_revision = 0
+        for event in events:
+            starts_new_revision = event.kv.mod_revision > last_revision
+            if operations and starts_new_revision:
+                await self._commit(operations)
+                operations = []
+            last_revision = event.kv.mod_revision
+            operations.append(self._mirrored_operation(event))
+            if len(operations) == self._operations_max:
+                await self._commit(operations)
+                operations = []
+        if operations:
+            await self._commit(operations)
+
+    def _mirrored_operation(self, event: kv_pb2.Event) -> rpc.RequestOp:
         key = self._destination_key(event.kv.key)
         self.copied += 1
         if event.type == kv_pb2.Event.DELETE:

@@ -45,24 +45,24 @@ async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls
 
     With ``--dry-run``, stop before the last step. Expected errors become a ``Failure`` with the next step.
     """
-    host = world()
+    real_world = world()
     try:
         for config in configs:
-            _check_paths(host, config)
+            _check_paths(real_world, config)
         with ExitStack() as resources:
-            survey = await open_survivors(host, configs, resources)
+            survey = await open_survivors(real_world, configs, resources)
             newest = survey.newest
             if not newest.members:
                 raise RecoveryRejected("the data lists no members; start the member with --force-new-cluster")
             if not context.flag("skip-peer-check"):
-                await survey.ask_peers(host, Dialer(host, tls), configs[0].request_timeout)
+                await survey.ask_peers(real_world, Dialer(real_world, tls), configs[0].request_timeout)
             _write_lines(survey.table())
             survey.check()
             _write_lines(survey.consequences())
             if context.flag("dry-run"):
                 write("This was a dry run. Repeat it without --dry-run to remove the other members.\n")
                 return
-            await survey.recover(host)
+            await survey.recover(real_world)
     except DirectoryLocked as error:
         raise Failure(ERROR, f"{error}: stop the member first") from None
     except (OSError, StorageFailed) as error:
@@ -76,17 +76,17 @@ async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls
     )
 
 
-def _check_paths(host: World, config: MemberConfig) -> None:
+def _check_paths(real_world: World, config: MemberConfig) -> None:
     """Reject a mistyped path or a missing ``--wal-dir``.
 
     The survey would skip such a directory, and recover another one although its data may be older.
     """
     data_dir = config.data_dir
     if_lost = "pass only the directories of other members, or restore a snapshot if none has data"
-    if not host.disk.exists(data_dir):
+    if not real_world.disk.exists(data_dir):
         raise RecoveryRejected(f"{data_dir} does not exist. Correct the path. If the data is lost, {if_lost}")
-    has_backend = host.disk.exists(os.path.join(data_dir, "member", "backend"))
-    if has_backend and not has_log(host, config.wal_directory):
+    has_backend = real_world.disk.exists(os.path.join(data_dir, "member", "backend"))
+    if has_backend and not has_log(real_world, config.wal_directory):
         raise RecoveryRejected(
             f"there is no WAL in {config.wal_directory}: specify its directory with --wal-dir, for one data "
             f"directory at a time. If the WAL is lost, {if_lost}"

@@ -27,16 +27,9 @@ PROGRESS_SECONDS: Final = 2.0  # Fixed: only decides what is logged.
 
 def revert(context: Context) -> None:
     """``revert``. SIGINT ends the process immediately, which is as safe as any other interruption."""
-    context.require(len(context.arguments) == 1, 'revert needs one prefix; "" selects all keys')
-    for name in ("to-revision", "keep-changes-after"):
-        number = context.number(name)
-        context.require(
-            name not in context.given or number >= 1, f"--{name} must be at least 1, got {number}"
-        )
-    path = context.text("from-snapshot")
+    _check_usage(context)
+    snapshot_path = context.text("from-snapshot")
     revision = context.number("to-revision")
-    context.require(bool(path) or "from-snapshot" not in context.given, "--from-snapshot needs a file name")
-    context.require(bool(path or revision), "revert needs --to-revision or --from-snapshot")
     settings = context.settings()
     if context.printer.format != "simple":
         raise Failure(BAD_FEATURE, "revert supports only --write-out=simple")
@@ -44,10 +37,14 @@ def revert(context: Context) -> None:
     terminal = _Terminal(is_confirmed=context.flag("yes"))
     try:
         with closing(Plan()) as plan:
-            if path:
-                revision = _load_file(plan, path, prefix, revision, terminal)
+            if snapshot_path:
+                revision = _load_file(plan, snapshot_path, prefix, revision, terminal)
             options = Options(
-                prefix, revision, path, context.number("keep-changes-after"), settings.send_limit
+                prefix,
+                revision,
+                snapshot=snapshot_path,
+                baseline=context.number("keep-changes-after"),
+                send_limit=settings.send_limit,
             )
             context.run(_revert, settings, plan, options, terminal)
     except sqlite3.Error as error:
@@ -58,7 +55,21 @@ def revert(context: Context) -> None:
         ) from None
 
 
+def _check_usage(context: Context) -> None:
+    """Raise ``Failure`` unless the command line has one prefix, valid revisions, and a target."""
+    context.require(len(context.arguments) == 1, 'revert needs one prefix; "" selects all keys')
+    for name in ("to-revision", "keep-changes-after"):
+        if name in context.given:
+            number = context.number(name)
+            context.require(number >= 1, f"--{name} must be at least 1, got {number}")
+    if "from-snapshot" in context.given:
+        context.require(bool(context.text("from-snapshot")), "--from-snapshot needs a file name")
+    else:
+        context.require("to-revision" in context.given, "revert needs --to-revision or --from-snapshot")
+
+
 def _load_file(plan: Plan, path: str, prefix: bytes, revision: int, terminal: _Terminal) -> int:
+    """Load the target from a file, and return its revision. ``revision`` 0 selects the latest one."""
     from ..backend_export import as_snapshot  # lazy: these import the server's state machine
     from ..files import opened
     from ..revert.snapshot import load_snapshot
@@ -78,14 +89,14 @@ class _Terminal:
 
     def __init__(self, *, is_confirmed: bool) -> None:
         self._is_confirmed = is_confirmed
-        self._progress_at = time.monotonic() + PROGRESS_SECONDS
+        self._next_progress_at = time.monotonic() + PROGRESS_SECONDS
 
     def show(self, line: str) -> None:
         write(f"{line}\n")
 
     def progress(self, line: str) -> None:
-        if time.monotonic() >= self._progress_at:
-            self._progress_at = time.monotonic() + PROGRESS_SECONDS
+        if time.monotonic() >= self._next_progress_at:
+            self._next_progress_at = time.monotonic() + PROGRESS_SECONDS
             write_error(f"{line}\n")
 
     async def confirm(self) -> None:

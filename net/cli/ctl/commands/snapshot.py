@@ -46,12 +46,13 @@ def save(context: Context) -> None:
         raise Failure(
             INTERRUPTED, f"snapshot must be requested to one selected node, not multiple [{several}]"
         )
-    limit = max(settings.command_timeout, 0.0) if "command-timeout" in context.chosen else math.inf
+    timeout_seconds = max(settings.command_timeout, 0.0) if "command-timeout" in context.chosen else math.inf
     allow_stale = context.flag("allow-stale")
     try:
-        download = context.run(_save, settings, path, limit, allow_stale)
+        download = context.run(_save, settings, path, timeout_seconds, allow_stale)
     except Failure as failure:
-        if failure.status == BAD_CONNECTION and allow_stale and settings.login is not None:
+        has_login_failed = failure.status == BAD_CONNECTION and settings.login is not None
+        if has_login_failed and allow_stale:
             log("warn", _LOGIN_ADVICE)
         # etcdctl exits with the status INTERRUPTED for any error of the download.
         raise Failure(INTERRUPTED if failure.status == ERROR else failure.status, failure.text) from None
@@ -62,11 +63,11 @@ def save(context: Context) -> None:
         write(f"Revision {download.revision}, possibly stale: the cluster may have later writes\n")
 
 
-async def _save(settings: Settings, path: str, limit: float, allow_stale: bool) -> Download:
-    """Save a snapshot to a file within ``limit`` seconds."""
+async def _save(settings: Settings, path: str, timeout_seconds: float, allow_stale: bool) -> Download:
+    """Save a snapshot to a file within ``timeout_seconds``."""
     from ..connect import world
 
-    with world().clock.timeout(limit):
+    with world().clock.timeout(timeout_seconds):
         return await _fetch(settings, path, allow_stale)
     raise Failure(ERROR, DEADLINE)
 
@@ -134,7 +135,7 @@ def _machines(database: Database) -> list[Summary]:
         raise Failure(ERROR, f"the state machines in the snapshot are damaged: {problem}") from None
 
 
-def _members(text: str) -> dict[str, tuple[str, ...]]:
+def _parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
     """Parse ``--initial-cluster`` into peer URLs by member name."""
     members: dict[str, list[str]] = {}
     for part in filter(None, text.split(",")):
@@ -150,23 +151,8 @@ def restore(context: Context) -> None:
         context.flag("mark-compacted") == (context.number("bump-revision") > 0),
         "--mark-compacted required if --revision-bump > 0",
     )
-    from tercet.net.startup.restore import RestoreOptions
-
     path = context.arguments[0]
-    urls = [url.strip() for url in context.text("initial-advertise-peer-urls").split(",")]
-    cluster = _members(context.text("initial-cluster"))
-    check_peer_urls([*urls, *(url for member_urls in cluster.values() for url in member_urls)])
-    options = RestoreOptions(
-        name=context.text("name"),
-        data_dir=context.text("data-dir"),
-        wal_dir=context.text("wal-dir"),
-        initial_cluster=cluster,
-        initial_cluster_token=context.text("initial-cluster-token"),
-        initial_advertise_peer_urls=tuple(sorted(urls)),
-        skip_hash_check=context.flag("skip-hash-check"),
-        bump_revision=context.number("bump-revision"),
-        mark_compacted=context.flag("mark-compacted"),
-    )
+    options = _restore_options(context)
     data_dir = options.data_dir or f"{options.name}.etcd"
     log_fields = {
         "path": path,
@@ -183,15 +169,35 @@ def restore(context: Context) -> None:
         context.run(_restore, source, options, log_fields)
 
 
+def _restore_options(context: Context) -> RestoreOptions:
+    """Return the options that the flags select. Raise ``Failure`` for an invalid peer URL."""
+    from tercet.net.startup.restore import RestoreOptions
+
+    urls = [url.strip() for url in context.text("initial-advertise-peer-urls").split(",")]
+    cluster = _parse_initial_cluster(context.text("initial-cluster"))
+    check_peer_urls([*urls, *(url for member_urls in cluster.values() for url in member_urls)])
+    return RestoreOptions(
+        name=context.text("name"),
+        data_dir=context.text("data-dir"),
+        wal_dir=context.text("wal-dir"),
+        initial_cluster=cluster,
+        initial_cluster_token=context.text("initial-cluster-token"),
+        initial_advertise_peer_urls=tuple(sorted(urls)),
+        skip_hash_check=context.flag("skip-hash-check"),
+        bump_revision=context.number("bump-revision"),
+        mark_compacted=context.flag("mark-compacted"),
+    )
+
+
 @contextmanager
 def _removed_on_failure(data_dir: str, wal_dir: str) -> Iterator[None]:
     """Remove the directories that a failed restore has created, so that the command can be repeated."""
     paths = (wal_dir, os.path.join(data_dir, "member"), data_dir)
-    new = [path for path in paths if not os.path.lexists(path)]
+    new_paths = [path for path in paths if not os.path.lexists(path)]
     try:
         yield
     except (OSError, DamagedDatabase):
-        for path in new:
+        for path in new_paths:
             shutil.rmtree(path, ignore_errors=True)
         raise
 
@@ -213,9 +219,11 @@ async def _restore(path: str, options: RestoreOptions, paths: dict[str, str]) ->
     except DamagedDatabase:
         raise Failure(ERROR, "invalid database") from None
     except OSError as problem:
-        filename = problem.filename
-        operation = f"{'read' if filename == path else 'mkdir'} {filename}: " if filename else ""
-        raise Failure(ERROR, operation + reason(problem)) from None
+        text = reason(problem)
+        if problem.filename:
+            operation = "read" if problem.filename == path else "mkdir"
+            text = f"{operation} {problem.filename}: {text}"
+        raise Failure(ERROR, text) from None
     for member, _, urls in options.config().members():
         log("info", "added member", **{"added-peer-id": f"{member:x}", "added-peer-peer-urls": list(urls)})
     log("info", "restored snapshot", **paths)

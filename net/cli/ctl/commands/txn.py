@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Final, TypeVar
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -36,7 +37,7 @@ _RESULTS: Final = {
     b"<": rpc.Compare.LESS,
 }
 #: Maps each target name to the compared field.
-_TARGETS: Final = {
+_FIELDS_BY_TARGET: Final = {
     "ver": "version", "version": "version", "c": "create_revision", "create": "create_revision",
     "m": "mod_revision", "mod": "mod_revision", "val": "value", "value": "value", "lease": "lease",
 }  # fmt: skip
@@ -56,16 +57,9 @@ def txn(context: Context) -> None:
     interactive = context.flag("interactive")
     request = rpc.TxnRequest()
     request.compare.extend(_read_section("compares:", interactive, read_compare))
-    request.success.extend(
-        _read_section(
-            "success requests (get, put, del):", interactive, lambda line: _operation(context, line)
-        )
-    )
-    request.failure.extend(
-        _read_section(
-            "failure requests (get, put, del):", interactive, lambda line: _operation(context, line)
-        )
-    )
+    read_operation = partial(_read_operation, context)
+    request.success.extend(_read_section("success requests (get, put, del):", interactive, read_operation))
+    request.failure.extend(_read_section("failure requests (get, put, del):", interactive, read_operation))
     response = call_once(settings, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, long_running=True)
     context.show("txn", response)
 
@@ -96,7 +90,7 @@ def read_compare(line: bytes) -> rpc.Compare:
     if match is None:
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown}; got {_parsed_part(name, rest)}")
     key, sign, operand = match.groups()
-    field = _TARGETS.get(name)
+    field = _FIELDS_BY_TARGET.get(name)
     if field is None:
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown} (unknown target {name})")
     result = _RESULTS.get(sign)
@@ -107,8 +101,9 @@ def read_compare(line: bytes) -> rpc.Compare:
     if field == "value":
         compare.value = operand_bytes
         return compare
+    base = 16 if field == "lease" else 10
     try:
-        number = parse_int(os.fsdecode(operand_bytes), 16 if field == "lease" else 10)
+        number = parse_int(os.fsdecode(operand_bytes), base)
     except ValueError:
         raise Failure(INVALID_INPUT, f"invalid txn compare request: {shown}") from None
     setattr(compare, field, number)
@@ -129,7 +124,7 @@ def _unquote(text: bytes) -> bytes:
     return text[1:-1] if text[:1] == b"`" else unquoted(text)
 
 
-def _operation(context: Context, line: bytes) -> rpc.RequestOp:
+def _read_operation(context: Context, line: bytes) -> rpc.RequestOp:
     """Parse a ``get``, ``put`` or ``del`` line into a request."""
     shown = os.fsdecode(line)
     argv = [os.fsdecode(word) for word in split_line(line)]
@@ -143,9 +138,12 @@ def _operation(context: Context, line: bytes) -> rpc.RequestOp:
     try:
         parsed = parse_flags(by_name(command.flags), argv[1:])
     except FlagError:
-        write_error(usage_text(context.program, (Command("", ""), command)) + "\n")
+        unnamed_root = Command("", "")  # so that the usage line does not start with the program's name
+        write_error(usage_text(context.program, (unnamed_root, command)) + "\n")
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}") from None
-    line_context = Context(context.program, (context.program.root, command), parsed, {}, argv)
+    line_context = Context(
+        context.program, (context.program.root, command), parsed, environment={}, argv=argv
+    )
     if command.name == "get":
         return rpc.RequestOp(request_range=get_request(line_context))
     if command.name == "put":

@@ -35,7 +35,7 @@ BY_SERVER = "watch is canceled by the server"
 def watch(context: Context) -> None:
     """``watch``; runs until it is interrupted or the server ends the watch."""
     try:
-        keys_of_environment(context.environment)
+        keys_of_environment(context.environment)  # rejects inconsistent variables, also in interactive mode
         if context.flag("interactive"):
             context.run(_interactive, context, context.settings())
             return
@@ -63,27 +63,27 @@ async def _single(
     raise Failure(INTERRUPTED, BY_SERVER)
 
 
-async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ...]) -> None:
+async def _print_all(context: Context, raw_watch: RawWatch, command: tuple[str, ...]) -> None:
     """Print responses, and run ``command`` for each event, until the watch is canceled or fails."""
     while True:
         try:
-            response = await watched.receive()
+            response = await raw_watch.receive()
         except TercetError as error:
             write_error(f"watch was canceled ({report_error(error)})\n")
             return
         if response.canceled:
-            write_error(f"watch was canceled ({_reason(response)})\n")
+            write_error(f"watch was canceled ({_cancel_reason(response)})\n")
         elif not response.events:
             write(f"progress notify: {response.header.revision}\n")
         context.show("watch", response)
         if command:
             for event in response.events:
-                await _execute(command, event, response.header.revision, context)
+                await _run_for_event(command, event, response.header.revision, context)
         if response.canceled:
             return
 
 
-def _reason(response: rpc.WatchResponse) -> str:
+def _cancel_reason(response: rpc.WatchResponse) -> str:
     """Return etcdctl's text for why the server has canceled a watch."""
     if response.compact_revision:
         return COMPACTED
@@ -95,7 +95,7 @@ def _reason(response: rpc.WatchResponse) -> str:
     return f"rpc error: code = FailedPrecondition desc = {reason}"
 
 
-async def _execute(command: tuple[str, ...], event: Any, revision: int, context: Context) -> None:
+async def _run_for_event(command: tuple[str, ...], event: Any, revision: int, context: Context) -> None:
     """Run ``command`` with the event in its environment. Raise ``Failure`` if it does not succeed."""
     environment = dict(context.environment) | {
         "ETCD_WATCH_REVISION": str(revision),
@@ -118,22 +118,29 @@ async def _interactive(context: Context, settings: Settings) -> None:
             line = await trio.to_thread.run_sync(sys.stdin.buffer.readline, abandon_on_cancel=True)
             if not line.endswith(b"\n"):
                 raise Failure(INVALID_INPUT, "error reading watch request line: EOF")
-            args = [os.fsdecode(word) for word in split_line(line)]
-            shown = os.fsdecode(line[:-1])
-            if not args:
-                write_error(f"Invalid command: {shown} (watch and progress supported)\n")
-            elif args[0] == "progress":
-                for watched in watches:
-                    watched.request_progress()
-            elif args[0] != "watch":
-                write_error(f"Invalid command {shown} (only support watch)\n")
-            elif len(args) < 2 and not context.environment.get("ETCDCTL_WATCH_KEY"):
-                write_error(f"Invalid command {shown} (command type or key is not provided)\n")
-            else:
-                try:
-                    _start_watch(context, client, args, watches, nursery)
-                except BadWatch as error:
-                    write_error(f"Invalid command {shown} ({error})\n")
+            _execute_line(context, client, line, watches, nursery)
+
+
+def _execute_line(
+    context: Context, client: RpcClient, line: bytes, watches: list[RawWatch], nursery: trio.Nursery
+) -> None:
+    """Request the progress of all ``watches``, add one to them, or print why the line is invalid."""
+    args = [os.fsdecode(word) for word in split_line(line)]
+    shown = os.fsdecode(line[:-1])
+    if not args:
+        write_error(f"Invalid command: {shown} (watch and progress supported)\n")
+    elif args[0] == "progress":
+        for raw_watch in watches:
+            raw_watch.request_progress()
+    elif args[0] != "watch":
+        write_error(f"Invalid command {shown} (only support watch)\n")
+    elif len(args) < 2 and not context.environment.get("ETCDCTL_WATCH_KEY"):
+        write_error(f"Invalid command {shown} (command type or key is not provided)\n")
+    else:
+        try:
+            _start_watch(context, client, args, watches, nursery)
+        except BadWatch as error:
+            write_error(f"Invalid command {shown} ({error})\n")
 
 
 def _start_watch(
@@ -146,8 +153,10 @@ def _start_watch(
         watch_args = parse_watch_args(parsed.arguments, parsed.dash, context.environment)
     except (FlagError, BadWatch) as error:
         raise Failure(BAD_ARGS, str(error)) from None
-    line_context = Context(context.program, context.path, Parsed(parsed.given, parsed.arguments), {}, args)
+    line_context = Context(
+        context.program, context.path, Parsed(parsed.given, parsed.arguments), environment={}, argv=args
+    )
     request = _request(watch_args, line_context)
-    watched = RawWatch(client, request)
-    watches.append(watched)
-    nursery.start_soon(_print_all, context, watched, watch_args.command)
+    raw_watch = RawWatch(client, request)
+    watches.append(raw_watch)
+    nursery.start_soon(_print_all, context, raw_watch, watch_args.command)

@@ -36,7 +36,8 @@ class WatchArgs:
         has_end = len(self.keys) == KEY_AND_END
         if has_end and prefix:
             raise BadWatch("`range_end` and `--prefix` are mutually exclusive")
-        key, end = key_range(self.keys[0], self.keys[1] if has_end else b"", prefix, from_key=False)
+        given_end = self.keys[1] if has_end else b""
+        key, end = key_range(self.keys[0], given_end, prefix=prefix, from_key=False)
         return rpc.WatchCreateRequest(
             key=key, range_end=end, start_revision=revision, prev_kv=prev_kv, progress_notify=notify
         )

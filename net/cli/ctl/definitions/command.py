@@ -65,6 +65,11 @@ class Program(NamedTuple):
     groups: tuple[tuple[str, str], ...] = ()
 
     @property
+    def has_etcdctl_layout(self) -> bool:
+        """Whether help and usage errors look like etcdctl's. Otherwise they look like etcdutl's."""
+        return bool(self.groups)
+
+    @property
     def etcd_name(self) -> str:
         """The name of etcd's tool, such as "etcdctl", also in a result of ``called_as``."""
         return self.root.name.replace("tercet", "etcd")

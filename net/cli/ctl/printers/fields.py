@@ -12,10 +12,10 @@ from .printer import unsupported
 
 __all__ = ["FieldsPrinter"]
 
-#: The names and values of a response. ``_BREAK`` is an empty line.
+#: The names and values of a response.
 Fields: TypeAlias = Iterator[tuple[str, object]]
 
-_BREAK: Final = ("", "")
+_EMPTY_LINE: Final = ("", "")
 _PERMISSIONS: Final = ("READ", "WRITE", "READWRITE")
 _ALARMS: Final = ("NONE", "NOSPACE", "CORRUPT")
 
@@ -115,7 +115,7 @@ def _member_list(response: Any) -> Fields:
         yield from (("PeerURL", quoted(url)) for url in member.peerURLs)
         yield from (("ClientURL", quoted(url)) for url in member.clientURLs)
         yield "IsLearner", member.isLearner
-        yield _BREAK
+        yield _EMPTY_LINE
 
 
 def _health(responses: Any) -> Fields:
@@ -124,7 +124,7 @@ def _health(responses: Any) -> Fields:
         yield "Health", health.healthy
         yield "Took", health.took
         yield "Error", health.error
-        yield _BREAK
+        yield _EMPTY_LINE
 
 
 def _status(responses: Any) -> Fields:
@@ -144,7 +144,7 @@ def _status(responses: Any) -> Fields:
         yield "Endpoint", quoted(endpoint)
         yield "DowngradeTargetVersion", quoted(status.downgradeInfo.targetVersion)
         yield "DowngradeEnabled", status.downgradeInfo.enabled
-        yield _BREAK
+        yield _EMPTY_LINE
 
 
 def _hashkv(responses: Any) -> Fields:
@@ -153,7 +153,7 @@ def _hashkv(responses: Any) -> Fields:
         yield "Endpoint", quoted(endpoint)
         yield "Hash", response.hash
         yield "HashRevision", response.hash_revision
-        yield _BREAK
+        yield _EMPTY_LINE
 
 
 def _alarm(response: Any) -> Fields:
@@ -161,7 +161,7 @@ def _alarm(response: Any) -> Fields:
     for alarm in response.alarms:
         yield "MemberID", _Id(alarm.memberID)
         yield "AlarmType", _ALARMS[alarm.alarm]
-        yield _BREAK
+        yield _EMPTY_LINE
 
 
 def _role_get(response: Any) -> Fields:
@@ -212,7 +212,9 @@ class FieldsPrinter:
         formatter = _FORMATTERS.get(kind)
         if formatter is None:
             raise unsupported("fields")
-        lines = (f'"{name}" :{self._text(value)}\n' if name else "\n" for name, value in formatter(response))
+        lines = []
+        for name, value in formatter(response):
+            lines.append(f'"{name}" :{self._text(value)}\n' if name else "\n")
         write("".join(lines))
 
     def _text(self, value: object) -> str:
@@ -220,5 +222,8 @@ class FieldsPrinter:
         if isinstance(value, list):
             return "".join(map(self._text, value))
         if isinstance(value, _Id):
-            return f" {value.number:{value.hex_format if self._hex else 'd'}}"
-        return f" {str(value).lower() if isinstance(value, bool) else value}"
+            number_format = value.hex_format if self._hex else "d"
+            return f" {value.number:{number_format}}"
+        if isinstance(value, bool):
+            return " true" if value else " false"
+        return f" {value}"

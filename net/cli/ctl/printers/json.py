@@ -24,7 +24,7 @@ _ESCAPED: Final = re.compile("[<>&\u2028\u2029]")
 _MEMBER_IDS: Final = re.compile(r'([{,]"(?:cluster_id|member_id|ID)":)(\d+)')
 
 
-def _text(value: str) -> str:
+def _json_string(value: str) -> str:
     """Return a JSON string that also escapes the characters that Go escapes for HTML."""
     plain = value.encode("utf-8", "replace").decode()
     return _ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(plain, ensure_ascii=False))
@@ -40,33 +40,37 @@ def _value(field: Any, value: Any) -> str:
     if field.type == _TYPE_BYTES:
         return _bytes(value)
     if field.cpp_type == _CPP_STRING:
-        return _text(value)
+        return _json_string(value)
     if isinstance(value, bool):
-        return "true" if value else "false"
+        return _bool_text(value)
     return str(value)
+
+
+def _is_set(message: Any, field: Any) -> bool:
+    """Return whether Go's encoder writes a field. It omits empty lists, absent messages and zero values."""
+    if field.containing_oneof is not None:
+        return bool(message.WhichOneof(field.containing_oneof.name) == field.name)
+    if field.cpp_type == _CPP_MESSAGE and not field.is_repeated:
+        return bool(message.HasField(field.name))
+    return bool(getattr(message, field.name))
+
+
+def _json_field(field: Any, value: Any) -> str:
+    """Return one field as ``"name":value``."""
+    if field.is_repeated:
+        items = ",".join(_value(field, item) for item in value)
+        return f'"{field.name}":[{items}]'
+    text = f'"{field.name}":{_value(field, value)}'
+    if field.containing_oneof is None:
+        return text
+    # In Go's structs, a oneof is an object of its own, named after the oneof, with the field that is set.
+    return f'"{field.containing_oneof.name.capitalize()}":{{{text}}}'
 
 
 def _json_fields(message: Any) -> list[str]:
     """Return the fields that are set, as ``"name":value``."""
-    parts = []
-    for field in message.DESCRIPTOR.fields:
-        oneof = field.containing_oneof
-        # In Go's structs, a oneof is an object of its own, named after the oneof, with the field that is set.
-        if oneof is not None:
-            if message.WhichOneof(oneof.name) == field.name:
-                shown = _value(field, getattr(message, field.name))
-                parts.append(f'"{oneof.name.capitalize()}":{{"{field.name}":{shown}}}')
-            continue
-        if field.is_repeated:
-            values = getattr(message, field.name)
-            if values:
-                parts.append(f'"{field.name}":[{",".join(_value(field, item) for item in values)}]')
-        elif field.cpp_type == _CPP_MESSAGE:
-            if message.HasField(field.name):
-                parts.append(f'"{field.name}":{message_json(getattr(message, field.name))}')
-        elif value := getattr(message, field.name):
-            parts.append(f'"{field.name}":{_value(field, value)}')
-    return parts
+    fields = [field for field in message.DESCRIPTOR.fields if _is_set(message, field)]
+    return [_json_field(field, getattr(message, field.name)) for field in fields]
 
 
 def message_json(message: Any) -> str:
@@ -84,7 +88,7 @@ def _watch(response: Any, *_: Any) -> str:
     return (
         f'{{"Header":{message_json(response.header)},"Events":{events},'
         f'"CompactRevision":{response.compact_revision},"Canceled":{_bool_text(response.canceled)},'
-        f'"Created":{_bool_text(response.created)},"CancelReason":{_text(response.cancel_reason)}}}'
+        f'"Created":{_bool_text(response.created)},"CancelReason":{_json_string(response.cancel_reason)}}}'
     )
 
 
@@ -94,7 +98,7 @@ def _bool_text(value: bool) -> str:
 
 def _grant(response: Any, *_: Any) -> str:
     return _with_header(
-        response, f'"ID":{response.ID}', f'"TTL":{response.TTL}', f'"Error":{_text(response.error)}'
+        response, f'"ID":{response.ID}', f'"TTL":{response.TTL}', f'"Error":{_json_string(response.error)}'
     )
 
 
@@ -123,7 +127,7 @@ def _per_endpoint(name: str) -> Callable[..., str]:
 
     def format_responses(responses: Any, *_: Any) -> str:
         parts = (
-            f'{{"Endpoint":{_text(endpoint)},"{name}":{message_json(response)}}}'
+            f'{{"Endpoint":{_json_string(endpoint)},"{name}":{message_json(response)}}}'
             for endpoint, response in responses
         )
         return f"[{','.join(parts)}]" if responses else "null"
@@ -134,10 +138,10 @@ def _per_endpoint(name: str) -> Callable[..., str]:
 def _health(responses: Any, *_: Any) -> str:
     parts = []
     for health in responses:
-        fields = [f'"endpoint":{_text(health.endpoint)}', f'"health":{_bool_text(health.healthy)}']
+        fields = [f'"endpoint":{_json_string(health.endpoint)}', f'"health":{_bool_text(health.healthy)}']
         fields.append(f'"took":"{health.took}"')
         if health.error:
-            fields.append(f'"error":{_text(health.error)}')
+            fields.append(f'"error":{_json_string(health.error)}')
         parts.append("{" + ",".join(fields) + "}")
     return f"[{','.join(parts)}]" if responses else "null"
 
@@ -145,14 +149,14 @@ def _health(responses: Any, *_: Any) -> str:
 def _db_status(response: Any, *machines: Any) -> str:
     """Format ``snapshot status``. The field ``machines`` appears only if there are any."""
     listed = ",".join(
-        f'{{"name":{_text(machine.name)},"version":{machine.version},'
+        f'{{"name":{_json_string(machine.name)},"version":{machine.version},'
         f'"rows":{machine.rows},"size":{machine.size}}}'
         for machine in machines
     )
     more = f',"machines":[{listed}]' if listed else ""
     return (
         f'{{"hash":{response.hash},"revision":{response.revision},"totalKey":{response.total_key},'
-        f'"totalSize":{response.total_size},"version":{_text(response.version)}{more}}}'
+        f'"totalSize":{response.total_size},"version":{_json_string(response.version)}{more}}}'
     )
 
 

@@ -25,14 +25,14 @@ def _permissions(response: Any, role: str) -> str:
     for title, kind in (("Read", _READ), ("Write", _WRITE)):
         lines.append(f"KV {title}:\n")
         if role == "root" and not response.perm:
-            lines.append(_range(b"", _OPEN_END))
+            lines.append(_range_line(b"", _OPEN_END))
         for permission in response.perm:
             if permission.permType in (kind, _READWRITE):
-                lines.append(_range(permission.key, permission.range_end))
+                lines.append(_range_line(permission.key, permission.range_end))
     return "".join(lines)
 
 
-def _range(key: bytes, end: bytes) -> str:
+def _range_line(key: bytes, end: bytes) -> str:
     start = key.decode("utf-8", "surrogateescape")
     if not end:
         return f"\t{start}\n"
@@ -55,20 +55,22 @@ def _revoked(response: Any, role: str, key: bytes, end: bytes) -> str:
 
 def _time_to_live(response: Any, keys: bool) -> str:
     if response.TTL == -1 and response.grantedTTL == 0:
-        return f"lease {_lease(response.ID)} already expired\n"
-    text = f"lease {_lease(response.ID)} granted with TTL({response.grantedTTL}s), remaining({response.TTL}s)"
+        return f"lease {_lease_id(response.ID)} already expired\n"
+    text = (
+        f"lease {_lease_id(response.ID)} granted with TTL({response.grantedTTL}s), remaining({response.TTL}s)"
+    )
     if keys:
         text += f", attached keys([{' '.join(_decode(key) for key in response.keys)}])"
     return text + "\n"
 
 
-def _lease(number: int) -> str:
+def _lease_id(number: int) -> str:
     return f"{number:016x}"
 
 
 def _leases(response: Any) -> str:
     lines = [f"found {len(response.leases)} leases\n"]
-    return "".join([*lines, *(f"{_lease(lease.ID)}\n" for lease in response.leases)])
+    return "".join([*lines, *(f"{_lease_id(lease.ID)}\n" for lease in response.leases)])
 
 
 def _alarm(response: Any) -> str:
@@ -123,9 +125,9 @@ def _auth_status(response: Any) -> str:
 
 
 _FORMATTERS: Final[dict[str, Callable[..., str]]] = {
-    "grant": lambda response: f"lease {_lease(response.ID)} granted with TTL({response.TTL}s)\n",
-    "revoke": lambda response, lease: f"lease {_lease(lease)} revoked\n",
-    "keep_alive": lambda response: f"lease {_lease(response.ID)} keepalived with TTL({response.TTL})\n",
+    "grant": lambda response: f"lease {_lease_id(response.ID)} granted with TTL({response.TTL}s)\n",
+    "revoke": lambda response, lease: f"lease {_lease_id(lease)} revoked\n",
+    "keep_alive": lambda response: f"lease {_lease_id(response.ID)} keepalived with TTL({response.TTL})\n",
     "time_to_live": _time_to_live,
     "leases": _leases,
     "alarm": _alarm,
@@ -160,7 +162,7 @@ class SimplePrinter:
     def __init__(self, hexadecimal: bool) -> None:
         self._hex = hexadecimal
         self.value_only = False
-        self._bytes_kinds: dict[str, Callable[[Any], bytes]] = {
+        self._raw_formatters: dict[str, Callable[[Any], bytes]] = {
             "get": self._get,
             "put": self._put,
             "delete": self._delete,
@@ -170,8 +172,8 @@ class SimplePrinter:
 
     def show(self, kind: str, response: Any, *more: Any) -> None:
         """See ``Printer``. Keys and values are written as raw bytes, or escaped with ``--hex``."""
-        if kind in self._bytes_kinds:
-            write_bytes(self._bytes_kinds[kind](response))
+        if kind in self._raw_formatters:
+            write_bytes(self._raw_formatters[kind](response))
         elif kind == "health":
             _print_health(response)
         elif kind == "db_machines":
@@ -184,21 +186,21 @@ class SimplePrinter:
         else:
             raise unsupported("simple")
 
-    def _data(self, data: bytes) -> bytes:
+    def _escaped_if_hex(self, data: bytes) -> bytes:
         return "".join(f"\\x{byte:02x}" for byte in data).encode() if self._hex else data
 
-    def _pair(self, kv: Any) -> bytes:
-        value = self._data(kv.value) + b"\n"
-        return value if self.value_only else self._data(kv.key) + b"\n" + value
+    def _key_value_lines(self, kv: Any) -> bytes:
+        value = self._escaped_if_hex(kv.value) + b"\n"
+        return value if self.value_only else self._escaped_if_hex(kv.key) + b"\n" + value
 
     def _get(self, response: Any) -> bytes:
-        return b"".join(self._pair(kv) for kv in response.kvs)
+        return b"".join(self._key_value_lines(kv) for kv in response.kvs)
 
     def _put(self, response: Any) -> bytes:
-        return b"OK\n" + (self._pair(response.prev_kv) if response.HasField("prev_kv") else b"")
+        return b"OK\n" + (self._key_value_lines(response.prev_kv) if response.HasField("prev_kv") else b"")
 
     def _delete(self, response: Any) -> bytes:
-        return b"%d\n" % response.deleted + b"".join(self._pair(kv) for kv in response.prev_kvs)
+        return b"%d\n" % response.deleted + b"".join(self._key_value_lines(kv) for kv in response.prev_kvs)
 
     def _txn(self, response: Any) -> bytes:
         """Return SUCCESS or FAILURE, and then each operation's response after an empty line."""
@@ -219,8 +221,8 @@ class SimplePrinter:
         for event in response.events:
             parts.append(b"DELETE\n" if event.type else b"PUT\n")
             if event.HasField("prev_kv"):
-                parts.append(self._pair(event.prev_kv))
-            parts.append(self._pair(event.kv))
+                parts.append(self._key_value_lines(event.prev_kv))
+            parts.append(self._key_value_lines(event.kv))
         return b"".join(parts)
 
 

@@ -37,7 +37,7 @@ _SCHEMA: Final = """
 """
 _UNCHANGED: Final = "differs AND NOT first_change"
 _PENDING: Final = f"{_UNCHANGED} AND NOT too_large AND lease NOT IN lost_leases"
-_NOT_TARGET: Final = "(value IS NOT :value OR lease != :lease)"
+_DIFFERS_FROM_TARGET: Final = "(value IS NOT :value OR lease != :lease)"
 
 
 class Group(Enum):
@@ -62,6 +62,11 @@ class Change(NamedTuple):
     value: bytes | None
     lease: int
     mod_revision: int
+
+    @property
+    def size(self) -> int:
+        """The bytes of the key and the value."""
+        return len(self.key) + len(self.value or b"")
 
 
 class Plan:
@@ -90,7 +95,7 @@ class Plan:
         statement = f"""
             INSERT INTO keys (key, mod_revision, first_change) VALUES (:key, :revision, :first_change)
             ON CONFLICT (key) DO UPDATE
-            SET differs = {_NOT_TARGET}, mod_revision = :revision, first_change = :first_change
+            SET differs = {_DIFFERS_FROM_TARGET}, mod_revision = :revision, first_change = :first_change
         """
         for entry in entries:
             first_change = entry.mod_revision if entry.mod_revision > baseline else 0
@@ -102,12 +107,14 @@ class Plan:
             columns = _columns(event.kv)
             if event.kind == "delete":
                 columns["value"] = None
-            # The preview already includes the result of an event up to its revision, and of later ones.
-            columns["is_new"] = event.kv.mod_revision > preview_revision
+            # For an event up to the revision of the preview, ``differs`` stays as the preview has set it,
+            # because the preview has seen the same or a later state of the key.
+            columns["is_after_preview"] = event.kv.mod_revision > preview_revision
+            # A key that is in neither the target nor the preview has no row yet.
             self._database.execute("INSERT OR IGNORE INTO keys (key, differs) VALUES (:key, 0)", columns)
             statement = f"""
                 UPDATE keys SET
-                    differs = CASE WHEN :is_new THEN {_NOT_TARGET} ELSE differs END,
+                    differs = CASE WHEN :is_after_preview THEN {_DIFFERS_FROM_TARGET} ELSE differs END,
                     first_change = CASE WHEN first_change THEN first_change ELSE :revision END,
                     last_change = :revision
                 WHERE key = :key
@@ -154,7 +161,7 @@ class Plan:
         changes: list[Change] = []
         size = 0
         for change in map(Change._make, self._database.execute(f"{query} LIMIT ?", (start, keys_max))):
-            size += len(change.key) + len(change.value or b"")
+            size += change.size
             if changes and size > bytes_max:
                 break
             changes.append(change)

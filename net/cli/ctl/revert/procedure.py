@@ -82,12 +82,14 @@ class _Procedure:
         self._operator = operator
         self._reader = Reader(client, options.prefix)
         self._baseline = options.baseline
-        self._planned = 0  # the number of keys to write, as of the preview
+        self._planned_key_count = 0  # the keys to write, as of the preview
         self._writer: Writer | None = None
-        self._subject = f"the prefix {quoted(options.prefix)}" if options.prefix else "the whole key space"
-        self._target = f"revision {options.revision}"
+        self._prefix_text = (
+            f"the prefix {quoted(options.prefix)}" if options.prefix else "the whole key space"
+        )
+        self._target_text = f"revision {options.revision}"
         if options.snapshot:
-            self._target += f" of {options.snapshot}"
+            self._target_text += f" of {options.snapshot}"
 
     async def run(self) -> None:
         try:
@@ -97,12 +99,8 @@ class _Procedure:
 
     async def _run(self) -> None:
         """Read the target and the current keys. If they differ, show the preview, confirm and write."""
-        # Without retries, so that a wrong endpoint fails as quickly as in other commands.
-        first_read = await self._client.get(self._reader.start, count_only=True)
-        if self._baseline:
-            await self._check_revision(self._baseline, first_read.header.revision, "--keep-changes-after")
+        await self._check_revisions()
         if not self._options.snapshot:
-            await self._check_revision(self._options.revision, first_read.header.revision, "--to-revision")
             await self._load_target()
         preview_revision = await self._reader.revision()
         self._baseline = self._baseline or preview_revision
@@ -114,14 +112,23 @@ class _Procedure:
             await self._check_leases()
             if self._baseline < preview_revision:
                 await tracker.catch_up()  # only the watch knows the keys that were deleted in between
-            self._planned = self._plan.count(*_ACTIONS)
-            if self._planned:
+            self._planned_key_count = self._plan.count(*_ACTIONS)
+            if self._planned_key_count:
                 self._show_preview()
                 await self._operator.confirm()
                 await self._write(tracker)
         self._show_result(tracker.revision)
 
     # Reading.
+
+    async def _check_revisions(self) -> None:
+        """Raise ``Failure`` if the cluster cannot serve one of the revisions that the flags name."""
+        # This read has no retries, so that a wrong endpoint fails as quickly as in other commands.
+        first_read = await self._client.get(self._reader.start, count_only=True)
+        if self._baseline:
+            await self._check_revision(self._baseline, first_read.header.revision, "--keep-changes-after")
+        if not self._options.snapshot:
+            await self._check_revision(self._options.revision, first_read.header.revision, "--to-revision")
 
     async def _check_revision(self, revision: int, current: int, flag: str) -> None:
         """Raise ``Failure`` if the ``revision`` of ``flag`` is in the future or has been compacted."""
@@ -141,7 +148,7 @@ class _Procedure:
 
     async def _load_target(self) -> None:
         def on_page(page: GetResult) -> None:
-            self._operator.progress(f"Reading {self._target}: {_keys(page.count)} to go")
+            self._operator.progress(f"Reading {self._target_text}: {_keys_text(page.count)} to go")
             for entry in page.kvs:
                 self._plan.set_target(entry.key, entry.value, entry.lease)
 
@@ -149,7 +156,7 @@ class _Procedure:
 
     async def _load_preview(self, revision: int) -> None:
         def on_page(page: GetResult) -> None:
-            self._operator.progress(f"Comparing with revision {revision}: {_keys(page.count)} to go")
+            self._operator.progress(f"Comparing with revision {revision}: {_keys_text(page.count)} to go")
             self._plan.add_preview(page.kvs, self._baseline)
 
         await self._reader.scan(revision, on_page)
@@ -166,7 +173,7 @@ class _Procedure:
     async def _write(self, tracker: Tracker) -> None:
         writer = Writer(self._client, self._reader, self._plan, tracker, self._options.send_limit)
         self._writer = writer
-        total = _keys(self._planned)
+        total = _keys_text(self._planned_key_count)
         await writer.run(lambda: self._operator.progress(f"Writing: {writer.written} of {total}"))
 
     # Messages.
@@ -178,13 +185,14 @@ class _Procedure:
             for key, _ in self._plan.keys(group):
                 show(f"{action} {quoted(key)}")
         self._list_left_keys()
-        show(f"Reverting {self._subject} to {self._target} ({_keys(self._plan.target_count())}) will:")
+        target_size = _keys_text(self._plan.target_count())
+        show(f"Reverting {self._prefix_text} to {self._target_text} ({target_size}) will:")
         if count := self._plan.count(Group.CREATE):
-            show(f"  create {_keys(count)}")
+            show(f"  create {_keys_text(count)}")
         if count := self._plan.count(Group.UPDATE):
-            show(f"  update {_keys(count)}")
+            show(f"  update {_keys_text(count)}")
         if count := self._plan.count(Group.DELETE):
-            show(f"  DELETE {_keys(count)} that did not exist at {self._target}")
+            show(f"  DELETE {_keys_text(count)} that did not exist at {self._target_text}")
         for summary in self._left_summaries():
             show(f"  leave {summary}")
         show(f"To apply or resume this preview in another run, pass --keep-changes-after {self._baseline}.")
@@ -197,7 +205,7 @@ class _Procedure:
 
     def _left_summaries(self) -> list[str]:
         return [
-            f"{_keys(count)} {reason.format(baseline=self._baseline)}"
+            f"{_keys_text(count)} {reason.format(baseline=self._baseline)}"
             for group, (_, reason) in _REASONS.items()
             if (count := self._plan.count(group))
         ]
@@ -209,17 +217,18 @@ class _Procedure:
         self._list_uncertain_keys()
         problems = self._left_summaries()
         if count := self._plan.count(Group.UNCERTAIN):
-            problems.append(f"{_keys(count)} to check")
+            problems.append(f"{_keys_text(count)} to check")
         if self._writer is None:
             show("There is nothing to write.")
         else:
-            show(f"Wrote {self._written()}.")
+            show(f"Wrote {self._written_text()}.")
         if not problems:
-            show(f"At revision {revision}, {self._subject} equals {self._target}.")
+            show(f"At revision {revision}, {self._prefix_text} equals {self._target_text}.")
             return
         raise Failure(
             INCOMPLETE,
-            f"at revision {revision}, {self._subject} equals {self._target} except for {', '.join(problems)}",
+            f"at revision {revision}, {self._prefix_text} equals {self._target_text} "
+            f"except for {', '.join(problems)}",
         )
 
     def _list_uncertain_keys(self) -> None:
@@ -228,12 +237,14 @@ class _Procedure:
                 f"check {quoted(key)}: may have been restored after another client deleted it"
             )
 
-    def _written(self) -> str:
+    def _written_text(self) -> str:
         """Return the number of written keys as text, which is a range if some outcomes are unknown."""
         assert self._writer is not None
         at_least = self._writer.written
-        at_most = min(at_least + self._writer.in_doubt, self._planned)
-        return _keys(at_least) if at_least == at_most else f"between {at_least} and {_keys(at_most)}"
+        at_most = min(at_least + self._writer.in_doubt, self._planned_key_count)
+        if at_least == at_most:
+            return _keys_text(at_least)
+        return f"between {at_least} and {_keys_text(at_most)}"
 
     def _failure(self, error: TercetError) -> Failure:
         """Return the failure to report: the cause, what was written, and the next step."""
@@ -243,20 +254,20 @@ class _Procedure:
         self._list_uncertain_keys()
         outcome = "Nothing was changed"
         if writer.written or writer.in_doubt:
-            outcome = f"The command has written {self._written()}"
+            outcome = f"The command has written {self._written_text()}"
         next_step = f"run it again with --keep-changes-after {self._baseline}"
-        if isinstance(error, Compacted):  # or restored: the baseline is no longer of use
+        if isinstance(error, Compacted):  # includes ``ClusterRestored``; the baseline is of no use anymore
             next_step = "run it again, and review the new preview"
         return Failure(ERROR, f"{self._cause(error)}. {outcome}; to continue, {next_step}")
 
     def _cause(self, error: TercetError) -> str:
         """Describe an error in terms of this command, with advice where there is any."""
         if error == rpc_errors.PERMISSION_DENIED:
-            return f"{error}: the user needs read and write permission for {self._subject}"
+            return f"{error}: the user needs read and write permission for {self._prefix_text}"
         if error == rpc_errors.NO_SPACE:
             advice = "free some space and run `tercetctl alarm disarm`"
             if not self._options.snapshot:
-                advice += f"; save a snapshot before a compaction beyond {self._target}"
+                advice += f"; save a snapshot before a compaction beyond {self._target_text}"
             return f"{error}: {advice}"
         if isinstance(error, ClusterRestored):
             return "the cluster was restored or replaced while the command was running"
@@ -266,9 +277,9 @@ class _Procedure:
                 f"check them; the oldest available revision is {error.compact_revision}"
             )
         if isinstance(error, WatchCancelled):
-            return f"the watch on {self._subject} was canceled: {error}"
+            return f"the watch on {self._prefix_text} was canceled: {error}"
         return with_advice(cause_of(error)) or error_text(error)
 
 
-def _keys(count: int) -> str:
+def _keys_text(count: int) -> str:
     return "1 key" if count == 1 else f"{count} keys"

@@ -135,7 +135,12 @@ class Reader:
             on_page(page)
             if not page.more:
                 return
-            start = page.kvs[-1].key + b"\0"
-            page_bytes = sum(len(entry.key) + len(entry.value) for entry in page.kvs)
-            # Aim at ``PAGE_BYTES``, but at most double the number of keys from one page to the next.
-            limit = max(1, min(limit * PAGE_BYTES // page_bytes, 2 * limit, PAGE_KEYS_MAX))
+            start = page.kvs[-1].key + b"\0"  # the smallest key after this page
+            limit = _next_page_limit(page, limit)
+
+
+def _next_page_limit(page: GetResult, limit: int) -> int:
+    """Return a number of keys that aims at ``PAGE_BYTES``, but is at most twice the ``limit`` of ``page``."""
+    page_bytes = sum(len(entry.key) + len(entry.value) for entry in page.kvs)
+    keys_that_fit = limit * PAGE_BYTES // page_bytes
+    return max(1, min(keys_that_fit, 2 * limit, PAGE_KEYS_MAX))

@@ -50,11 +50,12 @@ def load_snapshot(
         progress(f"Reading the snapshot: revision {record.mod_revision} of {revision}")
         if not record.key.startswith(prefix):
             continue
-        if record.version:  # 0 marks a deletion
+        is_deletion = record.version == 0
+        if is_deletion:
+            plan.remove_target(record.key)
+        else:
             assert record.data is not None
             plan.set_target(record.key, value_of(record.data), record.lease)
-        else:
-            plan.remove_target(record.key)
     return revision
 
 

@@ -7,7 +7,6 @@ The watch can. It also shows what a transaction with an unknown outcome has done
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 import trio
@@ -60,8 +59,9 @@ class Tracker:
             async with self._watch:
                 async for batch in self._watch:
                     self._plan.add_events(batch.events, self._preview_revision)
-                    if self._watch.next_revision - 1 > self._received_through:
-                        self._received_through = self._watch.next_revision - 1
+                    reached_revision = self._watch.next_revision - 1
+                    if reached_revision > self._received_through:
+                        self._received_through = reached_revision
                         self._advanced.set()
         except TercetError as error:
             # Not raised here: that would cancel a transaction in flight, and lose its outcome.
@@ -88,10 +88,7 @@ class Tracker:
         revision = await self._reader.revision()
         if self._received_through >= revision:
             return
-        can_request_progress = False
-        with suppress(RpcRejected):  # some releases of etcd require the root role
-            status = await self._reader.retry(self._client.status)
-            can_request_progress = orders_requested_progress(status.version)
+        can_request_progress = await self._can_request_progress()
         silence_max = self._client.request_timeout if can_request_progress else SILENCE_SECONDS
         silent_seconds = 0.0
         while self._received_through < revision and silent_seconds < silence_max:
@@ -101,6 +98,14 @@ class Tracker:
                 silent_seconds = 0.0
             else:
                 silent_seconds += PROGRESS_SECONDS
+
+    async def _can_request_progress(self) -> bool:
+        """Return whether the server is known to send a requested notification only after earlier events."""
+        try:
+            status = await self._reader.retry(self._client.status)
+        except RpcRejected:  # some releases of etcd require the root role
+            return False
+        return orders_requested_progress(status.version)
 
     async def _wait_for_advance(self, seconds: float) -> bool:
         """Return whether the watch reaches a later revision within ``seconds``."""

@@ -87,25 +87,29 @@ class Writer:
                 self._plan.mark_in_doubt(change.key)
             raise
         except TercetError as error:
-            if error == rpc_errors.TOO_MANY_OPERATIONS and len(changes) > 1:
-                self._keys_max = len(changes) // 2
-            elif is_too_large(error):
-                self._reduce_size(changes)
-            elif error == rpc_errors.LEASE_NOT_FOUND:
-                has_lost_leases = await self._mark_lost_leases(changes)
-                if not has_lost_leases:  # the same transaction would be sent again
-                    raise
-            else:
+            if not await self._try_to_remove_cause(error, changes):
                 raise
             return None
         if not result.succeeded:
             # Another client has changed one of the keys. It stops being pending when the watch reports that.
-            await self._tracker.wait_for(partial(self._has_changed, changes), result.header.revision)
+            await self._tracker.wait_for(partial(self._has_any_key_changed, changes), result.header.revision)
             return None
         self.written += len(changes)
         return result.header.revision
 
-    def _has_changed(self, changes: list[Change]) -> bool:
+    async def _try_to_remove_cause(self, error: TercetError, changes: list[Change]) -> bool:
+        """Lower a limit or drop keys after a rejection. Return False if the next attempt would not differ."""
+        if error == rpc_errors.TOO_MANY_OPERATIONS and len(changes) > 1:
+            self._keys_max = len(changes) // 2
+            return True
+        if is_too_large(error):
+            self._reduce_size(changes)
+            return True
+        if error == rpc_errors.LEASE_NOT_FOUND:
+            return await self._mark_lost_leases(changes)
+        return False
+
+    def _has_any_key_changed(self, changes: list[Change]) -> bool:
         return any(self._plan.first_change(change.key) for change in changes)
 
     def _reduce_size(self, changes: list[Change]) -> None:
@@ -113,7 +117,7 @@ class Writer:
         if len(changes) == 1:
             self._plan.mark_too_large(changes[0].key)
         else:
-            self._bytes_max = sum(len(change.key) + len(change.value or b"") for change in changes) // 2
+            self._bytes_max = sum(change.size for change in changes) // 2
 
     async def _mark_lost_leases(self, changes: list[Change]) -> bool:
         """Record the leases that have expired since the preview. Return whether there are any."""
@@ -129,6 +133,7 @@ class Writer:
         Another client may have created and deleted a key while the transaction was in flight.
         """
         await self._tracker.wait_for(lambda: self._tracker.revision >= revision, revision)
+        # If a key's first change after the baseline is not this transaction, another client came first.
         overwritten = [change.key for change in changes if self._plan.first_change(change.key) < revision]
         for key in overwritten:
             self._plan.mark_in_doubt(key)  # reported if an error prevents its deletion
