@@ -47,10 +47,11 @@ def _request(client: Client, method: str, path: str, body: Any = None) -> Respon
     if response.status in (200, 201):
         return response
     try:
-        raise plain(msgspec.json.decode(response.body, type=_ErrorBody).message)
+        error_body = msgspec.json.decode(response.body, type=_ErrorBody)
     except msgspec.MsgspecError:
         # etcdctl prints this error of Go's JSON decoder for the body "404 page not found".
         raise plain("invalid character 'p' after top-level value") from None
+    raise plain(error_body.message)
 
 
 def _path(kind: str, name: str) -> str:
@@ -175,8 +176,11 @@ def _change_role(context: Context, verb: str) -> None:
         raise plain("Please specify exactly one of --read, --write or --readwrite")
     client, name = _client_and_name(context, "role name")
     _permissions(client, name)  # fails if the role does not exist
-    kinds = ("read", "write") if chosen == ["readwrite"] else chosen
-    permissions = {kind: [path] if kind in kinds else None for kind in ("read", "write")}
+    (access,) = chosen
+    permissions = {
+        "read": [path] if access in ("read", "readwrite") else None,
+        "write": [path] if access in ("write", "readwrite") else None,
+    }
     body = {"role": name, "permissions": _NO_PERMISSIONS, verb: {"kv": permissions}}
     _request(client, "PUT", _path("role", name), body)
     write(f"Role {name} updated\n")

@@ -36,11 +36,7 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 def backup(context: Context) -> None:
-    """Run ``backup``. Nothing is overwritten: the target directories must be new or empty.
-
-    A Tercet directory is left to ``backup_native``. Of an etcd directory, copy the latest snapshot, the WAL
-    and, with ``--with-v3``, the database.
-    """
+    """Run ``backup``. Nothing is overwritten: the target directories must be new or empty."""
     source = Path(context.text("data-dir"), "member")
     target = Path(context.text("backup-dir"), "member")
     wal_source = Path(context.text("wal-dir") or source / "wal")
@@ -48,29 +44,15 @@ def backup(context: Context) -> None:
     is_tercet = (source / "backend").exists()
     try:
         check_data_format(context.text("data-dir"), str(wal_source))
-        snapshots = [] if is_tercet else _files(source / "snap", "*.snap")[-1:]
-        segments = _files(wal_source, "*.wal")
-        for directory in (target if is_tercet else target / "snap", wal_target):
-            world().disk.make_dirs(str(directory))
-            if any(directory.iterdir()):
-                raise plain(f"{directory} is not empty")
+        with_v3 = context.flag("with-v3")
         if is_tercet:
             from .backup_native import back_up_member
 
-            back_up_member(wal_source, source, target, wal_target, with_v3=context.flag("with-v3"))
-            return
-        for path in snapshots:
-            shutil.copyfile(path, target / "snap" / path.name)
-        files = ((path.name, path.read_bytes()) for path in segments)
-        for name, data in log_with_cluster_id(files, secrets.randbits(63)):
-            (wal_target / name).write_bytes(data)
-        if context.flag("with-v3"):
-            _copy_database(source / "snap" / "db", target / "snap" / "db")
+            os.stat(wal_source)  # fails for a missing WAL directory before anything is created
+            _create_empty_directories(target, wal_target)
+            back_up_member(wal_source, source, target, wal_target, with_v3=with_v3)
         else:
-            copied_log = read_log((path.name, (wal_target / path.name).read_bytes()) for path in segments)
-            _write_database(target / "snap" / "db", copied_log.hard_state.commit_index)
-        _sync_files(target / "snap")
-        _sync_files(wal_target)
+            _back_up_etcd(wal_source, source, target, wal_target, with_v3=with_v3)
     except OSError as problem:
         _log(f"open {problem.filename}: {reason(problem)}")
         raise Failure(BAD_ARGS, "") from None
@@ -78,6 +60,38 @@ def backup(context: Context) -> None:
         raise plain(str(problem)) from None
     except Corruption as problem:
         raise plain(f"{problem}; if etcd was writing to it, retry") from None
+
+
+def _back_up_etcd(wal_source: Path, source: Path, target: Path, wal_target: Path, *, with_v3: bool) -> None:
+    """Copy etcd's latest snapshot, its WAL with a new cluster ID and, if ``with_v3``, its database.
+
+    ``source`` and ``target`` are the ``member`` directories.
+    """
+    snapshots = _files(source / "snap", "*.snap")
+    segments = _files(wal_source, "*.wal")
+    _create_empty_directories(target / "snap", wal_target)
+    if snapshots:
+        latest = snapshots[-1]
+        shutil.copyfile(latest, target / "snap" / latest.name)
+    files = ((path.name, path.read_bytes()) for path in segments)
+    new_cluster_id = secrets.randbits(63)
+    for name, data in log_with_cluster_id(files, new_cluster_id):
+        (wal_target / name).write_bytes(data)
+    if with_v3:
+        _copy_database(source / "snap" / "db", target / "snap" / "db")
+    else:
+        copied_log = read_log((path.name, (wal_target / path.name).read_bytes()) for path in segments)
+        _write_empty_database(target / "snap" / "db", copied_log.hard_state.commit_index)
+    _sync_files(target / "snap")
+    _sync_files(wal_target)
+
+
+def _create_empty_directories(*directories: Path) -> None:
+    """Create the directories that are missing. Raise ``Failure`` if an existing one is not empty."""
+    for directory in directories:
+        world().disk.make_dirs(str(directory))
+        if any(directory.iterdir()):
+            raise plain(f"{directory} is not empty")
 
 
 def _sync_files(directory: Path) -> None:
@@ -105,14 +119,14 @@ def _copy_database(source: Path, target: Path) -> None:
         shutil.copyfile(source, target)
 
 
-def _write_database(path: Path, applied: int) -> None:
+def _write_empty_database(path: Path, applied_index: int) -> None:
     """Write an etcd database without keys."""
-    meta = [(b"consistent_index", applied.to_bytes(8, "big"))]
+    meta = [(b"consistent_index", applied_index.to_bytes(8, "big"))]
     export = Export([(b"meta", lambda: meta)])
-    for _ in export.measure():
+    for _ in export.measure():  # the first pass, which computes the layout
         pass
     data = b"".join(export.chunks(CHUNK_BYTES))
-    path.write_bytes(data[:-HASH_BYTES])
+    path.write_bytes(data[:-HASH_BYTES])  # unlike a snapshot file, a database has no trailing hash
 
 
 def _log(text: str) -> None:

@@ -8,7 +8,8 @@ cluster ID and includes v3 keys only with ``--with-v3``.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -39,43 +40,49 @@ _V3_COMMANDS: Final = (
 )  # fmt: skip
 
 
-def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, with_v3: bool) -> None:
+def back_up_member(wal_source: Path, source: Path, target: Path, wal_target: Path, *, with_v3: bool) -> None:
     """Copy a member's data. The target directories must exist and be empty.
 
     Args:
-        log: The source WAL directory.
+        wal_source: The source WAL directory.
         source: The source ``member`` directory.
         target: The target ``member`` directory.
-        log_copy: The target WAL directory.
+        wal_target: The target WAL directory.
 
     Raises:
         Failure: The source is unreadable, or its log was truncated during the copy.
     """
-    copy = target / "backend"
     try:
-        original = str(source / "backend")
-        with lmdb.open(original, subdir=False, readonly=True, map_size=map_bytes(original)) as database:
-            database.copy(str(copy))
+        _copy_backend(str(source / "backend"), str(target / "backend"))
         # Read the WAL after the backend, so that it reaches at least as far as the copied state.
-        recovered = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
+        segments = ((path.name, path.read_bytes()) for path in sorted(wal_source.glob("*.wal")))
+        recovered = recover(segments, None)
         if recovered.tail is None:
-            raise plain(f"there is no WAL in {log}: specify its directory with --wal-dir")
-        backend = RealBackend(str(copy), DiskThreads(1))
-        try:
+            raise plain(f"there is no WAL in {wal_source}: specify its directory with --wal-dir")
+        with closing(RealBackend(str(target / "backend"), DiskThreads(1))) as backend:
             meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
-            entries = tuple(entry for entry in recovered.entries if entry.index > meta.index)
-            if entries and entries[0].index > meta.index + 1:
-                raise plain("the member truncated its log during the backup; retry")
+            entries = _entries_after(meta.index, recovered.entries)
             backend.commit_now(_changes(backend, meta, with_v3=with_v3))
-        finally:
-            backend.close()
         if not with_v3:
             # The v3 entries become no-ops, so that the other entries keep their indexes.
             entries = tuple(replace(entry, data=b"") if _is_v3_entry(entry) else entry for entry in entries)
         identity = replace(recovered.tail.header.identity, cluster_id=secrets.randbits(63))
-        trio.run(_write_log, target, log_copy, identity, meta, recovered.hard_state, entries)
+        trio.run(_write_log, target, wal_target, identity, meta, recovered.hard_state, entries)
     except (TercetError, lmdb.Error) as problem:
         raise plain(f"{source} cannot be copied: {problem}") from None
+
+
+def _copy_backend(source: str, target: str) -> None:
+    with lmdb.open(source, subdir=False, readonly=True, map_size=map_bytes(source)) as database:
+        database.copy(target)
+
+
+def _entries_after(applied_index: int, log: Iterable[Entry]) -> tuple[Entry, ...]:
+    """Return the entries that the copied backend has not applied. Raise ``Failure`` if some are missing."""
+    entries = tuple(entry for entry in log if entry.index > applied_index)
+    if entries and entries[0].index > applied_index + 1:
+        raise plain("the member truncated its log during the backup; retry")
+    return entries
 
 
 def _changes(backend: RealBackend, meta: Meta, *, with_v3: bool) -> Iterator[Change]:

@@ -60,11 +60,15 @@ class NoEndpoints(ClusterError):
     """The members publish no client URLs."""
 
 
+class _UnsupportedScheme(OSError):
+    """A URL has a scheme other than http or https, so no connection was attempted."""
+
+
 class Response(NamedTuple):
     """A complete HTTP response."""
 
     status: int
-    at: int  # the cluster's index: X-Etcd-Index
+    cluster_index: int  # the header X-Etcd-Index
     body: bytes
 
 
@@ -101,7 +105,9 @@ def key_path(key: str) -> str:
             del parts[-1:]  # the last segment, if there is one
         elif part not in ("", "."):
             parts.append(part)
-    path = "/v2/keys/" + "/".join(parts) + ("/" if parts and key.endswith("/") else "")
+    path = "/v2/keys/" + "/".join(parts)
+    if parts and key.endswith("/"):
+        path += "/"
     return quote(path, safe=PATH_SAFE, errors="surrogateescape")
 
 
@@ -135,9 +141,8 @@ class Client:
         response = self.send(Request("GET", "/v2/members"))
         if response.status != 200:
             raise ClusterError(f"unexpected status code {response.status}")
-        urls = [
-            url for member in msgspec.json.decode(response.body)["members"] for url in member["clientURLs"]
-        ]
+        members = msgspec.json.decode(response.body)["members"]
+        urls = [url for member in members for url in member["clientURLs"]]
         if not urls:
             raise NoEndpoints("client: no endpoints available")
         if sorted(urls) != sorted(self.endpoints):
@@ -156,28 +161,38 @@ class Client:
         problems: list[str] = []
         are_all_unreachable = True
         for endpoint in list(self.endpoints):
-            seconds = None if request.waits else min(self._request_seconds, deadline - time.monotonic())
-            if seconds is not None and seconds <= 0:
-                raise ClusterError("context deadline exceeded")
+            seconds = None if request.waits else self._attempt_seconds(deadline)
             try:
                 response = self._send_to(endpoint, request, seconds)
             except (OSError, http.client.HTTPException) as problem:
                 problems.append(self._describe(problem, endpoint))
-                if not isinstance(problem, OSError) or "protocol scheme" in problems[-1]:
+                if not _is_network_error(problem):
                     are_all_unreachable = False
             else:
                 if response.status < 500:
-                    self.endpoints.remove(endpoint)  # prefer it from now on
-                    self.endpoints.insert(0, endpoint)
+                    self._prefer(endpoint)
                     return response
                 problems.append(_server_problem(response.status, endpoint))
                 are_all_unreachable = False
             if request.once:
                 raise ClusterError(problems[0])
         detail = "".join(f"error #{number}: {text}\n" for number, text in enumerate(problems))
-        text = "client: etcd cluster is unavailable or misconfigured"
-        text += "".join(f"; error #{number}: {text}\n" for number, text in enumerate(problems))
-        raise (Unreachable if are_all_unreachable else ClusterError)(text, detail)
+        message = "client: etcd cluster is unavailable or misconfigured"
+        message += "".join(f"; error #{number}: {text}\n" for number, text in enumerate(problems))
+        error_type = Unreachable if are_all_unreachable else ClusterError
+        raise error_type(message, detail)
+
+    def _attempt_seconds(self, deadline: float) -> float:
+        """Return the timeout for one endpoint. Raise ``ClusterError`` if no time is left."""
+        seconds = min(self._request_seconds, deadline - time.monotonic())
+        if seconds <= 0:
+            raise ClusterError("context deadline exceeded")
+        return seconds
+
+    def _prefer(self, endpoint: str) -> None:
+        """Make later requests try this endpoint first."""
+        self.endpoints.remove(endpoint)
+        self.endpoints.insert(0, endpoint)
 
     def get(self, url: str, seconds: float) -> Response:
         """Fetch a URL. Raises ``OSError`` or ``HTTPException``."""
@@ -226,7 +241,8 @@ class Client:
             finally:
                 connection.close()
             location = response.headers.get("Location")
-            if response.status // 100 != 3 or not location:
+            is_redirect = 300 <= response.status < 400
+            if not is_redirect or not location:
                 return Response(response.status, int(response.headers.get("X-Etcd-Index") or 0), data)
             parts = urlsplit(urljoin(f"{parts.scheme}://{parts.netloc}{target}", location))
             target = parts.path + (f"?{parts.query}" if parts.query else "")
@@ -238,7 +254,7 @@ class Client:
         if parts.scheme == "http":
             return http.client.HTTPConnection(authority, timeout=seconds)
         if parts.scheme != "https":
-            raise OSError(f'unsupported protocol scheme "{parts.scheme}"')
+            raise _UnsupportedScheme(f'unsupported protocol scheme "{parts.scheme}"')
         from tercet.net.tls.settings import ClientTls
 
         from ..ctl.tls import tls_context
@@ -258,6 +274,10 @@ def reason(problem: Exception, endpoint: str) -> str:
     if isinstance(problem, http.client.RemoteDisconnected | http.client.IncompleteRead):
         return "unexpected EOF"
     return (getattr(problem, "strerror", None) or str(problem)).lower()
+
+
+def _is_network_error(problem: Exception) -> bool:
+    return isinstance(problem, OSError) and not isinstance(problem, _UnsupportedScheme)
 
 
 def _server_problem(status: int, endpoint: str) -> str:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Context", "credentials"]
 
-ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
+DEFAULT_ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
 
 
 def credentials(word: str, prompt: str) -> tuple[str, str]:
@@ -85,7 +85,7 @@ class Context:
         Raises:
             Failure: An endpoint or a certificate is invalid, or the cluster is unreachable.
         """
-        from .client import Client, ClusterError, NoEndpoints, Unreachable
+        from .client import Client
 
         client = Client(
             self._endpoints(),
@@ -98,20 +98,26 @@ class Context:
         if not sync:
             return client
         if not self._global_values["no-sync"]:
-            self._debug(f"start to sync cluster using endpoints({','.join(client.endpoints)})")
-            try:
-                client.sync()
-            except NoEndpoints as problem:
-                urls = ",".join(client.endpoints)
-                hint = f"Try '--no-sync' if you want to access non-published client endpoints({urls})."
-                raise error(f"{problem}\n{hint}", SERVER_ERROR) from None
-            except Unreachable as problem:
-                raise error(problem.report, BAD_CONNECTION) from None
-            except ClusterError:
-                pass  # keep the given endpoints; the request will report any error
-            self._debug(f"got endpoints({','.join(client.endpoints)}) after sync")
+            self._sync_endpoints(client)
         self.debug_endpoints(client)
         return client
+
+    def _sync_endpoints(self, client: Client) -> None:
+        """Switch to the published URLs. Raise ``Failure`` if there are none, or no member is reachable."""
+        from .client import ClusterError, NoEndpoints, Unreachable
+
+        self._debug(f"start to sync cluster using endpoints({','.join(client.endpoints)})")
+        try:
+            client.sync()
+        except NoEndpoints as problem:
+            urls = ",".join(client.endpoints)
+            hint = f"Try '--no-sync' if you want to access non-published client endpoints({urls})."
+            raise error(f"{problem}\n{hint}", SERVER_ERROR) from None
+        except Unreachable as problem:
+            raise error(problem.report, BAD_CONNECTION) from None
+        except ClusterError:
+            pass  # keep the given endpoints; the request will report any error
+        self._debug(f"got endpoints({','.join(client.endpoints)}) after sync")
 
     def debug_endpoints(self, client: Client) -> None:
         """Print the endpoints if ``--debug`` is set."""
@@ -121,7 +127,7 @@ class Context:
         if self.debug:
             write_error(f"{text}\n")
 
-    def _setting(self, flag: str) -> str:
+    def _flag_or_variable(self, flag: str) -> str:
         """Return a global flag's value, falling back to its environment variable."""
         variable = f"{ETCDCTL_V2.prefix}_{flag.upper().replace('-', '_')}"
         return cast("str", self._global_values[flag]) or self.environment.get(variable, "")
@@ -131,18 +137,21 @@ class Context:
         insecure = self._global_values["insecure-discovery"] or self.environment.get(
             "ETCDCTL_INSECURE_DISCOVERY"
         )
-        domain = self._setting("discovery-srv")
-        urls = list(discover_endpoints(domain, "", bool(insecure))) if domain else []
-        if not urls:
-            given = (self._setting(name) for name in ("endpoints", "endpoint", "peers"))
-            urls = next(filter(None, given), ENDPOINTS).split(",")
-        return urls
+        domain = self._flag_or_variable("discovery-srv")
+        if domain and (discovered := discover_endpoints(domain, service="", insecure=bool(insecure))):
+            return list(discovered)
+        given = (
+            self._flag_or_variable("endpoints")
+            or self._flag_or_variable("endpoint")
+            or self._flag_or_variable("peers")
+        )
+        return (given or DEFAULT_ENDPOINTS).split(",")
 
     def _tls(self) -> ClientTls | None:
         """Return the validated TLS settings, or None if no file is configured. Raises ``Failure``."""
-        authority = self._setting("ca-file")
-        certificate = self._setting("cert-file")
-        key = self._setting("key-file")
+        authority = self._flag_or_variable("ca-file")
+        certificate = self._flag_or_variable("cert-file")
+        key = self._flag_or_variable("key-file")
         if not (authority or certificate or key):
             return None
         from tercet.net.tls.settings import ClientTls, TlsError
@@ -161,7 +170,7 @@ class Context:
         return tls
 
     def _login(self) -> tuple[str, str] | None:
-        user = self._setting("username")
+        user = self._flag_or_variable("username")
         return credentials(user, "Password: ") if user else None
 
 

@@ -37,12 +37,15 @@ def _form(context: Context, value: str | None = None) -> dict[str, str]:
     return form
 
 
-def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> None:
-    """Write the value from the arguments or stdin, with the conditions in ``query``. Print the result."""
+def _put(context: Context, query: Mapping[str, str], method: str = "PUT", *, once: bool = False) -> None:
+    """Write the value from the arguments or stdin, with the conditions in ``query``. Print the result.
+
+    With ``once``, the request is not retried at another endpoint.
+    """
     client = context.client()
     path = key_path(context.key())
     form = _form(context, context.value())
-    event = _request(client, Request(method, path, query, form, once=query is _MUST_BE_NEW))
+    event = _request(client, Request(method, path, query, form, once=once))
     show_event(event, context.output)
 
 
@@ -68,7 +71,7 @@ def mk(context: Context) -> None:
     if context.flag("in-order"):
         _put(context, {}, "POST")
     else:
-        _put(context, _MUST_BE_NEW)
+        _put(context, _MUST_BE_NEW, once=True)
 
 
 def update(context: Context) -> None:
@@ -76,19 +79,17 @@ def update(context: Context) -> None:
     _put(context, _MUST_EXIST)
 
 
-def _put_directory(context: Context, query: Mapping[str, str]) -> None:
+def _put_directory(context: Context, query: Mapping[str, str], *, once: bool = False) -> None:
     client = context.client()
     path = key_path(context.key())
-    event = _request(
-        client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=query is _MUST_BE_NEW)
-    )
+    event = _request(client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=once))
     if context.output != "simple":
         show_event(event, context.output)
 
 
 def mkdir(context: Context) -> None:
     """Run ``mkdir``: create a directory."""
-    _put_directory(context, _MUST_BE_NEW)
+    _put_directory(context, _MUST_BE_NEW, once=True)
 
 
 def setdir(context: Context) -> None:

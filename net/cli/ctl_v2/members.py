@@ -46,21 +46,21 @@ class _Health(msgspec.Struct):
     health: str | bool = False
 
 
-def _request(client: Client, request: Request, *expected: int) -> Response:
+def _request(client: Client, request: Request, *, expected_status: int) -> Response:
     """Send a request. Raises ``ClusterError``, or ``Failure`` with the server's error."""
     response = client.send(request)
-    if response.status in expected:
+    if response.status == expected_status:
         return response
     try:
-        raise plain(msgspec.json.decode(response.body, type=_ErrorBody).message)
+        body = msgspec.json.decode(response.body, type=_ErrorBody)
     except msgspec.MsgspecError:
         raise ClusterError(f"unexpected status code {response.status}") from None
+    raise plain(body.message)
 
 
 def _members(client: Client) -> list[Member]:
-    return msgspec.json.decode(
-        _request(client, Request("GET", "/v2/members"), 200).body, type=_Members
-    ).members
+    response = _request(client, Request("GET", "/v2/members"), expected_status=200)
+    return msgspec.json.decode(response.body, type=_Members).members
 
 
 def list_members(context: Context) -> None:
@@ -70,7 +70,7 @@ def list_members(context: Context) -> None:
     client = context.client()
     try:
         members = _members(client)
-        response = _request(client, Request("GET", "/v2/members/leader"), 200)
+        response = _request(client, Request("GET", "/v2/members/leader"), expected_status=200)
     except ClusterError as problem:
         raise plain(str(problem)) from None
     leader = msgspec.json.decode(response.body, type=Member).id
@@ -92,18 +92,16 @@ def add(context: Context) -> None:
     client = context.client()
     try:
         body = {"peerURLs": [url]}
-        added = msgspec.json.decode(
-            _request(client, Request("POST", "/v2/members", json=body), 201).body, type=Member
-        )
+        response = _request(client, Request("POST", "/v2/members", json=body), expected_status=201)
+        added = msgspec.json.decode(response.body, type=Member)
         write(f"Added member named {name} with ID {added.id} to cluster\n")
         members = _members(client)
     except ClusterError as problem:
         raise plain(str(problem)) from None
-    pairs = [
-        f"{name if member.id == added.id else member.name}={peer}"
-        for member in members
-        for peer in member.peer_urls
-    ]
+    pairs = []
+    for member in members:
+        member_name = name if member.id == added.id else member.name  # the new member has no name yet
+        pairs += [f"{member_name}={peer_url}" for peer_url in member.peer_urls]
     write(
         f"\nETCD_NAME={quoted(name)}\nETCD_INITIAL_CLUSTER={quoted(','.join(pairs))}\n"
         'ETCD_INITIAL_CLUSTER_STATE="existing"\n'
@@ -130,7 +128,7 @@ def remove(context: Context) -> None:
     if member_id not in {member.id for member in members}:
         raise plain(f"Couldn't find a member in the cluster with an ID of {member_id}.")
     try:
-        _request(client, Request("DELETE", f"/v2/members/{member_id}"), 204)
+        _request(client, Request("DELETE", f"/v2/members/{member_id}"), expected_status=204)
     except ClusterError as problem:
         raise plain(f"Received an error trying to remove member {member_id}: {problem}") from None
     write(f"Removed member {member_id} from cluster\n")
@@ -147,7 +145,7 @@ def update(context: Context) -> None:
     client = context.client()
     try:
         body = {"peerURLs": urls.split(",")}
-        _request(client, Request("PUT", f"/v2/members/{member_id}", json=body), 204)
+        _request(client, Request("PUT", f"/v2/members/{member_id}", json=body), expected_status=204)
     except ClusterError as problem:
         raise plain(str(problem)) from None
     write(f"Updated member with ID {member_id} in cluster\n")
@@ -162,7 +160,7 @@ def cluster_health(context: Context) -> int:
         write("cluster may be unhealthy: failed to list members\n")
         raise error(problem.report, SERVER_ERROR) from None
     while True:
-        healthy = [_is_healthy(client, member) for member in members]
+        healthy = [_check_and_print_health(client, member) for member in members]
         if all(healthy):
             write("cluster is healthy\n")
         else:
@@ -173,7 +171,7 @@ def cluster_health(context: Context) -> int:
         time.sleep(PAUSE_SECONDS)
 
 
-def _is_healthy(client: Client, member: Member) -> bool:
+def _check_and_print_health(client: Client, member: Member) -> bool:
     """Check a member's health at the first URL that responds, and print the result."""
     if not member.client_urls:
         write(f"member {member.id} is unreachable: no available published client urls\n")

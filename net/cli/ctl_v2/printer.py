@@ -29,16 +29,18 @@ class Node(msgspec.Struct, omit_defaults=True):
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON form, omitting the same empty fields as etcdctl."""
-        return {
-            "key": self.key,
-            **({"dir": True} if self.dir else {}),
-            "value": self.value,
-            "nodes": None if self.nodes is None else [node.to_json() for node in self.nodes],
-            "createdIndex": self.created_index,
-            "modifiedIndex": self.modified_index,
-            **({"expiration": self.expiration} if self.expiration else {}),
-            **({"ttl": self.ttl} if self.ttl else {}),
-        }
+        document: dict[str, Any] = {"key": self.key}
+        if self.dir:
+            document["dir"] = True
+        document["value"] = self.value
+        document["nodes"] = None if self.nodes is None else [node.to_json() for node in self.nodes]
+        document["createdIndex"] = self.created_index
+        document["modifiedIndex"] = self.modified_index
+        if self.expiration:
+            document["expiration"] = self.expiration
+        if self.ttl:
+            document["ttl"] = self.ttl
+        return document
 
 
 class Event(msgspec.Struct):
@@ -62,7 +64,7 @@ def event_of(response: Response) -> Event:
     try:
         if response.status in (200, 201):
             event = msgspec.json.decode(response.body, type=Event)
-            event.index = response.at
+            event.index = response.cluster_index
             return event
         body = msgspec.json.decode(response.body, type=_ErrorBody)
     except msgspec.MsgspecError:
@@ -73,21 +75,36 @@ def event_of(response: Response) -> Event:
 
 def show_event(event: Event, output: str) -> None:
     """Print an event in the format that ``--output`` names."""
-    deleted = event.action == "delete"
     if output == "simple":
-        previous = event.previous.value if event.previous else ""
-        write(f"PrevNode.Value: {previous}\n" if deleted else f"{event.node.value}\n")
+        write(_simple_text(event))
     elif output == "extended":
-        node = event.node
-        lines = [f"Key: {node.key}", f"Created-Index: {node.created_index}"]
-        lines.append(f"Modified-Index: {node.modified_index}")
-        if event.previous:
-            lines.append(f"PrevNode.Value: {event.previous.value}")
-        lines += [f"TTL: {node.ttl}", f"Index: {event.index}"]
-        write("\n".join(lines if deleted else [*lines, "", node.value]) + "\n")
+        write(_extended_text(event))
     elif output == "json":
         previous_shown = event.previous.to_json() if event.previous else None
         document = {"action": event.action, "node": event.node.to_json(), "prevNode": previous_shown}
         write(go_json(document).decode() + "\n")
     else:
         write_error(f"Unsupported output format: {output}\n")
+
+
+def _simple_text(event: Event) -> str:
+    if event.action != "delete":
+        return f"{event.node.value}\n"
+    previous_value = event.previous.value if event.previous else ""
+    return f"PrevNode.Value: {previous_value}\n"
+
+
+def _extended_text(event: Event) -> str:
+    """Return the node's metadata and, unless it was deleted, its value after an empty line."""
+    node = event.node
+    lines = [
+        f"Key: {node.key}",
+        f"Created-Index: {node.created_index}",
+        f"Modified-Index: {node.modified_index}",
+    ]
+    if event.previous:
+        lines.append(f"PrevNode.Value: {event.previous.value}")
+    lines += [f"TTL: {node.ttl}", f"Index: {event.index}"]
+    if event.action != "delete":
+        lines += ["", node.value]
+    return "\n".join(lines) + "\n"

@@ -64,12 +64,18 @@ def _run_command(
     if command_flags.help:
         write(help_text(program, path))
         return 0
+    return _call_command(command, Context(command, global_flags, command_flags, environment))
+
+
+def _call_command(command: Command, context: Context) -> int:
+    """Import and call the command's function. Print an expected error, and return the exit status."""
     module, _, function = command.run.partition(":")
     run_command = getattr(import_module(f"tercet.net.cli.ctl_v2.{module}"), function)
+    # ``main`` has disabled the garbage collector for the imports.
     gc.freeze()
     gc.enable()
     try:
-        status = run_command(Context(command, global_flags, command_flags, environment))
+        status = run_command(context)
     except Failure as failure:
         if failure.text:
             write_error(f"{failure.text}\n")
@@ -77,7 +83,7 @@ def _run_command(
     except UnsupportedPlatform as problem:
         write_error(f"{problem}\n")
         return 1
-    return int(status or 0)
+    return int(status or 0)  # most commands return None
 
 
 def _child(command: Command, word: str) -> Command | None:

@@ -60,14 +60,12 @@ def _options(flags: Iterable[Flag]) -> str:
 def _row(flag: Flag) -> tuple[str, str]:
     """Return a flag's names and description. The first backquoted word is the value placeholder."""
     text = flag.text
-    value = "" if flag.kind == "bool" else " value"
+    placeholder = "" if flag.kind == "bool" else " value"
     if "`" in text:
         before, word, after = text.split("`", 2)
         text = before + word + after
-        value = f" {word}"
-    names = ", ".join(
-        f"{'-' if len(name) == 1 else '--'}{name}{value}" for name in (flag.name, flag.short) if name
-    )
+        placeholder = f" {word}"
+    names = ", ".join(_with_dashes(name) + placeholder for name in (flag.name, flag.short) if name)
     if flag.kind == "int":
         text += f" (default: {flag.default})"
     elif flag.kind == "duration":
@@ -75,6 +73,10 @@ def _row(flag: Flag) -> tuple[str, str]:
     elif flag.kind == "string" and flag.default:
         text += f' (default: "{flag.default}")'
     return names, text
+
+
+def _with_dashes(name: str) -> str:
+    return f"-{name}" if len(name) == 1 else f"--{name}"
 
 
 def _padded(rows: Iterable[tuple[str, str]]) -> str:

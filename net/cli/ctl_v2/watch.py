@@ -71,17 +71,19 @@ def exec_watch(context: Context) -> None:
             continue
         # ``poll`` reaps the commands that have exited.
         running = [process for process in running if process.poll() is None]
-        try:
-            running.append(
-                subprocess.Popen(command, stdin=subprocess.DEVNULL, env=_variables(context, event))
-            )
-        except OSError as problem:
-            why = (
-                "executable file not found in $PATH"
-                if problem.errno == errno.ENOENT
-                else str(problem.strerror).lower()
-            )
-            raise Failure(BAD_ARGS, f"exec: {quoted(command[0])}: {why}") from None
+        running.append(_start_command(command, _variables(context, event)))
+
+
+def _start_command(command: list[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
+    """Start a command. Raise ``Failure`` with Go's message if that fails."""
+    try:
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, env=environment)
+    except OSError as problem:
+        if problem.errno == errno.ENOENT:
+            reason = "executable file not found in $PATH"
+        else:
+            reason = str(problem.strerror).lower()
+        raise Failure(BAD_ARGS, f"exec: {quoted(command[0])}: {reason}") from None
 
 
 def _variables(context: Context, event: Event) -> dict[str, str]:
