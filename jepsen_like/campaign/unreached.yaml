@@ -120,17 +120,17 @@ net/server/machines/leader.py:
   Leader._reject_waiting: A leader that cannot evaluate usually steps down before a queued request expires.
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.
   Leader._admit: A request must expire or lose an earlier entry while it is queued on a member that still leads, which is rare.
-  Leader._report: A call must be the first write to exceed the quota, which few runs draw.
-  Leader._current_evaluator: A schema must change while a partly evaluated request waits, which is rare.
+  Leader._report_batch: A call must be the first write to exceed the quota, which few runs draw.
+  Leader._retire_evaluator: A schema must change while a partly evaluated request waits, which is rare.
   Leader._check_lock: The leader must apply slowly right after a lock was created, which few runs draw.
 net/server/machines/queries.py:
-  Queries._retry: A client must give up while its result waits for memory, which is rare.
+  Queries._requeue_with_memory: A client must give up while its result waits for memory, which is rare.
 net/server/machines/router.py:
-  Router._take: A request must expire in a follower's queue, which is rare.
+  Router._take_batch: A request must expire in a follower's queue, which is rare.
   Router._serve: No follower forwards an empty batch.
   _rpc_error: A leader always sends a response or an error.
 net/server/services/state_machines.py:
-  MachineService._request: A request above --max-request-bytes costs too much CPU time on the simulated network.
+  MachineService._build_request: A request above --max-request-bytes costs too much CPU time on the simulated network.
 net/startup/recovery.py:
   _defragment: No backend has a free megabyte.
   is_obsolete: The segments after a missing one must have only hard states, which is rare.

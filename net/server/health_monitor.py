@@ -38,8 +38,8 @@ class HealthMonitor:
         self._node = parts.node
         self._gate = parts.gate
         self._peer_calls = parts.peer_calls
-        self._scraped: Health | None = None  # the result of ``prepare_samples``
-        self._scraped_until = 0.0
+        self._cached_health: Health | None = None  # the result of ``prepare_samples``
+        self._cached_until = 0.0
         self._scrape_lock = trio.Lock()
         parts.peer_calls.register(_REPORTS, self._serve_reports)
 
@@ -79,13 +79,13 @@ class HealthMonitor:
     async def prepare_samples(self) -> None:
         """Update ``samples`` for a scrape. Anyone may scrape, so scrapes within 1 second share a result."""
         async with self._scrape_lock:
-            if self._clock.monotonic() >= self._scraped_until:
-                self._scraped = await self.health()
-                self._scraped_until = self._clock.monotonic() + _CACHE_SECONDS
+            if self._clock.monotonic() >= self._cached_until:
+                self._cached_health = await self.health()
+                self._cached_until = self._clock.monotonic() + _CACHE_SECONDS
 
     def samples(self) -> Iterator[Sample]:
         """Yield the health as of the last ``prepare_samples``."""
-        health = self._scraped
+        health = self._cached_health
         if health is None:
             return
         yield Sample("tercet_cluster_state", 1.0, (("state", health.state.value),))

@@ -144,6 +144,7 @@ class ClientServer(ServerState):
         self._awaiting_bytes[transport] = self.world.clock.monotonic() + self.limits.first_bytes_seconds
         self._awaiting_wake.unpark()
         try:
+            # Read on while the bytes so far could still become the HTTP/2 preface.
             while len(data) < len(_HTTP2_MAGIC) and _HTTP2_MAGIC.startswith(data):
                 more = await transport.receive(_FIRST_BYTES)
                 if not more:
@@ -197,13 +198,7 @@ class ClientServer(ServerState):
         """Fail the requests whose deadline has passed, at most every ``_SWEEP_SECONDS``."""
         clock = self.world.clock
         while True:
-            # Sleep until the earliest deadline. A request with an earlier one wakes this task.
-            while (seconds_left := self._next_deadline - clock.monotonic()) > 0:
-                if seconds_left == inf:
-                    await self._sweep_wanted.sleep()
-                else:
-                    with clock.timeout(max(seconds_left, 0.001)):
-                        await self._sweep_wanted.sleep()
+            await self._sleep_until_next_deadline()
             self._next_deadline = inf  # each connection reports its next deadline below
             now = clock.monotonic()
             for connection in list(self._connections):
@@ -215,8 +210,21 @@ class ClientServer(ServerState):
             self.flusher.flush()
             await clock.sleep(_SWEEP_SECONDS)
 
+    async def _sleep_until_next_deadline(self) -> None:
+        """Sleep until the earliest deadline of a request. ``request_sweep`` may set an earlier one."""
+        clock = self.world.clock
+        while (seconds_left := self._next_deadline - clock.monotonic()) > 0:
+            if seconds_left == inf:  # no request has a deadline
+                await self._sweep_wanted.sleep()
+            else:
+                with clock.timeout(max(seconds_left, 0.001)):
+                    await self._sweep_wanted.sleep()
+
     async def _keep_alive(self) -> None:
-        """Ping idle connections, and close those that do not respond or do not read, until cancelled."""
+        """Ping idle connections, and close those that do not respond or do not read, until cancelled.
+
+        A client is pinged after ``interval`` seconds of silence, and then has ``timeout`` seconds to respond.
+        """
         clock = self.world.clock
         interval = self.limits.keepalive_seconds
         timeout = self.limits.keepalive_timeout

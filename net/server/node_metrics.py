@@ -21,8 +21,20 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     """Yield the current metrics of a member."""
     node = parts.node
     machine = node.machine
+    yield from _identity_samples(parts, config)
+    yield from _raft_samples(parts)
+    yield from _store_samples(parts)
+    yield from _operation_samples(parts)
+    yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
+    yield Sample("etcd_server_slow_read_indexes_total", float(node.slow_reads))
+    yield Sample("etcd_server_read_indexes_failed_total", float(node.failed_reads))
+    yield Sample("etcd_server_quota_backend_bytes", float(config.quota_backend_bytes or DEFAULT_QUOTA_BYTES))
 
-    # Role, identity and versions.
+
+def _identity_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample]:
+    """Yield the member's role, its ID, its peers and its versions."""
+    node = parts.node
+    machine = node.machine
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
     yield Sample("etcd_server_is_leader", float(node.is_leader))
     yield Sample("etcd_server_is_learner", float(node.is_learner))
@@ -42,14 +54,21 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("tercet_apply_version_supported_max", float(SUPPORTED[-1]))
     yield Sample("tercet_data_format_version", float(DATA_FORMAT))
 
-    # Raft.
+
+def _raft_samples(parts: MemberParts) -> Iterator[Sample]:
+    """Yield the counts of proposals and of leader changes."""
+    node = parts.node
     yield Sample("etcd_server_proposals_committed_total", float(node.commit_index))
     yield Sample("etcd_server_proposals_applied_total", float(node.applied_index))
     yield Sample("etcd_server_proposals_pending", float(node.pending_proposals))
     yield Sample("etcd_server_proposals_failed_total", float(node.failed_proposals))
     yield Sample("etcd_server_leader_changes_seen_total", float(node.leader_changes))
 
-    # The store, its alarms and its file.
+
+def _store_samples(parts: MemberParts) -> Iterator[Sample]:
+    """Yield the store's revisions and keys, the alarms, and the size of the backend."""
+    node = parts.node
+    machine = node.machine
     yield Sample("etcd_debugging_mvcc_current_revision", float(machine.revision))
     yield Sample("etcd_debugging_mvcc_compact_revision", float(max(0, machine.store.compacted)))
     yield Sample("etcd_debugging_mvcc_keys_total", float(machine.store.live_count()))
@@ -64,8 +83,10 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("etcd_debugging_mvcc_db_total_size_in_bytes", size)
     yield Sample("etcd_mvcc_db_open_read_transactions", float(parts.committer.backend.readers()))
 
-    # Operations on keys and leases.
-    counters = machine.counters
+
+def _operation_samples(parts: MemberParts) -> Iterator[Sample | HistogramSample]:
+    """Yield the counts of the operations on keys and leases."""
+    counters = parts.node.machine.counters
     for name, count in (
         ("put", counters.puts),
         ("delete", counters.deletes),
@@ -80,8 +101,3 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     buckets = [counters.lease_ttls.get(int(seconds), 0) for seconds in TTL_SECONDS]
     buckets.append(counters.leases_granted - sum(buckets))  # TTLs above the last bound
     yield HistogramSample("etcd_debugging_lease_ttl_total", tuple(buckets), float(counters.lease_seconds))
-
-    yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
-    yield Sample("etcd_server_slow_read_indexes_total", float(node.slow_reads))
-    yield Sample("etcd_server_read_indexes_failed_total", float(node.failed_reads))
-    yield Sample("etcd_server_quota_backend_bytes", float(config.quota_backend_bytes or DEFAULT_QUOTA_BYTES))

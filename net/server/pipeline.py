@@ -136,7 +136,9 @@ class PipelinedStream:
                     )
                     open_batches.add(batch)
                     self.handler(batch)
-                    try:  # without a checkpoint, so that the requests share a call to the leader
+                    # Avoid the checkpoint of ``send`` while the channel has room. Requests that have arrived
+                    # together then reach the handler in one step, and share a call to the leader.
+                    try:
                         sender.send_nowait((batch, finished))
                     except trio.WouldBlock:
                         await sender.send((batch, finished))

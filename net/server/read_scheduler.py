@@ -76,6 +76,37 @@ class _AwaitedCall:
     responded: bool = False
 
 
+class _ReadAttempt:
+    """One attempt to build a response in steps. See ``ReadScheduler.start_read`` for the arguments."""
+
+    __slots__ = ("_current", "_steps", "built_bytes", "response")
+
+    def __init__(self, current: Callable[[], Machine], begin: Callable[[Machine], Steps[Response]]) -> None:
+        #: The size of what the steps have built so far.
+        self.built_bytes = 0
+        #: None until the last step has run.
+        self.response: Response | None = None
+        self._current = current
+        self._steps = restarting(current, begin)
+
+    def run_step(self) -> None:
+        """Run the next step, and update ``built_bytes`` and ``response``."""
+        # A step reports the bytes that it has built through a counter of the state machine.
+        counters = self._current().counters
+        bytes_before = counters.response_bytes
+        try:
+            next(self._steps)
+            self.built_bytes += counters.response_bytes - bytes_before
+        except StopIteration as end:
+            self.response = end.value
+            self.built_bytes = _body_bytes(end.value)
+
+    def discard(self) -> None:
+        """Free the response, and release what the steps hold, such as a pinned revision. Idempotent."""
+        self._steps.close()
+        self.response = None
+
+
 class ReadScheduler:
     """Runs the incremental reads of one member's clients."""
 
@@ -129,7 +160,7 @@ class ReadScheduler:
         if self.is_full(call):
             self.enqueue(call, steps, done)
             return
-        has_more_steps = self._advance(call, steps, done)
+        has_more_steps = self._run_step(call, steps, done)
         if has_more_steps:
             self.enqueue(call, steps, done)
 
@@ -166,41 +197,30 @@ class ReadScheduler:
         """
         account = account_of(call.client)
         reserved_bytes = 0
-        built_bytes = 0
-        steps = restarting(current, begin)
-        response: Response | None = None  # set by the last step
+        attempt = _ReadAttempt(current, begin)
         try:
             while not account.is_closed:
-                # A step reports the bytes that it has built through a counter of the state machine.
-                counters = current().counters
-                bytes_before = counters.response_bytes
-                try:
-                    next(steps)
-                    built_bytes += counters.response_bytes - bytes_before
-                except StopIteration as end:
-                    response = end.value
-                    built_bytes = _body_bytes(end.value)
-
-                if built_bytes > SMALL_BYTES and built_bytes > reserved_bytes:
+                attempt.run_step()
+                built_bytes = attempt.built_bytes
+                needs_more_memory = built_bytes > SMALL_BYTES and built_bytes > reserved_bytes
+                if needs_more_memory:
                     if built_bytes > bytes_max:
                         text = f"etcdserver: the response exceeds {bytes_max} bytes: read less in one request"
                         raise RpcRejected(Status.RESOURCE_EXHAUSTED, text)
                     if not account.try_add(built_bytes - reserved_bytes):
                         # Hold nothing while waiting, and start again with twice as much memory.
-                        needed_bytes = int(min(2 * built_bytes, bytes_max))
-                        steps.close()
-                        response = None
-                        built_bytes = 0
+                        attempt.discard()
                         account.add(-reserved_bytes)
                         reserved_bytes = 0
-                        yield from self._reserve(call.client, needed_bytes)
+                        needed_bytes = int(min(2 * built_bytes, bytes_max))
+                        yield from self._wait_for_memory(call.client, needed_bytes)
                         reserved_bytes = needed_bytes
-                        steps = restarting(current, begin)
+                        attempt = _ReadAttempt(current, begin)
                         continue
                     reserved_bytes = built_bytes
 
-                if response is not None:
-                    reply(call, *response)
+                if attempt.response is not None:
+                    reply(call, *attempt.response)
                     self.count(built_bytes)
                     if reserved_bytes:
                         self.flush()  # the transport takes over the memory
@@ -208,11 +228,11 @@ class ReadScheduler:
                 yield
             raise TOO_MANY_REQUESTS.with_traceback(None)
         finally:
-            steps.close()
+            attempt.discard()
             if reserved_bytes:
                 account.add(-reserved_bytes)
 
-    def _reserve(self, client: Client, size: int) -> Steps[None]:
+    def _wait_for_memory(self, client: Client, size: int) -> Steps[None]:
         """Pause a job until ``size`` bytes are reserved for its client, or the connection is closed."""
         account = account_of(client)
         while not account.is_closed:
@@ -226,7 +246,8 @@ class ReadScheduler:
 
         An exception fails the call, and so does a full queue. The job ends if the client disconnects.
         """
-        if len(call.message) > _SMALL_BYTES and not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX):
+        is_large_request = len(call.message) > _SMALL_BYTES
+        if is_large_request and not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX):
             steps.close()
             call.fail(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
             return
@@ -266,20 +287,20 @@ class ReadScheduler:
         """Run the queued jobs until cancelled."""
         try:
             while True:
-                self._renew()
+                self._renew_budget()
                 if not self._order:
                     await self._waker.sleep()
                     continue
                 while self._order and not self._is_spent():
                     self._serve(self._order.popleft())
                 self.flush()
-                self._renew()  # for inline reads, which would otherwise queue behind the expensive ones
+                self._renew_budget()  # or inline reads would queue behind the expensive ones
                 await trio.lowlevel.checkpoint()
         finally:
             for job in chain(*self._queues.values()):
                 job.steps.close()
 
-    def _renew(self) -> None:
+    def _renew_budget(self) -> None:
         self._budget.renew()
         self._response_bytes = 0
 
@@ -288,7 +309,10 @@ class ReadScheduler:
         self._waker.wake()
 
     def _serve(self, client: Client) -> None:
-        """Run one step for a client, or park it until its backlog drains or the member has memory."""
+        """Run one step of the oldest job of a client that the caller has taken from ``_order``.
+
+        If the client must wait for memory or has a backlog, it is instead scheduled again when that ends.
+        """
         if needed_bytes := self._needed.pop(client, 0):
             account_of(client).when_room(needed_bytes, partial(self._schedule, client))
             return
@@ -297,7 +321,7 @@ class ReadScheduler:
             return
         queue = self._queues[client]
         job = queue[0]
-        has_more_steps = self._advance(job.call, job.steps, job.done)
+        has_more_steps = self._run_step(job.call, job.steps, job.done)
         if not has_more_steps:
             queue.popleft()
             self._queued_bytes.add(client, -job.request_bytes)
@@ -306,7 +330,7 @@ class ReadScheduler:
         else:
             del self._queues[client]
 
-    def _advance(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> bool:
+    def _run_step(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> bool:
         """Run one step of a job, and return whether more remain.
 
         The result of the last step goes to ``done``. An exception from either fails the call.

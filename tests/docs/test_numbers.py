@@ -183,7 +183,7 @@ def limits_phrases() -> list[str]:
         f"only per connection, at {size(HTTP2.max_streams * window)}",
         f"commits every {milliseconds(committer._URGENT_SECONDS)} instead",
         f"instead of every {milliseconds(committer.COMMIT_SECONDS)}",
-        f"have written {size(write_queue.BACKLOG_BYTES // write_queue._COMMIT_SHARE)} since",
+        f"have written {size(write_queue.BACKLOG_BYTES // write_queue._COMMIT_DIVISOR)} since",
         f"expensive requests; then those over {size(read_scheduler._SMALL_BYTES)}",
         f"their requests; then those over {size(dispatch._SMALL_BYTES)}",
         f"watchers of more than {watch_hub._MANY_EVENTS:,} events",

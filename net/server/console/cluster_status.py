@@ -133,7 +133,7 @@ class Overview:
         self._parts = parts
         self._config = config
         self._health_monitor = health_monitor
-        self._cached = b""
+        self._cached_json = b""
         self._cached_until = 0.0
         self._lock = trio.Lock()
         parts.peer_calls.register(OVERVIEW, self._serve_state)
@@ -160,9 +160,9 @@ class Overview:
         async with self._lock:  # concurrent callers share one result
             if world.clock.monotonic() >= self._cached_until:
                 view = await self._query_all()
-                self._cached = msgspec.json.encode(view)
+                self._cached_json = msgspec.json.encode(view)
                 self._cached_until = world.clock.monotonic() + CACHE_SECONDS
-            return self._cached
+            return self._cached_json
 
     async def _query_all(self) -> ClusterView:
         """Query all members for their states and the cluster's health, concurrently."""
@@ -175,6 +175,7 @@ class Overview:
                 nursery.start_soon(partial(self._query, member.id, states))
             health = await self._health_monitor.health()
         leader = f"{health.leader:x}" if health.leader else ""
+        # Show the leader's term. A member that follows no leader, or another one, may be in a different term.
         terms = [state.term for state in states.values() if state is not None and state.leader == leader]
         term = max(terms, default=node.durable_term)
         member_views = [

@@ -41,7 +41,7 @@ SCRIPTS_PATH: Final = "/ui/scripts/"
 CONSOLE_HEADER: Final = "x-tercet-console"
 TRANSFER_LEADER: Final = "console/hand-over"
 
-_PRIVATE: Final[Headers] = [
+_PRIVATE_HEADERS: Final[Headers] = [
     ("Cache-Control", "no-store"),
     ("X-Content-Type-Options", "nosniff"),
     ("Referrer-Policy", "no-referrer"),
@@ -111,10 +111,17 @@ class Console:
             return plain_error(403, "this endpoint is internal to the console; open /ui")
         if (request.method, request.path) not in ENDPOINTS:
             return plain_error(404, "404 page not found")
+        return await self._serve_endpoint(world, request)
+
+    async def _serve_endpoint(self, world: World, request: Request) -> Response:
+        """Authorize and serve a request for one of the ``ENDPOINTS``. An ``RpcError`` becomes the response.
+
+        Changes and downloads of the trace, which contains values, are also recorded for the audit log.
+        """
         check, serve = ENDPOINTS[request.method, request.path]
         caller = _Credentials(metadata_of(request), request.remote)
         record = None
-        if request.method != "GET" or request.path == "/ui/raft/trace":  # a change, or a download of values
+        if request.method != "GET" or request.path == "/ui/raft/trace":
             record = self._recorder.begin_http("Console", request.path, request.remote)
             record.metadata = caller.metadata
         # Given the record, the authenticator stores the user in it for the audit log.
@@ -128,14 +135,14 @@ class Console:
         except RpcError as error:
             status = error
             failed = ErrorFormat().response(GatewayFailure(error.code, error.message))
-            return Response(failed.status, [JSON, *_PRIVATE], failed.body)
+            return Response(failed.status, [JSON, *_PRIVATE_HEADERS], failed.body)
         finally:
             if record is not None:
                 self._recorder.end(record, status)
         return response
 
     async def _cluster(self, world: World, request: Request) -> Response:
-        return Response(200, [JSON, *_PRIVATE], await self.overview.gather(world))
+        return Response(200, [JSON, *_PRIVATE_HEADERS], await self.overview.gather(world))
 
     def _user_of(self, request: Request) -> str:
         return self._authenticator.identify(_Credentials(metadata_of(request))).name
@@ -144,7 +151,7 @@ class Console:
         """Return a ``ReadStatus``."""
         is_current = await confirm_state(world.clock, self._node)
         status = read_status(self._node, self._user_of(request), is_current=is_current, has_v2=self._has_v2)
-        return Response(200, [JSON, *_PRIVATE], msgspec.json.encode(status))
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(status))
 
     async def _leases(self, world: World, request: Request) -> Response:
         """Return a ``LeaseSummary`` with up to ``?limit=`` entries in each list."""
@@ -158,7 +165,7 @@ class Console:
             return not auth.enabled or auth.permits(user, key, b"", READ)
 
         summary = await summarize_leases(self._node, may_read, int(limit))
-        return Response(200, [JSON, *_PRIVATE], msgspec.json.encode(summary))
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(summary))
 
     def _static_file(self, world: World, request: Request) -> Response:
         """Serve a script, or the page with a new nonce for its content security policy."""
@@ -168,34 +175,40 @@ class Console:
             if request.path not in _scripts():
                 return plain_error(404, "404 page not found")
             javascript = ("Content-Type", "text/javascript; charset=utf-8")
-            return Response(200, [javascript, *_PRIVATE], _scripts()[request.path])
+            return Response(200, [javascript, *_PRIVATE_HEADERS], _scripts()[request.path])
         nonce = f"{world.rng.stream('secret/console').getrandbits(128):032x}"
         policy = ("Content-Security-Policy", _POLICY.format(nonce))
         html = ("Content-Type", "text/html; charset=utf-8")
-        return Response(200, [html, policy, *_PRIVATE], _page().replace("%%NONCE%%", nonce).encode())
+        return Response(200, [html, policy, *_PRIVATE_HEADERS], _page().replace("%%NONCE%%", nonce).encode())
 
     async def _transfer_leader(self, world: World, request: Request) -> Response:
         """Transfer leadership to the member whose hexadecimal ID is the request body."""
         await self._peer_calls.call_leader(TRANSFER_LEADER, request.body)
-        return Response(200, [JSON, *_PRIVATE], b"{}")
+        return Response(200, [JSON, *_PRIVATE_HEADERS], b"{}")
 
     async def _raft(self, world: World, request: Request) -> Response:
         """Return recent Raft activity as a player page, an update for that page, or a raw trace.
 
-        Responds with 204 if nothing has changed since the mark in ``?since=``.
+        Each response has a mark, a text that changes whenever the trace does. The page polls with its last
+        mark in ``?since=``, and gets 204 if that is still current.
         """
         mark, trace = await self._recordings.gather()
         if request.query.get("since") == [mark]:
-            return Response(204, _PRIVATE)
-        headers = [("X-Tercet-Mark", mark), ("Content-Type", "application/octet-stream"), *_PRIVATE]
+            return Response(204, _PRIVATE_HEADERS)
+        headers = [("X-Tercet-Mark", mark), ("Content-Type", "application/octet-stream"), *_PRIVATE_HEADERS]
         if request.path == "/ui/raft/trace":
             return Response(200, headers, await world.compute.run(partial(write_trace, trace)))
+        player = self._load_player()
+        if player is None:
+            return plain_error(404, "no trace player is available; download the trace instead")
+        render = player.page if request.path == "/ui/raft/page" else player.view
+        return Response(200, headers, await world.compute.run(partial(render, trace)))
+
+    def _load_player(self) -> Player | None:
+        """Return the trace player, which is created on first use, or None if this member has none."""
         if self._player_instance is None and self.player is not None:
             self._player_instance = self.player()
-        if self._player_instance is None:
-            return plain_error(404, "no trace player is available; download the trace instead")
-        render = self._player_instance.page if request.path == "/ui/raft/page" else self._player_instance.view
-        return Response(200, headers, await world.compute.run(partial(render, trace)))
+        return self._player_instance
 
     async def _transfer_as_leader(self, payload: bytes) -> bytes:
         """Request a transfer to the voter whose hexadecimal ID is ``payload``, without waiting for it."""

@@ -51,10 +51,18 @@ class Recording(msgspec.Struct):
     steps: list[Step] | None
 
 
+def _clock_skew_ns(recording: Recording, sent_ns: int, arrived_ns: int) -> int:
+    """Estimate how far the clock of a recording is ahead; 0 if the round trip can explain the difference."""
+    skew_ns = recording.now_ns - (sent_ns + arrived_ns) // 2
+    round_trip_ns = arrived_ns - sent_ns
+    return skew_ns if abs(skew_ns) > round_trip_ns else 0
+
+
 class _MemberRecording:
     """The cached recording of one member."""
 
     def __init__(self) -> None:
+        #: The member's count of recorded steps in its last response; -1 before the first one.
         self.count = -1
         self.steps: list[Step] = []
         #: The time of the first of the failed requests since the last response, in ns.
@@ -65,18 +73,19 @@ class _MemberRecording:
     def merge(self, recording: Recording, sent_ns: int, now_ns: int) -> None:
         """Merge a recording that was requested at ``sent_ns`` and has arrived at ``now_ns``.
 
-        Its times are corrected for clock skew if that exceeds the round-trip time.
+        Its steps replace the cached ones, except for those that are older than its first step.
         """
         self.unreachable_since = None
         if recording.steps is None:
             return
-        skew = recording.now_ns - (sent_ns + now_ns) // 2
-        if abs(skew) <= now_ns - sent_ns:
-            skew = 0
-        new_steps = [msgspec.structs.replace(step, time_ns=step.time_ns - skew) for step in recording.steps]
+        skew_ns = _clock_skew_ns(recording, sent_ns, now_ns)
+        new_steps = [
+            msgspec.structs.replace(step, time_ns=step.time_ns - skew_ns) for step in recording.steps
+        ]
         older_steps = [step for step in self.steps if not new_steps or step.time_ns < new_steps[0].time_ns]
         # The recordings do not overlap if the member has restarted, or has discarded the steps in between.
-        if new_steps and older_steps and len(older_steps) == len(self.steps):
+        has_overlap = len(older_steps) < len(self.steps)
+        if new_steps and older_steps and not has_overlap:
             self.interruptions.append(older_steps[-1].time_ns)
         self.steps = [*older_steps, *new_steps][-STEPS_MAX:]
         self.interruptions = [time_ns for time_ns in self.interruptions if time_ns >= self.steps[0].time_ns]
@@ -105,7 +114,7 @@ class Recordings:
         self._world = world
         self._node = parts.node
         self._parts = parts
-        self._known: dict[int, _MemberRecording] = {}
+        self._by_member: dict[int, _MemberRecording] = {}
         parts.peer_calls.register(RECORDING, self._serve_recording)
 
     async def _serve_recording(self, payload: bytes) -> bytes:
@@ -123,19 +132,21 @@ class Recordings:
         members = self._node.members()
         async with trio.open_nursery() as nursery:
             for member in members:
-                known = self._known.setdefault(member.id, _MemberRecording())
-                nursery.start_soon(partial(self._fetch, member.id, known))
+                recording = self._by_member.setdefault(member.id, _MemberRecording())
+                nursery.start_soon(partial(self._fetch, member.id, recording))
         member_ids = {member.id for member in members}
-        self._known = {member: known for member, known in self._known.items() if member in member_ids}
+        self._by_member = {
+            member: recording for member, recording in self._by_member.items() if member in member_ids
+        }
         names = tuple((member.id, member.name or f"{member.id:x}") for member in members)
-        mark = "-".join(known.mark() for known in self._known.values())
+        mark = "-".join(recording.mark() for recording in self._by_member.values())
         header = Header(program="tercet", members=names)
         return mark, Trace(header, self._records(dict(names)), truncated=False)
 
-    async def _fetch(self, member_id: int, known: _MemberRecording) -> None:
-        """Update ``known`` from a member, or record since when that member is unreachable."""
+    async def _fetch(self, member_id: int, cached: _MemberRecording) -> None:
+        """Update ``cached`` from a member, or record since when that member is unreachable."""
         sent_ns = self._now_ns()
-        payload = b"%d" % known.count
+        payload = b"%d" % cached.count
         try:
             if member_id == self._node.member_id:
                 response = await self._serve_recording(payload)
@@ -143,32 +154,37 @@ class Recordings:
                 response = await self._parts.peer_calls.call_member(
                     member_id, RECORDING, payload, report_timeout(self._node, peer_timeouts=2)
                 )
-            known.merge(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
+            cached.merge(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
         except (RpcError, msgspec.DecodeError):
-            known.unreachable_since = known.unreachable_since or sent_ns
+            cached.unreachable_since = cached.unreachable_since or sent_ns
 
     def _records(self, names: dict[int, str]) -> tuple[Record, ...]:
         """Return the steps and notes of all members in the order of their times. ``names`` is by ID."""
-        steps = [step for known in self._known.values() for step in known.steps]
-        # Show heartbeats only from the time from which all reachable members have recorded them.
-        first_heartbeats_ns = [
-            min((step.time_ns for step in known.steps if is_heartbeat(step.event, step.effects)), default=0)
-            for known in self._known.values()
-            if known.unreachable_since is None
-        ]
-        since_ns = max(first_heartbeats_ns, default=0)
-        steps = [
-            step for step in steps if step.time_ns >= since_ns or not is_heartbeat(step.event, step.effects)
-        ]
-        records: list[Record] = list(_drop_unmatched(steps, self._unreachable()))
+        steps = self._without_early_heartbeats(
+            [step for recording in self._by_member.values() for step in recording.steps]
+        )
+        records: list[Record] = list(_drop_unmatched(steps, self._unreachable_since()))
         first_ns = min((step.time_ns for step in steps), default=None)
-        for member, known in self._known.items():
-            records += known.notes(member, names[member], first_ns)
+        for member, recording in self._by_member.items():
+            records += recording.notes(member, names[member], first_ns)
         return mark_down(sorted(records, key=lambda record: record.time_ns))
 
-    def _unreachable(self) -> dict[int, int]:
+    def _without_early_heartbeats(self, steps: list[Step]) -> list[Step]:
+        """Keep heartbeats only from the time from which all reachable members have recorded them."""
+        since_ns = 0
+        for recording in self._by_member.values():
+            if recording.unreachable_since is None:
+                times_ns = [
+                    step.time_ns for step in recording.steps if is_heartbeat(step.event, step.effects)
+                ]
+                since_ns = max(since_ns, min(times_ns, default=0))
+        return [
+            step for step in steps if step.time_ns >= since_ns or not is_heartbeat(step.event, step.effects)
+        ]
+
+    def _unreachable_since(self) -> dict[int, int]:
         """Return since when each unreachable member is known to be so, in ns."""
-        times = {member: known.unreachable_since for member, known in self._known.items()}
+        times = {member: recording.unreachable_since for member, recording in self._by_member.items()}
         return {member: time_ns for member, time_ns in times.items() if time_ns is not None}
 
 
@@ -185,14 +201,12 @@ def _drop_unmatched(steps: list[Step], unreachable_since: dict[int, int]) -> lis
         absent = {member for member, since_ns in unreachable_since.items() if since_ns <= time_ns}
         return tuple(message for message in messages if message.to in absent or _encode(message) in arrived)
 
-    return [
-        msgspec.structs.replace(
-            step,
-            effects=msgspec.structs.replace(
-                step.effects,
-                send=shown(step.effects.send, step.time_ns),
-                send_after_persist=shown(step.effects.send_after_persist, step.time_ns),
-            ),
+    result = []
+    for step in steps:
+        effects = msgspec.structs.replace(
+            step.effects,
+            send=shown(step.effects.send, step.time_ns),
+            send_after_persist=shown(step.effects.send_after_persist, step.time_ns),
         )
-        for step in steps
-    ]
+        result.append(msgspec.structs.replace(step, effects=effects))
+    return result

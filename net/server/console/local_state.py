@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -56,6 +56,14 @@ class LeaseSummary(msgspec.Struct):
     queue_count: int
 
 
+class _ScannedLease(NamedTuple):
+    """A ``ListedLease`` with a numeric ID, by which it sorts."""
+
+    id: int
+    key_count: int
+    first_key: bytes
+
+
 async def confirm_state(clock: Clock, node: Node) -> bool:
     """Wait until the node has applied all acknowledged writes. Return False if no quorum confirms that."""
     if not node.leader_id:
@@ -71,6 +79,7 @@ def read_status(node: Node, user: str, *, is_current: bool, has_v2: bool) -> Rea
     """Return the node's position and the ranges that ``user`` may read."""
     # A grant for the empty key ends at b"\0". It contains no key, but the API would read that as unbounded.
     intervals = [(start, end) for start, end in node.machine.auth.readable(user) if end != b"\0"]
+    # The API writes an unbounded start or end as b"\0".
     ranges = [(start or b"\0", end or b"\0") for start, end in intervals]
     return ReadStatus(is_current, str(node.machine.revision), str(node.applied_index), has_v2, ranges)
 
@@ -80,27 +89,29 @@ async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit:
 
     By the convention of etcd's recipes, a key ``NAME/ID`` that is attached to the lease with that hexadecimal
     ID is a contender for the lock or election ``NAME``. Leases can change during the scan.
+
+    Only the leases whose keys all pass ``may_read`` are included, and only the names of keys that pass it.
     """
-    leases: list[tuple[int, int, bytes]] = []  # the ID, the number of keys and the first key
-    names: set[bytes] = set()
-    visits = 0
+    leases: list[_ScannedLease] = []
+    queue_names: set[bytes] = set()
+    visits_in_step = 0
     for lease in list(node.machine.lessor):
         # Clients differ in how they format a negative ID.
-        suffixes = (b"/%x" % lease.id, b"/%x" % (lease.id % 2**64))
+        contender_suffixes = (b"/%x" % lease.id, b"/%x" % (lease.id % 2**64))
         keys = list(lease.keys)
-        readable: list[bytes] = []
+        readable_keys: list[bytes] = []
         for start in range(0, max(1, len(keys)), _VISITS_PER_STEP):  # a lease without keys is a visit too
             page = keys[start : start + _VISITS_PER_STEP]
             allowed = [key for key in page if may_read(key)]
-            names.update(key.rpartition(b"/")[0] for key in allowed if key.endswith(suffixes))
-            readable += allowed
-            visits += 1 + len(page)
-            if visits >= _VISITS_PER_STEP:
-                visits = 0
+            queue_names.update(key.rpartition(b"/")[0] for key in allowed if key.endswith(contender_suffixes))
+            readable_keys += allowed
+            visits_in_step += 1 + len(page)
+            if visits_in_step >= _VISITS_PER_STEP:
+                visits_in_step = 0
                 await trio.lowlevel.checkpoint()
-        if len(readable) == len(keys):
-            leases.append((lease.id, len(keys), min(keys, default=b"")))
+        if len(readable_keys) == len(keys):
+            leases.append(_ScannedLease(lease.id, len(keys), min(keys, default=b"")))
     listed = [
         ListedLease(str(lease_id), count, key) for lease_id, count, key in heapq.nsmallest(limit, leases)
     ]
-    return LeaseSummary(listed, len(leases), heapq.nsmallest(limit, names), len(names))
+    return LeaseSummary(listed, len(leases), heapq.nsmallest(limit, queue_names), len(queue_names))

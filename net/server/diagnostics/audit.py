@@ -70,15 +70,15 @@ class AuditLog:
         self.queue = AuditQueue(world, config.audit_log)
         self._node = node
         self._user_of = user_of
-        self._queries = {
+        self._query_methods = {
             (definition.name, method.name)
             for definition in config.machines
             for method in definition.methods.values()
             if method.is_query
         }
         # By the sequence number of a proposal: its request while that waits, and then its user and address.
-        self._waiting: dict[int, RequestRecord] = {}
-        self._late: OrderedDict[int, tuple[str, str]] = OrderedDict()
+        self._open_requests: dict[int, RequestRecord] = {}
+        self._clients_of_ended_requests: OrderedDict[int, tuple[str, str]] = OrderedDict()
         node.observe_proposals(self)
 
     def on_proposed(self, sequence: int, origin: object) -> None:
@@ -86,18 +86,14 @@ class AuditLog:
         if isinstance(origin, RequestRecord):
             origin.sequence = sequence
             origin.is_audited = False
-            self._waiting[sequence] = origin
+            self._open_requests[sequence] = origin
 
     def on_applied(self, entry: Entry, result: ApplyResult) -> None:
         """Log an applied entry that this member has proposed, with its client if that is still known."""
-        record = self._waiting.pop(result.sequence, None)
-        if record is None:  # the request has ended already, or there was none
-            user, address = self._late.pop(result.sequence, ("", ""))
-        elif self._try_add_plain_put(record, result):
+        record = self._open_requests.pop(result.sequence, None)
+        if record is not None and self._try_add_plain_put(record, result):
             return
-        else:
-            user = self._user_of(record)
-            address = record.remote
+        user, address = self._client_of(record, result.sequence)
         command = read_command(entry)
         if command is None or command.kind in UNAUDITED_COMMANDS:
             return
@@ -108,7 +104,17 @@ class AuditLog:
         user = user or command.user[:NAME_CHARACTERS_MAX]
         line = self._new_line(user, address, result.revision, result_of("", result.error))
         line.replayed = result.sequence < self._node.first_sequence  # proposed before the last restart
+        # The size is an estimate: until they are encoded, the lines keep both the command and its result.
         self.queue.add_lazily(_entry_lines(line, command, result), held_bytes=2 * len(entry.data))
+
+    def _client_of(self, record: RequestRecord | None, sequence: int) -> tuple[str, str]:
+        """Return the user and the address behind an applied proposal; both are "" if they are unknown.
+
+        ``record`` is None if the request has ended already, or if no request has caused the proposal.
+        """
+        if record is None:
+            return self._clients_of_ended_requests.pop(sequence, ("", ""))
+        return self._user_of(record), record.remote
 
     def _try_add_plain_put(self, record: RequestRecord, result: ApplyResult) -> bool:
         """Log a successful put of a short ASCII key without a lease. Return False for any other request.
@@ -128,7 +134,7 @@ class AuditLog:
         return True
 
     def _new_line(self, user: str, address: str, revision: int, result: str) -> Line:
-        """Return a line with the current time. ``_split`` adds the operation and the keys."""
+        """Return a line with the current time. ``_complete_and_split`` adds the operation and the keys."""
         return Line(
             self.queue.timestamp(), user, address, operation="", keys=[], revision=revision, result=result
         )
@@ -147,14 +153,18 @@ class AuditLog:
         if error is None and path in (_TXN, AUTHENTICATE):
             return
         user = self._user_of(record)
-        if self._waiting.pop(record.sequence, None) is not None:  # its entry may yet be applied
-            self._late[record.sequence] = (user, record.remote)
-            if len(self._late) > _LATE_MAX:
-                self._late.popitem(last=False)
+        if self._open_requests.pop(record.sequence, None) is not None:  # its entry may yet be applied
+            self._remember_client(record, user)
         revision = self._node.machine.revision
         line = self._new_line(user, record.remote, revision, result_of(path, error))
         lines = self._request_lines(line, path, record.message, response)
-        self.queue.add_lazily(lines, len(record.message) + sum(map(len, response)))
+        self.queue.add_lazily(lines, held_bytes=len(record.message) + sum(map(len, response)))
+
+    def _remember_client(self, record: RequestRecord, user: str) -> None:
+        """Keep the client of an ended request for ``on_applied``. Beyond ``_LATE_MAX``, forget the oldest."""
+        self._clients_of_ended_requests[record.sequence] = (user, record.remote)
+        if len(self._clients_of_ended_requests) > _LATE_MAX:
+            self._clients_of_ended_requests.popitem(last=False)
 
     def _request_lines(
         self, line: Line, path: str, message: bytes, response: Sequence[bytes]
@@ -162,14 +172,14 @@ class AuditLog:
         """Complete ``line`` from a request and yield its parts; nothing if the request only reads."""
         summary = summarize(path, message)
         details = summary.details
-        is_query = path == _CALL and (details.get("machine"), details.get("method")) in self._queries
+        is_query = path == _CALL and (details.get("machine"), details.get("method")) in self._query_methods
         if is_query or not summary.is_change:
             return
         if path == AUTHENTICATE:
             line.user = details.pop("name", line.user)
         if response and path in (_CALL, _CALL_MANY):
             line.result = _result_of_commands(path, b"".join(response))
-        yield from _split(line, summary, [key for key in summary.keys if key.is_write])
+        yield from _complete_and_split(line, summary, [key for key in summary.keys if key.is_write])
 
 
 def _result_of_commands(path: str, response: bytes) -> str:
@@ -185,7 +195,10 @@ def _result_of_commands(path: str, response: bytes) -> str:
 
 
 def _entry_lines(line: Line, command: LoggedCommand, result: ApplyResult) -> Iterator[Line]:
-    """Yield the lines of an applied entry: with the writes that it has executed, or else has requested."""
+    """Yield the lines of an applied entry, which list the writes that it has executed.
+
+    If the result shows none, for example because the entry has failed, they list the requested writes.
+    """
     references = result.references
     if references is not None and isinstance(references.operation, Branch):
         # The result has the executed operations, so the transaction need not be parsed again.
@@ -193,13 +206,13 @@ def _entry_lines(line: Line, command: LoggedCommand, result: ApplyResult) -> Ite
     else:
         summary = summarize_command(command)
     if references is not None or result.events:
-        yield from _split(line, summary, changed_keys(result))
+        yield from _complete_and_split(line, summary, changed_keys(result))
     elif summary.is_change:
-        yield from _split(line, summary, [key for key in summary.keys if key.is_write])
+        yield from _complete_and_split(line, summary, [key for key in summary.keys if key.is_write])
 
 
-def _split(line: Line, summary: Summary, keys: Iterable[Key]) -> Iterator[Line]:
-    """Complete a line, and yield as many parts of it as its keys need."""
+def _complete_and_split(line: Line, summary: Summary, keys: Iterable[Key]) -> Iterator[Line]:
+    """Add the operation and the keys to a line, and yield it in parts of about ``_KEYS_BYTES`` each."""
     details: dict[str, Any] | None = summary.details or None
     line = msgspec.structs.replace(line, operation=summary.operation, details=details)
     keys_bytes = 0

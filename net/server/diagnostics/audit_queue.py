@@ -77,8 +77,8 @@ class AuditQueue:
         self._unwritten_bytes = 0
         self._dropped_total = 0
         self._dropped_unreported = 0
-        self._encoder = Waker()
-        self._writer = Waker()
+        self._encoder_waker = Waker()
+        self._writer_waker = Waker()
         world.probe.add_source(lambda: [Sample("tercet_audit_lines_dropped_total", self._dropped_total)])
 
     def timestamp(self) -> str:
@@ -95,16 +95,16 @@ class AuditQueue:
     def add(self, line: Line | Iterator[Line]) -> None:
         """Queue a short line, or an iterator that builds lines later, one in each step."""
         if len(self._unencoded) >= _UNENCODED_MAX:
-            self._drop(1)
+            self._count_dropped(1)
             return
         self._unencoded.append(line)
-        if self._encoder.task is not None:
-            self._encoder.wake()
+        if self._encoder_waker.task is not None:
+            self._encoder_waker.wake()
 
     def add_lazily(self, lines: Iterator[Line], held_bytes: int) -> None:
         """Like ``add``, for an iterator that keeps ``held_bytes`` of memory in use."""
         if self._unencoded_bytes > _UNENCODED_BYTES_MAX:
-            self._drop(1)
+            self._count_dropped(1)
             return
         self._unencoded_bytes += held_bytes
         self.add(lines)
@@ -145,7 +145,7 @@ class AuditQueue:
         """Encode all queued lines, pause so that the next batch can grow, and repeat until cancelled."""
         while True:
             if not self._unencoded:
-                await self._encoder.sleep()
+                await self._encoder_waker.sleep()
             batch = self._unencoded
             self._unencoded = []
             self._unencoded_bytes = 0
@@ -160,7 +160,7 @@ class AuditQueue:
         for kind, items in groupby(batch, type):
             if kind is Line:
                 while lines := list(islice(items, _LINES_PER_STEP)):
-                    self._enqueue(lines)
+                    self._encode_and_queue(lines)
                     yield
             else:
                 for iterator in items:
@@ -170,40 +170,40 @@ class AuditQueue:
         """Build and encode one line per step. An exception drops the remaining lines."""
         try:
             for line in lines:
-                self._enqueue([line])
+                self._encode_and_queue([line])
                 yield
         except Exception as error:  # no request may stop a member
             self._drop_unencodable(1, error)
         yield  # an iterator without lines has also done work, such as parsing its request
 
-    def _enqueue(self, lines: list[Line]) -> None:
+    def _encode_and_queue(self, lines: list[Line]) -> None:
         """Encode lines and queue them for the file. Drop them if that queue is full."""
         if self._unwritten_bytes >= UNWRITTEN_BYTES_MAX:
-            self._drop(len(lines))
+            self._count_dropped(len(lines))
             return
         try:
             data = self._encode_lines(lines)
         except UnicodeEncodeError as error:  # a name with a lone surrogate
             self._drop_unencodable(len(lines), error)
         else:
-            self._append(data)
+            self._add_unwritten(data)
 
-    def _append(self, data: bytes) -> None:
+    def _add_unwritten(self, data: bytes) -> None:
         self._unwritten.append(data)
         self._unwritten_bytes += len(data)
-        self._writer.wake()
+        self._writer_waker.wake()
 
     def _drop_unencodable(self, count: int, error: Exception) -> None:
         self._world.probe.log("error", "cannot encode a line of the audit log", error=type(error).__name__)
-        self._drop(count)
+        self._count_dropped(count)
 
-    def _drop(self, count: int) -> None:
+    def _count_dropped(self, count: int) -> None:
         """Count dropped lines. Warn only about the first ones of each gap."""
         if not self._dropped_unreported:
             self._world.probe.log("warn", "dropping lines of the audit log; check its disk", path=self._path)
         self._dropped_total += count
         self._dropped_unreported += count
-        self._writer.wake()
+        self._writer_waker.wake()
 
     def _report_dropped(self) -> None:
         """Queue the line that marks a gap, with the number of lines that are missing."""
@@ -219,7 +219,7 @@ class AuditQueue:
             dropped=self._dropped_unreported,
         )
         self._dropped_unreported = 0
-        self._append(self._encode_lines([line]))
+        self._add_unwritten(self._encode_lines([line]))
 
     async def _write_batches(self, file: LogFile) -> None:
         """Append the encoded lines to the file until cancelled. A failed write is retried."""
@@ -229,9 +229,9 @@ class AuditQueue:
             if self._dropped_unreported and self._unwritten_bytes < UNWRITTEN_BYTES_MAX:
                 self._report_dropped()
             if not self._unwritten:
-                await self._writer.sleep()
+                await self._writer_waker.sleep()
                 continue
-            data = self._join_oldest()
+            data = self._merge_oldest()
             try:
                 await file.append(data)
             except OSError as error:
@@ -246,8 +246,11 @@ class AuditQueue:
             self._unwritten.popleft()
             self._unwritten_bytes -= len(data)
 
-    def _join_oldest(self) -> bytes:
-        """Make the oldest unwritten lines the first item of the queue, and return it."""
+    def _merge_oldest(self) -> bytes:
+        """Merge the oldest items of the queue into one of about ``_WRITE_BYTES``, and return it.
+
+        It stays at the front of the queue until it has been written, so that a failed write can be retried.
+        """
         pieces = []
         size = 0
         while self._unwritten and size < _WRITE_BYTES:

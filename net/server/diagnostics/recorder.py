@@ -80,9 +80,9 @@ class RequestRecorder:
         self._audit = AuditLog(world, node, config, self._user_of) if config.audit_log else None
         self._spans: SpanExporter | None = None
         self._logs_requests = False
-        self._slow_calls = _WarningLimit()
-        self._slow_entries = _WarningLimit()
-        self._invalid_tokens = _WarningLimit()
+        self._slow_call_warnings = _WarningLimit()
+        self._slow_entry_warnings = _WarningLimit()
+        self._invalid_token_warnings = _WarningLimit()
         self._on_end = self.end  # bound once, and not for each call
         self.set_log_level(config.log_level)
         authenticator.on_invalid_token = self._on_invalid_token
@@ -172,20 +172,24 @@ class RequestRecorder:
 
     def slow_call_seconds(self, now: float) -> float:
         """Return the duration above which a call is logged; infinity while warnings are suppressed."""
-        return inf if now < self._slow_calls.silent_until else self._config.warning_unary_request_duration
+        return (
+            inf
+            if now < self._slow_call_warnings.silent_until
+            else self._config.warning_unary_request_duration
+        )
 
     def on_slow_call(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
     ) -> None:
         """Warn about a slow unary call that has just ended, within the limit on warnings."""
-        if self._slow_calls.try_admit(self._now()):
+        if self._slow_call_warnings.try_admit(self._now()):
             record = RequestRecord(path, request, caller.metadata, caller.client_common_name, remote, started)
-            expected = _duration(self._config.warning_unary_request_duration)
+            expected = _format_duration(self._config.warning_unary_request_duration)
             self._log_request("warn", record, sent, **{"expected-duration": expected})
 
     def on_slow_entry(self, entry: Entry, seconds: float) -> None:
         """Warn that applying an entry took ``seconds``. As in etcd, every member does, without an address."""
-        if not self._slow_entries.try_admit(self._now()):
+        if not self._slow_entry_warnings.try_admit(self._now()):
             return
         command = read_command(entry)
         if command is None:
@@ -194,8 +198,8 @@ class RequestRecorder:
         self._probe.log(
             "warn",
             "apply request took too long",
-            took=_duration(seconds),
-            **{"expected-duration": _duration(self._config.warning_apply_duration)},
+            took=_format_duration(seconds),
+            **{"expected-duration": _format_duration(self._config.warning_apply_duration)},
             operation=summary.operation,
             user=command.user[:NAME_CHARACTERS_MAX],
             request=summary.text(),
@@ -204,7 +208,7 @@ class RequestRecorder:
 
     def _on_invalid_token(self, caller: Credentials) -> None:
         remote = remote_of(caller)
-        if self._invalid_tokens.try_admit(self._now()):
+        if self._invalid_token_warnings.try_admit(self._now()):
             self._probe.log("warn", "invalid auth token", remote=remote)
         self.reject_login("", remote, rpc_errors.INVALID_AUTH_TOKEN)
 
@@ -219,7 +223,7 @@ class RequestRecorder:
     ) -> None:
         """Log a request with the message and the field names of etcd."""
         fields = {
-            "time spent": _duration(self._now() - record.started),
+            "time spent": _format_duration(self._now() - record.started),
             "remote": record.remote,
             "user": self._user_of(record),
             "response type": record.path,
@@ -251,5 +255,5 @@ class RequestRecorder:
         return Span(record.path[1:], started, ended, failure, attributes)
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds * 1000:g}ms"

@@ -140,16 +140,18 @@ class Summary(NamedTuple):
 
     def text(self) -> str:
         """Return one line in the style of etcd's log: ``key:"a/" range_end:"a0"``."""
-        words = []
-        for key in self.keys[:_LIST_ITEMS_MAX]:
-            fields = f"key:{_quoted(key.key[:NAME_CHARACTERS_MAX])}"
-            if key.range_end is not None:
-                fields += f" range_end:{_quoted(key.range_end[:NAME_CHARACTERS_MAX])}"
-            words.append(f"{key.action}:<{fields}>" if self.operation == "Txn" else fields)
+        words = [self._key_text(key) for key in self.keys[:_LIST_ITEMS_MAX]]
         if len(self.keys) > _LIST_ITEMS_MAX:
             words.append("...")
         words += [f"{name}:{_quoted(value)}" for name, value in self.details.items()]
         return " ".join(words)
+
+    def _key_text(self, key: Key) -> str:
+        """Describe one key. A transaction also shows what it does with each: ``put:<key:"a">``."""
+        fields = f"key:{_quoted(key.key[:NAME_CHARACTERS_MAX])}"
+        if key.range_end is not None:
+            fields += f" range_end:{_quoted(key.range_end[:NAME_CHARACTERS_MAX])}"
+        return f"{key.action}:<{fields}>" if self.operation == "Txn" else fields
 
 
 class LoggedCommand(NamedTuple):
@@ -210,10 +212,12 @@ def read_command(entry: Entry) -> LoggedCommand | None:
     data = command_of(entry) if entry.kind == EntryKind.CONF_CHANGE else entry.data
     if not data:
         return None
-    if data[0] != Command.AS_USER:
-        return LoggedCommand(data[0], data[HEADER.size :], "")
+    outer_kind = data[0]
+    outer_payload = data[HEADER.size :]
+    if outer_kind != Command.AS_USER:
+        return LoggedCommand(outer_kind, outer_payload, user="")
     try:
-        identity, kind, payload = auth.unwrap(data[HEADER.size :])
+        identity, kind, payload = auth.unwrap(outer_payload)
     except RpcError:
         return None
     return LoggedCommand(kind, payload, identity.name)
@@ -258,16 +262,20 @@ def _summarize_message(operation: str, request_type: type[Message], message: byt
         case rpc.RangeRequest():
             return Summary(operation, [key_of("get", request.key, request.range_end)], {}, is_change=False)
         case rpc.TxnRequest():
-            operations = list(islice(_requested_keys(request), _OPERATIONS_MAX))
-            keys = [key for key in operations if key is not None]
-            # If the list was cut off, the rest may contain a write.
-            may_write = len(operations) == _OPERATIONS_MAX or any(key.is_write for key in keys)
-            return Summary(operation, keys, {}, is_change=may_write)
+            return _summarize_txn(operation, request)
         case rpc.AlarmRequest():
             return Summary(operation, [], _details_of(request), is_change=request.action != request.GET)
         case rpc.DowngradeRequest():
             return Summary(operation, [], _details_of(request), is_change=request.action != request.VALIDATE)
     return Summary(operation, [], _details_of(request))
+
+
+def _summarize_txn(operation: str, request: rpc.TxnRequest) -> Summary:
+    """Describe a transaction by the keys of its first ``_OPERATIONS_MAX`` operations and comparisons."""
+    items = list(islice(_requested_keys(request), _OPERATIONS_MAX))
+    keys = [key for key in items if key is not None]
+    is_cut_off = len(items) == _OPERATIONS_MAX  # the rest may contain a write
+    return Summary(operation, keys, {}, is_change=is_cut_off or any(key.is_write for key in keys))
 
 
 def _requested_keys(request: rpc.TxnRequest) -> Iterator[Key | None]:
@@ -293,7 +301,7 @@ def changed_keys(result: ApplyResult) -> Iterable[Key]:
     """Return the writes that an entry has executed, lazily: a lease can have millions of keys."""
     references = result.references
     if references is None:
-        records = (event.record for event in result.events)
+        records = (event.record for event in result.events)  # that of a deletion has version 0
         return (
             key_of("put", record.key) if record.version else key_of("delete", record.key, deleted=1)
             for record in records

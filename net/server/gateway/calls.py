@@ -84,17 +84,17 @@ class StreamingCall:
         self._errors = errors
         self._messages = deque(messages)
         self._writer = writer
-        self._more = more
+        self._receive_more = more
         self._is_mid_line = False
-        self._ended = trio.CancelScope()
+        self._handler_scope = trio.CancelScope()
 
     async def receive(self) -> bytes | None:
         """Return the next serialized request, or None if the client has sent its last one."""
         await trio.lowlevel.checkpoint_if_cancelled()
         await self._budget.reserve(_MESSAGE_SECONDS)
-        while not self._messages and self._more is not None:
+        while not self._messages and self._receive_more is not None:
             try:
-                requests = await self._more()
+                requests = await self._receive_more()
             except GatewayFailure as failure:
                 # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
                 self.finish(failure.code, failure.message)
@@ -113,7 +113,7 @@ class StreamingCall:
         for message in messages:
             # Measure the line first, because its chunk or frame begins with its size.
             line_bytes = 0
-            async with aclosing(self._pieces(message)) as pieces:
+            async with aclosing(self._line_pieces(message)) as pieces:
                 async for last_piece in pieces:
                     line_bytes += len(last_piece)
             await trio.lowlevel.checkpoint_if_cancelled()  # while the stream can still end with an error line
@@ -122,13 +122,14 @@ class StreamingCall:
             if line_bytes == len(last_piece):  # the line is one piece, so it need not be converted again
                 await self._writer.write(last_piece)
             else:
-                async with aclosing(self._pieces(message)) as pieces:
+                async with aclosing(self._line_pieces(message)) as pieces:
                     await self._writer.write_in_pieces(line_bytes, pieces)
             self._is_mid_line = False
 
-    async def _pieces(self, message: bytes) -> AsyncGenerator[bytes, None]:
+    async def _line_pieces(self, message: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the line of a response in pieces, converting them on demand within the work budget."""
         async with aclosing(json_chunks(self._budget, self._method.response, deque((message,)))) as chunks:
+            # Each chunk waits for the next one, so that the end of the line can be appended to the last.
             text = '{"result":' + await anext(chunks)
             async for following in chunks:
                 yield text.encode()
@@ -139,7 +140,7 @@ class StreamingCall:
         """End the call with a status, and cancel its handler. Only the first status counts."""
         if self.status is None:
             self.status = (int(code), message)
-            self._ended.cancel()
+            self._handler_scope.cancel()
 
     async def run(self, handler: StreamHandler) -> None:
         """Run the handler to completion. An error after the first response is sent as the last line.
@@ -148,7 +149,7 @@ class StreamingCall:
             GatewayFailure: The call failed before its first response.
             ConnectionError: The call ended within a line, so the caller must close the connection.
         """
-        with self._ended:
+        with self._handler_scope:
             try:
                 await handler(self)
             except RpcError as error:
@@ -156,8 +157,8 @@ class StreamingCall:
         if self._is_mid_line:  # the client would take any further bytes for the rest of that line
             raise ConnectionError("the stream ended within a response")
         code, message = self.status or (0, "")
-        if code == 0:
+        if code == 0:  # OK
             return
-        if not self.sent:
+        if self.sent == 0:
             raise GatewayFailure(code, message, streaming=True)
         await self._writer.write(self._errors.stream_line(code, message))

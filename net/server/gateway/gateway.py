@@ -140,17 +140,18 @@ class Gateway:
         self._durations = durations
         #: Records the unary calls too; None in a proxy.
         self.traffic = traffic_of(methods)
-        self._unary: dict[str, tuple[Method, UnaryHandler | UnaryTask | None]] = {}
-        self._stream: dict[str, tuple[Method, StreamHandler | None]] = {}
+        self._unary_routes: dict[str, tuple[Method, UnaryHandler | UnaryTask | None]] = {}
+        self._stream_routes: dict[str, tuple[Method, StreamHandler | None]] = {}
         for suffix, path in ROUTES.items():
             method = METHODS.get(path)
-            if method is None or (path == _MAINTENANCE + "Downgrade" and not behavior.downgrade_route):
+            is_disabled = path == _MAINTENANCE + "Downgrade" and not behavior.downgrade_route
+            if method is None or is_disabled:
                 continue
             for prefix in PREFIXES:
                 if method.client_streaming or method.server_streaming:
-                    self._stream[prefix + suffix] = (method, methods.stream.get(path))
+                    self._stream_routes[prefix + suffix] = (method, methods.stream.get(path))
                 else:
-                    self._unary[prefix + suffix] = (method, methods.unary.get(path))
+                    self._unary_routes[prefix + suffix] = (method, methods.unary.get(path))
 
     @staticmethod
     def owns(path: str) -> bool:
@@ -159,24 +160,24 @@ class Gateway:
 
     def has_route(self, path: str) -> bool:
         """Return whether the path matches a method."""
-        return path in self._unary or path in self._stream
+        return path in self._unary_routes or path in self._stream_routes
 
     def is_stream(self, path: str) -> bool:
         """Return whether the method responds with a stream of JSON lines."""
-        return path in self._stream
+        return path in self._stream_routes
 
     def callback_route(self, path: str) -> tuple[Method, UnaryHandler] | None:
         """Return the method and handler of a unary path that can be served without a task, or None."""
-        if path not in self._unary or self._slots is not None:  # waiting for a slot needs a task
+        if path not in self._unary_routes or self._slots is not None:  # waiting for a slot needs a task
             return None
-        method, handler = self._unary[path]
+        method, handler = self._unary_routes[path]
         if handler is None or isinstance(handler, UnaryTask):
             return None
         return method, handler
 
     def may_wait(self, path: str) -> bool:
         """Return whether the call may block, and so must be cancelled if its client disconnects."""
-        _method, handler = self._unary[path]
+        _method, handler = self._unary_routes[path]
         may_block = isinstance(handler, UnaryTask) and handler.may_block
         return may_block or (self._slots is not None and self._slots.value == 0)
 
@@ -226,16 +227,16 @@ class Gateway:
     ) -> AsyncGenerator[bytes, None]:
         """Call a unary method and return its JSON response in chunks. Raises ``GatewayFailure``."""
         async with self._slots or nullcontext():
-            call = await self._call(world, path, body, metadata, account, remote)
-        method, _handler = self._unary[path]
+            call = await self._parse_and_call(world, path, body, metadata, account, remote)
+        method, _handler = self._unary_routes[path]
         return encode_chunked(world, method, call)
 
-    async def _call(
+    async def _parse_and_call(
         self, world: World, path: str, body: bytes, metadata: Mapping[str, str], account: Account | None,
         remote: str,
     ) -> CallbackCall:  # fmt: skip
         """Parse the body, call the handler, and record the call's metrics. Raises ``GatewayFailure``."""
-        method, handler = self._unary[path]
+        method, handler = self._unary_routes[path]
         request = await self._parse_body(world, self.first_message, method, body)
         if handler is None:
             raise _not_implemented(method)
@@ -265,7 +266,7 @@ class Gateway:
         account: Account | None = None,
     ) -> None:
         """Run a streaming method. Raises like ``StreamingCall.run``."""
-        method, handler = self._stream[path]
+        method, handler = self._stream_routes[path]
         messages = await self._parse_body(world, self._all_messages, method, body)
         if not method.client_streaming:
             messages = messages[:1] or [b""]  # exactly one request; an empty body is an empty one
@@ -288,11 +289,12 @@ class Gateway:
         account: Account | None = None,
     ) -> None:
         """Like ``stream``, but bidirectional: ``receive`` returns each JSON request, then None."""
-        method, handler = self._stream[path]
+        method, handler = self._stream_routes[path]
         if handler is None:
             raise _not_implemented(method)
 
-        async def more() -> list[bytes] | None:
+        async def next_requests() -> list[bytes] | None:
+            """Return the requests of the next message that has any, or None after the last message."""
             requests: list[bytes] = []
             while not requests:
                 text = await receive()
@@ -308,9 +310,9 @@ class Gateway:
         new_call = partial(StreamingCall, world.budget, method, self.errors, account=account)
         async with self._slots or nullcontext():
             if method.client_streaming:
-                await new_call([], metadata, remote, writer, more).run(handler)
+                await new_call([], metadata, remote, writer, next_requests).run(handler)
                 return
-            requests = await more() or []
+            requests = await next_requests() or []
             async with in_background(wait_disconnect):  # the service reads no further requests
                 await new_call(requests[:1], metadata, remote, writer).run(handler)
 

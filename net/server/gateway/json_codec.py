@@ -102,8 +102,8 @@ def _fill(message: Message, value: Any, depth_left: int) -> None:
     if value is None:
         return
     if not isinstance(value, dict):
-        raise _mismatch(value, "map[string]json.RawMessage")
-    accepted = _names(type(message))
+        raise _type_error(value, "map[string]json.RawMessage")
+    accepted = _accepted_names(type(message))
     names = [name for name in value if name in accepted]
     names.sort(key=lambda name: accepted[name].position)
     previous_field = None
@@ -111,7 +111,7 @@ def _fill(message: Message, value: Any, depth_left: int) -> None:
         field = accepted[name].field
         # If a field appears under several names, only the first one counts.
         if field is not previous_field and value[name] is not None:
-            _set(message, field, value[name], depth_left)
+            _set_field(message, field, value[name], depth_left)
         previous_field = field
 
 
@@ -132,7 +132,7 @@ def _names_of(message_class: type[Message]) -> dict[str, _Name]:
     return names
 
 
-_names: Final[Callable[[Any], dict[str, _Name]]] = cache(_names_of)
+_accepted_names: Final[Callable[[Any], dict[str, _Name]]] = cache(_names_of)
 
 
 def _in_oneof(field: FieldDescriptor) -> bool:
@@ -145,24 +145,23 @@ def _camel(name: str) -> str:
     return head + "".join(part[:1].upper() + part[1:] for part in rest)
 
 
-def _set(message: Message, field: FieldDescriptor, value: Any, depth_left: int) -> None:
+def _set_field(message: Message, field: FieldDescriptor, value: Any, depth_left: int) -> None:
     """Set one field from a JSON value that is not null. Raises ``InputError``."""
-    if not field.is_repeated:
-        if field.message_type is not None:
-            inner = getattr(message, field.name)
-            inner.SetInParent()
-            _fill(inner, value, depth_left - 1)
-        else:
-            setattr(message, field.name, _scalar(field, value))
-        return
-    if not isinstance(value, list):
-        raise _mismatch(value, "[]json.RawMessage")
-    target = getattr(message, field.name)
-    for item in value:
-        if field.message_type is not None:
-            _fill(target.add(), item, depth_left - 1)
-        else:
-            target.append(_scalar(field, item))
+    if field.is_repeated:
+        if not isinstance(value, list):
+            raise _type_error(value, "[]json.RawMessage")
+        items = getattr(message, field.name)
+        for item in value:
+            if field.message_type is not None:
+                _fill(items.add(), item, depth_left - 1)
+            else:
+                items.append(_scalar(field, item))
+    elif field.message_type is not None:
+        inner = getattr(message, field.name)
+        inner.SetInParent()  # the field is present even if the object is empty
+        _fill(inner, value, depth_left - 1)
+    else:
+        setattr(message, field.name, _scalar(field, value))
 
 
 def _scalar(field: FieldDescriptor, value: Any) -> Any:
@@ -172,11 +171,11 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
         return _bytes(value)
     if kind == FieldDescriptor.TYPE_STRING:
         if not isinstance(value, str):
-            raise _mismatch(value, "string")
+            raise _type_error(value, "string")
         return _without_surrogates(value)
     if kind == FieldDescriptor.TYPE_BOOL:
         if not isinstance(value, bool):
-            raise _mismatch(value, "bool")
+            raise _type_error(value, "bool")
         return value
     if kind == FieldDescriptor.TYPE_ENUM:
         assert field.enum_type is not None, field.full_name
@@ -202,7 +201,7 @@ def _bytes(value: Any) -> bytes:
     if isinstance(value, list):
         return bytes(_integer("uint8", item) for item in value)
     if not isinstance(value, str):
-        raise _mismatch(value, "[]uint8")
+        raise _type_error(value, "[]uint8")
     text = value.replace("\r", "").replace("\n", "")
     try:
         return base64.b64decode(text, validate=True)
@@ -223,16 +222,23 @@ def _base64_error_offset(text: bytes) -> int:
             continue
         if character != ord("=") or in_group < 2:  # an illegal character, or padding too early
             return offset
-        # The padding must complete the group, and nothing may follow it.
-        rest = text[offset + 1 :].lstrip(b"\r\n")
-        if in_group == 2:
-            if not rest:
-                return len(text)
-            if not rest.startswith(b"="):
-                return offset
-            rest = rest[1:].lstrip(b"\r\n")
-        return len(text) - len(rest)
+        return _padding_error_offset(text, offset, in_group)
     return len(text) - in_group  # the last group is incomplete
+
+
+def _padding_error_offset(text: bytes, offset: int, in_group: int) -> int:
+    """Return Go's error offset for padding that begins at ``offset``, after 2 or 3 characters of a group.
+
+    The padding must complete the group of 4 characters, and nothing may follow it.
+    """
+    rest = text[offset + 1 :].lstrip(b"\r\n")
+    if in_group == 2:  # a second "=" must follow
+        if not rest:
+            return len(text)
+        if not rest.startswith(b"="):
+            return offset
+        rest = rest[1:].lstrip(b"\r\n")
+    return len(text) - len(rest)
 
 
 def _enum(enum: EnumDescriptor, value: Any) -> int:
@@ -252,7 +258,12 @@ def _go_type(enum: EnumDescriptor) -> str:
 
 
 def _integer(kind: str, value: Any, go_type: str = "") -> int:
-    """Parse a number or numeric string. ``go_type`` overrides ``kind`` in error messages."""
+    """Convert a JSON number, or a string that contains one, to an integer. Raises ``InputError``.
+
+    Args:
+        kind: A key of ``INTEGER_BOUNDS``. "uint8" is an element of a byte array, and cannot be a string.
+        go_type: The type that error messages name, if it is not ``kind``.
+    """
     go_type = go_type or kind
     if isinstance(value, str) and kind != "uint8":
         try:
@@ -261,12 +272,12 @@ def _integer(kind: str, value: Any, go_type: str = "") -> int:
             raise InputError(json_syntax_error(value, alone=True) or _TOO_LONG) from None
         except RecursionError:
             raise InputError("exceeded max depth") from None
-        if value is None:
+        if value is None:  # the string "null"
             return 0
     if isinstance(value, float):
         raise InputError(f"json: cannot unmarshal number {value} into Go value of type {go_type}")
     if not isinstance(value, int) or isinstance(value, bool):
-        raise _mismatch(value, go_type)
+        raise _type_error(value, go_type)
     low, high = INTEGER_BOUNDS[kind]
     if not low <= value <= high:
         raise InputError(f"json: cannot unmarshal number {value} into Go value of type {go_type}")
@@ -290,7 +301,7 @@ class _Float(float):
         return self.text
 
 
-def _mismatch(value: Any, go_type: str) -> InputError:
+def _type_error(value: Any, go_type: str) -> InputError:
     """Return Go's error for a JSON value of the wrong type."""
     match value:
         case bool():

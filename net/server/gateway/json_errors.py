@@ -38,6 +38,7 @@ def json_syntax_error(text: str, start: int = 0, *, alone: bool = False) -> str:
         alone: Reject trailing data, and report truncation as Go does for a standalone value.
     """
     if len(text) - start > _SCAN_MAX:
+        # Cutting the text off causes an unexpected EOF, which says nothing about the input.
         error_in_prefix = json_syntax_error(text[start : start + _SCAN_MAX])
         if error_in_prefix not in ("", _UNEXPECTED_EOF):
             return error_in_prefix
@@ -71,23 +72,29 @@ def _scan_value(text: str, at: int) -> int:
         else:
             at = _scan_scalar(text, at)
 
-        # The value has ended, and so may the containers around it.
-        while open_brackets:
-            at = _skip_space(text, at)
-            if _character_at(text, at) != _CLOSING[open_brackets[-1]]:
-                break
-            open_brackets.pop()
-            at += 1
+        at = _close_containers(text, at, open_brackets)
         if not open_brackets:
             return at
+        at = _scan_separator(text, at, is_in_object=open_brackets[-1] == "{")
 
-        # A comma and the next value must follow.
-        is_in_object = open_brackets[-1] == "{"
-        if text[at] != ",":
-            raise _invalid(text[at], "after object key:value pair" if is_in_object else "after array element")
-        at = _skip_space(text, at + 1)
-        if is_in_object:
-            at = _scan_key(text, at)
+
+def _close_containers(text: str, at: int, open_brackets: list[str]) -> int:
+    """Scan the closing brackets after a value, pop them from ``open_brackets``, and return the end offset."""
+    while open_brackets:
+        at = _skip_space(text, at)
+        if _character_at(text, at) != _CLOSING[open_brackets[-1]]:
+            break
+        open_brackets.pop()
+        at += 1
+    return at
+
+
+def _scan_separator(text: str, at: int, *, is_in_object: bool) -> int:
+    """Scan the comma after a value and, in an object, the next key. Return the offset of the next value."""
+    if text[at] != ",":
+        raise _invalid(text[at], "after object key:value pair" if is_in_object else "after array element")
+    at = _skip_space(text, at + 1)
+    return _scan_key(text, at) if is_in_object else at
 
 
 def _scan_key(text: str, at: int) -> int:

@@ -51,17 +51,27 @@ async def json_chunks(
     Args:
         parts: The serialized message. They are removed, so that only one copy stays in memory.
     """
-    data: bytes | bytearray = parts.popleft() if len(parts) == 1 else bytearray()
-    while parts:
-        assert isinstance(data, bytearray)
-        await budget.call(partial(data.extend, parts.popleft()))
-    pieces = (  # a single value can be large, and the transports copy a chunk several times
-        piece[start : start + PIECE_BYTES]
-        for piece in json_pieces(message_class, memoryview(data))
-        for start in range(0, len(piece), PIECE_BYTES)
-    )
+    message = await _join_parts(budget, parts)
+    pieces = _cut_large_pieces(json_pieces(message_class, memoryview(message)))
     while chunk := await budget.call(partial(_next_chunk, pieces)):
         yield chunk
+
+
+async def _join_parts(budget: WorkBudget, parts: deque[bytes]) -> bytes | bytearray:
+    """Empty ``parts`` and return their concatenation. One part is copied per step."""
+    if len(parts) == 1:
+        return parts.popleft()
+    joined = bytearray()
+    while parts:
+        await budget.call(partial(joined.extend, parts.popleft()))
+    return joined
+
+
+def _cut_large_pieces(pieces: Iterator[str]) -> Iterator[str]:
+    """Cut pieces to ``PIECE_BYTES``. One value can be large, and a transport copies a chunk several times."""
+    for piece in pieces:
+        for start in range(0, len(piece), PIECE_BYTES):
+            yield piece[start : start + PIECE_BYTES]
 
 
 def _next_chunk(pieces: Iterator[str]) -> str:
@@ -99,10 +109,16 @@ def json_pieces(message_class: type[Message], data: memoryview) -> Iterator[str]
             assert field.message_type is not None
             yield from json_pieces(GetMessageClass(field.message_type), data[run.nested_start : run.end])
         else:
-            # Convert a message that has only this run, and cut out its values.
-            text = to_json(message_class.FromString(bytes(data[run.start : run.end])))
-            yield text[len("{" + _opening(field)) : -len(_closing(field) + "}")]
+            yield _values_json(message_class, field, bytes(data[run.start : run.end]))
     yield "}" if previous is None else _closing(previous) + "}"
+
+
+def _values_json(message_class: type[Message], field: FieldDescriptor, run_bytes: bytes) -> str:
+    """Return the JSON of only the values in a run: ``A,B`` if its message would be ``{"kvs":[A,B]}``."""
+    text = to_json(message_class.FromString(run_bytes))
+    prefix = "{" + _opening(field)
+    suffix = _closing(field) + "}"
+    return text[len(prefix) : -len(suffix)]
 
 
 def _opening(field: FieldDescriptor) -> str:
@@ -116,7 +132,10 @@ def _closing(field: FieldDescriptor) -> str:
 
 
 def _runs(fields: Mapping[int, FieldDescriptor], data: memoryview) -> Iterator[_Run]:
-    """Split a serialized message into runs of about ``PIECE_BYTES`` at most. Unknown fields are skipped."""
+    """Split a serialized message into runs of about ``PIECE_BYTES`` at most. Unknown fields are skipped.
+
+    A larger nested message is a run of its own, so that the caller can split it in turn.
+    """
     run_field: FieldDescriptor | None = None  # of the run that is being collected
     run_start = 0
     offset = 0
@@ -126,7 +145,8 @@ def _runs(fields: Mapping[int, FieldDescriptor], data: memoryview) -> Iterator[_
         is_message = field is not None and field.message_type is not None
         is_large_message = is_message and end - value_start > PIECE_BYTES
         is_run_full = end - run_start > PIECE_BYTES
-        if run_field is not None and (field is not run_field or is_large_message or is_run_full):
+        ends_run = field is not run_field or is_large_message or is_run_full
+        if run_field is not None and ends_run:
             yield _Run(run_field, run_start, offset)
             run_field = None
         if is_large_message and field is not None:

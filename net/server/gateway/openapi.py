@@ -86,34 +86,35 @@ def _operation(path: str, method: Method, schemas: dict[str, Json]) -> Json:
     service, name = method.path[1:].split("/")
     request = method.request.DESCRIPTOR
     response = method.response.DESCRIPTOR
-    schema = _reference(response, schemas)
+    schema = _register_schema(response, schemas)
     if method.server_streaming:
         failed = {"$ref": "#/components/schemas/Error"}
         schema = {"type": "object", "properties": {"result": schema, "error": failed}}
-    statuses = sorted({status for code, status in HTTP_STATUS.items() if code})
+    error_statuses = sorted({status for code, status in HTTP_STATUS.items() if code != 0})
+    listed_statuses = ", ".join(map(str, error_statuses))
     return {
         "tags": [service.rpartition(".")[2]],
         "summary": name,
         "operationId": path[1:].replace("/", "_").replace("-", "_"),
-        "requestBody": {"required": True, "content": _json(_reference(request, schemas))},
+        "requestBody": {"required": True, "content": _json_content(_register_schema(request, schemas))},
         "responses": {
             "200": {
                 "description": "One object per line." if method.server_streaming else "The response.",
-                "content": _json(schema),
+                "content": _json_content(schema),
             },
             "default": {
-                "description": f"An error, with one of the HTTP statuses {', '.join(map(str, statuses))}.",
-                "content": _json({"$ref": "#/components/schemas/Error"}),
+                "description": f"An error, with one of the HTTP statuses {listed_statuses}.",
+                "content": _json_content({"$ref": "#/components/schemas/Error"}),
             },
         },
     }
 
 
-def _json(schema: Json) -> Json:
+def _json_content(schema: Json) -> Json:
     return {"application/json": {"schema": schema}}
 
 
-def _reference(message: Any, schemas: dict[str, Json]) -> Json:
+def _register_schema(message: Any, schemas: dict[str, Json]) -> Json:
     """Register a message's schema and return a reference to it."""
     name = message.full_name
     if name not in schemas:
@@ -126,7 +127,7 @@ def _reference(message: Any, schemas: dict[str, Json]) -> Json:
 def _field(field: FieldDescriptor, schemas: dict[str, Json]) -> Json:
     """Return the schema of a field, and add its message or enum type to ``schemas``."""
     if field.message_type is not None:
-        schema = _reference(field.message_type, schemas)
+        schema = _register_schema(field.message_type, schemas)
     elif field.enum_type is not None:
         schema = _enumeration(field.enum_type, schemas)
     else:
@@ -152,13 +153,13 @@ def _endpoints() -> dict[str, Json]:
     text: Json = {"text/plain": {"schema": {"type": "string"}}}
     return {
         "/health": _endpoint(
-            "Whether the member is healthy.", _json(health), [exclude, serializable], may_fail=True
+            "Whether the member is healthy.", _json_content(health), [exclude, serializable], may_fail=True
         ),
         "/livez": _endpoint("Whether the process is alive.", text, [exclude, verbose], may_fail=True),
         "/readyz": _endpoint(
             "Whether the member is ready for requests.", text, [exclude, verbose], may_fail=True
         ),
-        "/version": _endpoint("The versions of the member and of the cluster.", _json(version), []),
+        "/version": _endpoint("The versions of the member and of the cluster.", _json_content(version), []),
         "/metrics": _endpoint("Metrics in the Prometheus text format.", text, []),
     }
 

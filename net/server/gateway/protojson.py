@@ -48,9 +48,9 @@ class _Parser:
         self._text = text
         self._start = start
         # The offsets of the last token.
-        self._begin = start
-        self._end = start
-        self._next = start  # the offset that ``_peek`` found
+        self._token_start = start
+        self._token_end = start
+        self._next_token_start = start  # the offset that ``_peek`` found
 
     def fill(self, message: Message, depth: int) -> None:
         """Read an object into ``message``. ``depth`` is the number of nesting levels that remain allowed."""
@@ -60,7 +60,7 @@ class _Parser:
         fields = _fields(type(message))
         seen: set[object] = set()  # fields and oneofs
         while self._peek() != "}":
-            name = self._read()
+            name = self._read_token()
             field = fields.get(name)
             if field is None:
                 self._skip_value()
@@ -69,43 +69,47 @@ class _Parser:
                 raise self._error(f"duplicate field {self._token}")
             seen.add(field)
             if self._peek() == "n":  # null
-                self._read()
+                self._read_token()
                 continue
             oneof = field.containing_oneof
             if oneof is not None:
                 if oneof in seen:
                     raise self._error(f"error parsing {self._token}, oneof {oneof.full_name} is already set")
                 seen.add(oneof)
-            self._set(message, field, depth)
-        self._read()  # the closing brace
+            self._read_field(message, field, depth)
+        self._read_token()  # the closing brace
 
     def _skip_value(self) -> None:
         self._peek()
-        _, self._end = _decode(self._text, self._next)
+        _, self._token_end = _decode(self._text, self._next_token_start)
 
-    def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
+    def _read_field(self, message: Message, field: FieldDescriptor, depth: int) -> None:
         """Read the value of a field into ``message``. An unknown enum name leaves the field unset."""
         if field.is_repeated:
-            self._extend(getattr(message, field.name), field, depth)
+            self._read_array(getattr(message, field.name), field, depth)
         elif field.message_type is not None:
             getattr(message, field.name).SetInParent()
             self.fill(getattr(message, field.name), depth - 1)
-        elif (value := self._scalar(field)) is not None:
-            setattr(message, field.name, value)
+        else:
+            value = self._read_scalar(field)
+            if value is not None:
+                setattr(message, field.name, value)
 
-    def _extend(self, items: Any, field: FieldDescriptor, depth: int) -> None:
+    def _read_array(self, items: Any, field: FieldDescriptor, depth: int) -> None:
         """Read an array into ``items``, the container of a repeated field."""
         self._expect("[")
         while self._peek() != "]":
             if field.message_type is not None:
                 self.fill(items.add(), depth - 1)
-            elif (value := self._scalar(field)) is not None:
-                items.append(value)
-        self._read()  # the closing bracket
+            else:
+                value = self._read_scalar(field)
+                if value is not None:  # otherwise it is an unknown enum name
+                    items.append(value)
+        self._read_token()  # the closing bracket
 
-    def _scalar(self, field: FieldDescriptor) -> Any:
+    def _read_scalar(self, field: FieldDescriptor) -> Any:
         """Read the value of a scalar field; None for an unknown enum name."""
-        value = self._read()
+        value = self._read_token()
         kind = _KINDS[field.type]
         # A failed conversion, like a value of the wrong JSON type, ends in the error below.
         with suppress(ValueError, ArithmeticError):
@@ -126,35 +130,36 @@ class _Parser:
 
     def _peek(self) -> str:
         """Return the first character of the next token."""
-        separators = _SEPARATORS.match(self._text, self._end)
+        separators = _SEPARATORS.match(self._text, self._token_end)
         assert separators is not None
-        self._next = separators.end()
-        return self._text[self._next]
+        self._next_token_start = separators.end()
+        return self._text[self._next_token_start]
 
-    def _read(self) -> Any:
+    def _read_token(self) -> Any:
         """Consume a token and return its value; None for null and for a bracket."""
         first = self._peek()
-        self._begin = self._next
+        self._token_start = self._next_token_start
         if first in "{}[]":
-            self._end = self._begin + 1
+            self._token_end = self._token_start + 1
             return None
-        value, self._end = _decode(self._text, self._begin)
+        value, self._token_end = _decode(self._text, self._token_start)
+        # The body was decoded with ``surrogateescape``, so each invalid byte has become a surrogate.
         if first == '"' and not value.isascii() and _SURROGATE.search(value):
             raise self._error("invalid UTF-8 in string", "syntax error ")
         return value
 
     def _expect(self, bracket: str) -> None:
-        self._read()
+        self._read_token()
         if self._token != bracket:
             raise self._error(f"unexpected token {self._token}", "syntax error ")
 
     @property
     def _token(self) -> str:
-        return self._text[self._begin : self._end]
+        return self._text[self._token_start : self._token_end]
 
     def _error(self, problem: str, prefix: str = "") -> InputError:
         """Return an error with the line and the column of the last token."""
-        *earlier_lines, line_so_far = self._text[self._start : self._begin].split("\n")
+        *earlier_lines, line_so_far = self._text[self._start : self._token_start].split("\n")
         return InputError(f"proto: {prefix}(line {len(earlier_lines) + 1}:{len(line_so_far) + 1}): {problem}")
 
 

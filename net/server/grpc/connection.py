@@ -74,8 +74,8 @@ class GrpcConnection:
         self._large_requests = LargeRequests(
             self.protocol, request_account, server.flusher.request, self.client_common_name
         )
-        self._completed: list[Completion] = []
-        self.protocol.completed = self._completed
+        self._completed_calls: list[Completion] = []
+        self.protocol.completed = self._completed_calls
         #: Bytes that the kernel has not accepted yet.
         self.backlog_bytes = 0
         #: Unparked whenever the backlog becomes empty.
@@ -88,15 +88,16 @@ class GrpcConnection:
         self._progress_at = self._started_at
         self._transport = transport
         self._backlog: deque[memoryview] = deque()
-        self._deferred: deque[Callable[[], None]] = deque()  # calls to start; reading pauses meanwhile
-        self.with_input: list[GrpcPipelinedCall] = []  # streams that received requests in this read
-        self._reset: list[GrpcStreamCall | GrpcPipelinedCall | GrpcUnaryTask] = []  # not cancelled yet
+        self._deferred_calls: deque[Callable[[], None]] = deque()  # reading pauses until they start
+        self.calls_with_input: list[GrpcPipelinedCall] = []  # they have received requests in this read
+        # The calls whose streams were reset, and whose handlers have not been cancelled yet.
+        self._calls_to_cancel: list[GrpcStreamCall | GrpcPipelinedCall | GrpcUnaryTask] = []
         self._writing = False
         self._broken = False
         self._closing = False
-        self._ended = False  # EOF, or the preface timed out
+        self._has_input_ended = False  # EOF, or the preface timed out
         self._nursery: trio.Nursery | None = None
-        self._reading = trio.CancelScope()
+        self._reader_scope = trio.CancelScope()
 
     async def run(self, first_bytes: bytes) -> None:
         """Serve until disconnect, protocol shutdown or cancellation, then close the transport."""
@@ -104,26 +105,32 @@ class GrpcConnection:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
-                    with self._reading:
+                    with self._reader_scope:
                         await self._read(first_bytes)
                 finally:
-                    self._nursery = None  # no new tasks after this point
-                    self._deferred.clear()
-                    self.abort()
-                    # This resets the open streams. Their handlers are then cancelled in steps.
-                    self.protocol.connection_lost()
-                    self.dispatch(self.protocol.take_events())
+                    self._end_streams()
                 await self._cancel_all()
                 if nursery.child_tasks:
                     nursery.cancel_scope.cancel()
         finally:
-            while self._reset:  # the connection's task was cancelled
-                self._cancel_some()
+            while self._calls_to_cancel:  # the connection's task was cancelled
+                self._cancel_newest()
             self._record_completed()
-            # Break the reference cycles. Garbage collections are rare, so closed connections would pile up.
-            self.protocol.owner = None
-            self.account.disconnect = _already_closed
-            self._large_requests.account.disconnect = _already_closed
+            self._break_reference_cycles()
+
+    def _end_streams(self) -> None:
+        """Close the transport and reset the open streams. The caller cancels the handlers that remain."""
+        self._nursery = None  # no new tasks after this point
+        self._deferred_calls.clear()
+        self.abort()
+        self.protocol.connection_lost()
+        self.dispatch(self.protocol.take_events())
+
+    def _break_reference_cycles(self) -> None:
+        """Let the connection be freed now. Garbage collections are rare, so closed ones would pile up."""
+        self.protocol.owner = None
+        self.account.disconnect = _already_closed
+        self._large_requests.account.disconnect = _already_closed
 
     async def _read(self, first_bytes: bytes) -> None:
         """Read and dispatch requests until the client disconnects or the protocol ends the connection.
@@ -133,8 +140,8 @@ class GrpcConnection:
         protocol = self.protocol
         self._on_data(first_bytes)
         while not (protocol.closed or protocol.drained):
-            if self._deferred:
-                await self.server.dispatch_budget.call(self._deferred.popleft())
+            if self._deferred_calls:
+                await self.server.dispatch_budget.call(self._deferred_calls.popleft())
                 self.server.flusher.request()
                 continue
             while self.backlog_bytes > self.server.limits.pause_bytes:
@@ -146,14 +153,14 @@ class GrpcConnection:
                     self._on_data(await self._read_preface())
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return
-            if self._ended:
+            if self._has_input_ended:
                 return
         await self._linger()
 
     def _on_data(self, data: bytes) -> bool:
         """Process received data. Return False if reading should pause or stop."""
         if not data:
-            self._ended = True
+            self._has_input_ended = True
             return False
         server = self.server
         protocol = self.protocol
@@ -165,12 +172,12 @@ class GrpcConnection:
             self._large_requests.update()
         server.flusher.flush()
         if self.account.unread:  # the client may have reset a stream
-            self.count_unread()
-        if self._completed:  # canceled calls have no output to flush
+            self.report_unread()
+        if self._completed_calls:  # canceled calls have no output to flush
             self._record_completed()
         if protocol.next_deadline is not None:
             server.request_sweep(protocol.next_deadline)
-        must_pause = bool(self._deferred) or self.backlog_bytes > server.limits.pause_bytes
+        must_pause = bool(self._deferred_calls) or self.backlog_bytes > server.limits.pause_bytes
         return not (protocol.closed or protocol.drained or must_pause)
 
     def _record_completed(self) -> None:
@@ -178,7 +185,7 @@ class GrpcConnection:
         server = self.server
         sizes = self.protocol.completed_sizes
         now = server.world.clock.monotonic()
-        server.durations.record_unary(self._completed, now)
+        server.durations.record_unary(self._completed_calls, now)
         if server.traffic is not None:
             server.traffic.record_completed(sizes, self.remote, now)
         sizes.clear()
@@ -227,22 +234,24 @@ class GrpcConnection:
         """Dispatch protocol events to handlers and streams. Calls beyond the budget are deferred."""
         budget = self.server.dispatch_budget
         budget.renew()
-        # Streams remain from an earlier call only if that call has left them to ``_cancel_all``.
-        was_cancelling = bool(self._reset)
+        # Calls remain from an earlier dispatch only if that has started a task for ``_cancel_all``.
+        has_cancel_task = bool(self._calls_to_cancel)
         for event in events:
             if isinstance(event, UnaryRequest):
                 handler = event.head.route.handler
                 if type(handler) is UnaryTask:
                     task = GrpcUnaryTask(self, event)
                     event.context = task
-                    self._start(partial(task.run, handler))
-                elif budget.is_spent or self._deferred:  # a callback must not overtake the deferred ones
-                    self._deferred.append(partial(_serve_if_open, event))
+                    self._start_or_defer_task(partial(task.run, handler))
+                elif (
+                    budget.is_spent or self._deferred_calls
+                ):  # a callback must not overtake the deferred ones
+                    self._deferred_calls.append(partial(_serve_if_open, event))
                 else:
                     handler(event)
                     budget.end_step()
             elif type(event) is StreamOpened:
-                self._open(event.stream)
+                self._serve_stream(event.stream)
             elif (call := event.stream.context) is None:
                 pass  # the call has ended
             elif type(event) is MessageReceived:
@@ -252,34 +261,42 @@ class GrpcConnection:
             elif type(event) is StreamWritable:
                 call.writable()
             else:  # the stream was reset
-                self._reset.append(call)
-        if self.with_input:
+                self._calls_to_cancel.append(call)
+        if self.calls_with_input:
             self._start_batches()
-        # A few handlers are cancelled now. Many need a task, unless an earlier call has started one.
-        if 0 < len(self._reset) <= _STREAMS_PER_STEP:
-            self._cancel_some()
-        elif self._reset and self._nursery is not None and not was_cancelling:
+        if self._calls_to_cancel:
+            self._begin_cancelling(has_cancel_task=has_cancel_task)
+
+    def _begin_cancelling(self, *, has_cancel_task: bool) -> None:
+        """Cancel the handlers of a few reset streams now. Leave many to a task, which works in steps."""
+        if len(self._calls_to_cancel) <= _STREAMS_PER_STEP:
+            self._cancel_newest()
+        elif self._nursery is not None and not has_cancel_task:
             self._nursery.start_soon(self._cancel_all)
 
     def _start_batches(self) -> None:
         """Pass the requests that pipelined streams have received in this read to their handlers."""
-        calls = self.with_input
-        self.with_input = []
+        calls = self.calls_with_input
+        self.calls_with_input = []
         for call in calls:
             call.start_batches()
 
-    def _cancel_some(self) -> None:
-        """Cancel the handlers of some reset streams; the newest first, so that none inherits a lock."""
-        for _ in range(min(len(self._reset), _STREAMS_PER_STEP)):
-            self._reset.pop().cancel()
+    def _cancel_newest(self) -> None:
+        """Cancel the handlers of up to ``_STREAMS_PER_STEP`` reset streams.
+
+        The newest go first. Otherwise the end of a Lock call could pass its lock to a later call whose stream
+        has been reset too.
+        """
+        for _ in range(min(len(self._calls_to_cancel), _STREAMS_PER_STEP)):
+            self._calls_to_cancel.pop().cancel()
 
     async def _cancel_all(self) -> None:
         """Cancel the handlers of all reset streams, in steps within the member's work budget."""
-        while self._reset:
+        while self._calls_to_cancel:
             await self.server.world.budget.reserve(_STREAMS_PER_STEP * _STREAM_SECONDS)
-            self._cancel_some()
+            self._cancel_newest()
 
-    def _open(self, stream: Stream) -> None:
+    def _serve_stream(self, stream: Stream) -> None:
         """Start serving a stream that the client has opened."""
         handler = stream.head.route.handler
         if type(handler) is PipelinedStream:
@@ -287,16 +304,16 @@ class GrpcConnection:
         else:
             call = GrpcStreamCall(self, stream)
             stream.context = call
-            self._start(partial(call.run, handler))
+            self._start_or_defer_task(partial(call.run, handler))
 
-    def _start(self, task: Callable[[], Awaitable[None]]) -> None:
+    def _start_or_defer_task(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start the task of a handler: now, or later if the dispatch budget is spent."""
         if self.server.dispatch_budget.is_spent:
-            self._deferred.append(partial(self._start_now, task))
+            self._deferred_calls.append(partial(self._start_task, task))
         else:
-            self._start_now(task)
+            self._start_task(task)
 
-    def _start_now(self, task: Callable[[], Awaitable[None]]) -> None:
+    def _start_task(self, task: Callable[[], Awaitable[None]]) -> None:
         assert self._nursery is not None
         self._nursery.start_soon(task)
         self.server.dispatch_budget.charge_estimate(_STREAM_SECONDS)
@@ -304,51 +321,59 @@ class GrpcConnection:
     # -- output ----------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write the protocol's output without blocking, and hand the remainder to the writer task.
+        """Record the calls that have ended, and write the protocol's output without blocking.
 
-        First, this records the unary calls that have ended and updates the admission of large requests, which
-        may add window updates to the output. Afterward, it reports the unread bytes to the account
-        (``net.response_memory``), and closes the connection if the backlog exceeds its limit.
+        Whatever the kernel does not accept immediately joins the backlog, which the writer task sends.
         """
-        if self._completed:
+        if self._completed_calls:
             self._record_completed()
+        # This comes before the output is taken, because admitting a large request adds window updates to it.
         if self.protocol.large_requests and not self._broken:
             self._large_requests.update()
-        data = self.protocol.take_output()
-        if self._broken or not data:
+        output = self.protocol.take_output()
+        if self._broken or not output:
             return
-        self.server.sent_bytes += len(data)
-        sent = 0
-        if not self._writing:  # otherwise the data must follow the backlog
-            try:
-                sent = self._transport.try_send(data)
-            except (OSError, trio.ClosedResourceError):
-                self.abort()
-                return
-            if sent == len(data):
-                # A shortcut for the common case: no bytes were unread before, and none are now.
-                if self.account.unread or self.protocol.queued_bytes:
-                    self.count_unread(sent)
-                self._resume_output()
-                return
-        rest = memoryview(data)[sent:]
+        self.server.sent_bytes += len(output)
+        if self._writing:  # the output must not overtake the backlog
+            self._add_to_backlog(output, accepted_bytes=0)
+            return
+        try:
+            accepted_bytes = self._transport.try_send(output)
+        except (OSError, trio.ClosedResourceError):
+            self.abort()
+            return
+        if accepted_bytes != len(output):
+            self._add_to_backlog(output, accepted_bytes)
+            return
+        # The account needs no report in the common case: no bytes were unread before, and none are now.
+        if self.account.unread or self.protocol.queued_bytes:
+            self.report_unread(accepted_bytes)
+        self._resume_output()
+
+    def _add_to_backlog(self, output: bytes, accepted_bytes: int) -> None:
+        """Leave ``output`` to the writer task, except for the first bytes, which the kernel has accepted.
+
+        The connection is closed if the backlog then exceeds its limit.
+        """
+        rest = memoryview(output)[accepted_bytes:]
         self._backlog.append(rest)
         self.backlog_bytes += len(rest)
-        self.count_unread(sent)
+        self.report_unread(accepted_bytes)
         if self.backlog_bytes > self.server.limits.max_backlog_bytes:
             self._close_stalled_reader()
         elif not self._writing and self._nursery is not None:
             self._writing = True
             self._nursery.start_soon(self._write)
 
-    def count_unread(self, sent: int = 0) -> None:
+    def report_unread(self, accepted_bytes: int = 0) -> None:
         """Report the bytes that wait for the client to the account, which detects stalled clients.
 
-        These are the bytes that flow control holds back, and the backlog. ``sent`` is the number of bytes
-        that the kernel has accepted since the last call; they count as the client's progress.
+        These are the bytes that flow control holds back, and the backlog. ``accepted_bytes`` are those that
+        the kernel has accepted since the last call; they count as the client's progress.
         """
         protocol = self.protocol
-        self.account.set_unread(protocol.queued_bytes + self.backlog_bytes, sent, protocol.unary_bytes)
+        unread_bytes = protocol.queued_bytes + self.backlog_bytes
+        self.account.set_unread(unread_bytes, accepted_bytes, protocol.unary_bytes)
 
     def _close_stalled_reader(self) -> None:
         self.server.world.probe.log(
@@ -380,7 +405,7 @@ class GrpcConnection:
                     return
                 rest = rest[sent:]
                 self.backlog_bytes -= sent
-                self.count_unread(sent)
+                self.report_unread(sent)
         self._writing = False
         self._resume_output()
         self.drained.unpark_all()
@@ -388,7 +413,8 @@ class GrpcConnection:
     def is_stalled(self, now: float) -> bool:
         """Return whether the client has been behind without progress for too long. Call it periodically."""
         protocol = self.protocol
-        if not protocol.is_behind or protocol.queued_bytes != self._queued_at_progress:
+        has_progressed = protocol.queued_bytes != self._queued_at_progress
+        if has_progressed or not protocol.is_behind:
             self._queued_at_progress = protocol.queued_bytes
             self._progress_at = now
         return now - self._progress_at > self.server.limits.stall_seconds
@@ -408,4 +434,4 @@ class GrpcConnection:
             self.account.close()
             self._large_requests.close()
             self._transport.close()
-            self._reading.cancel()
+            self._reader_scope.cancel()

@@ -34,7 +34,15 @@ class LargeRequests:
         common_name: Of the client certificate; "" if there is none.
     """
 
-    __slots__ = ("_common_name", "_flush", "_offsets", "_peak_uploads", "_protocol", "_uploads", "account")
+    __slots__ = (
+        "_common_name",
+        "_flush",
+        "_message_offsets",
+        "_peak_uploads",
+        "_protocol",
+        "_uploads",
+        "account",
+    )
 
     def __init__(
         self, protocol: ServerConnection, account: RequestAccount, flush: Callable[[], None], common_name: str
@@ -47,7 +55,7 @@ class LargeRequests:
         # By stream ID: the upload of the message that the stream is receiving.
         self._uploads: dict[int, Upload] = {}
         # By stream ID: the bytes that the stream has received before that message. They identify the message.
-        self._offsets: dict[int, int] = {}
+        self._message_offsets: dict[int, int] = {}
         # The largest number of simultaneous uploads since the connection last had none.
         self._peak_uploads = 0
 
@@ -58,31 +66,40 @@ class LargeRequests:
             stream = protocol.streams.get(stream_id)
             upload = self._uploads.get(stream_id)
             if upload is not None and type(stream) is UnaryRequest and not _may_block(stream):
-                # The request is complete, and counts until it has a response. It stays active, because the
-                # protocol does not report that response.
-                if not upload.has_arrived:
-                    self.account.receive(upload, upload.size)
-                    self.account.arrive(upload)
-                continue
-            # Thousands may wait, so visit a stream again only when the protocol reports it.
-            del protocol.active_requests[stream_id]
-            if isinstance(stream, (PartialRequest, Stream)) and protocol.has_large_message(stream):
-                self._on_data(stream)
-            elif upload is not None and type(stream) is PartialRequest:
-                self.account.receive(upload, upload.size)  # the client has yet to end the stream
-            else:  # the call has ended, or its message no longer counts
-                del protocol.large_requests[stream_id]
-                self._release(stream_id, stream)
+                # The request is complete, and counts until it has a response. The protocol does not report
+                # that response, so the stream stays in ``active_requests`` and each update looks at it.
+                self._record_arrival(upload)
+            else:
+                # Thousands may wait, so visit a stream again only when the protocol reports it.
+                del protocol.active_requests[stream_id]
+                self._update_stream(stream_id, stream, upload)
+
+    def _record_arrival(self, upload: Upload) -> None:
+        if not upload.has_arrived:
+            self.account.receive(upload, upload.size)
+            self.account.arrive(upload)
+
+    def _update_stream(self, stream_id: int, stream: object, upload: Upload | None) -> None:
+        """Charge the message that a stream is still receiving, or release it if it no longer counts."""
+        protocol = self._protocol
+        if isinstance(stream, (PartialRequest, Stream)) and protocol.has_large_message(stream):
+            self._charge_and_request_window(stream)
+        elif upload is not None and type(stream) is PartialRequest:
+            # The message is complete, but the client has yet to end the stream.
+            self.account.receive(upload, upload.size)
+        else:  # the call has ended, it may block, or a streaming call has received its whole message
+            del protocol.large_requests[stream_id]
+            self._release(stream_id, stream)
 
     def close(self) -> None:
         """Release all requests, because the connection has ended. Idempotent."""
         self.account.close()
         self._uploads.clear()
-        self._offsets.clear()
+        self._message_offsets.clear()
         self._protocol.large_requests.clear()
         self._protocol.active_requests.clear()
 
-    def _on_data(self, stream: PartialRequest | Stream) -> None:
+    def _charge_and_request_window(self, stream: PartialRequest | Stream) -> None:
         """Charge the bytes of an incomplete large message, and request more window if it needs that.
 
         A new unary request is rejected instead if too many uploads are waiting.
@@ -90,44 +107,49 @@ class LargeRequests:
         stream_id = stream.stream_id
         received = stream.reader.pending  # of the current message
         message_offset = stream.received - received
-        if self._offsets.get(stream_id) != message_offset:  # a new message
+        if self._message_offsets.get(stream_id) != message_offset:  # a new message
             self._release(stream_id, stream)  # the previous message of a streaming call
             if type(stream) is PartialRequest and self.account.is_full:
                 self._protocol.refuse(stream, TOO_MANY_REQUESTS)
                 return
-            self._begin(stream)
+            self._register_upload(stream)
         upload = self._uploads[stream_id]
         self.account.receive(upload, received)
         if type(stream) is Stream and stream.unread >= self._protocol.limits.stream_window:
             return  # the protocol reports the stream again when its handler has consumed a message
-        if stream.recv_window * 2 <= received:  # the client has used most of its window
-            self._protocol.allow(stream, upload.allowed)  # padding uses up the window too
+        has_used_most_of_window = stream.recv_window * 2 <= received
+        if has_used_most_of_window:
+            # Padding uses up the window without adding to the message, so first restore what is granted.
+            self._protocol.allow(stream, upload.allowed)
             self.account.request(upload, min(upload.size, WINDOW_GROWTH * received))
 
-    def _begin(self, stream: PartialRequest | Stream) -> None:
-        """Register the upload for the message that a stream is receiving.
-
-        The first window of a message arrives without a grant. It counts as progress only if the connection
-        now has more simultaneous uploads than before.
-        """
-        received = stream.reader.pending
-        if not self._uploads:
-            self._peak_uploads = 0
-        window = self._protocol.limits.announced_window
+    def _register_upload(self, stream: PartialRequest | Stream) -> None:
+        """Create the upload for the large message that a stream has begun to receive."""
+        arrived_bytes = stream.reader.pending
+        first_window_bytes = self._protocol.limits.announced_window  # a client sends these without a grant
         on_granted = partial(self._on_granted, stream)
         upload = self.account.begin(
-            stream.reader.expected, window, stream.head.metadata, self._common_name, on_granted
+            stream.reader.expected, first_window_bytes, stream.head.metadata, self._common_name, on_granted
         )
-        # It must count then, because grpc-go begins all its requests before it continues one, which takes
-        # long on a slow link. It must not count otherwise, or a client could hold its memory forever by
-        # resetting streams and opening new ones.
-        if len(self._uploads) == self._peak_uploads:
-            self._peak_uploads += 1
-        else:
-            # Mark these bytes as already received, so that ``receive`` does not add them to the progress.
-            upload.received = min(received, window)
+        if not self._claim_first_window_as_progress():
+            # The account counts only the bytes beyond ``received`` as progress, so this excludes the window.
+            upload.received = min(arrived_bytes, first_window_bytes)
         self._uploads[stream.stream_id] = upload
-        self._offsets[stream.stream_id] = stream.received - received
+        self._message_offsets[stream.stream_id] = stream.received - arrived_bytes
+
+    def _claim_first_window_as_progress(self) -> bool:
+        """Return whether the first window of a new upload counts as progress, and update ``_peak_uploads``.
+
+        It counts if the connection now has more simultaneous uploads than before: grpc-go begins all its
+        requests before it continues one, which takes long on a slow link. It does not count if the upload
+        replaces an earlier one, or a client could hold memory forever by resetting and reopening streams.
+        """
+        if not self._uploads:
+            self._peak_uploads = 0
+        is_new_peak = len(self._uploads) == self._peak_uploads
+        if is_new_peak:
+            self._peak_uploads += 1
+        return is_new_peak
 
     def _on_granted(self, stream: PartialRequest | Stream) -> None:
         self._protocol.allow(stream, self._uploads[stream.stream_id].allowed)
@@ -137,7 +159,7 @@ class LargeRequests:
         """Release the stream's upload, if it has one, and count its last bytes as progress."""
         upload = self._uploads.pop(stream_id, None)
         if upload is not None:
-            offset = self._offsets.pop(stream_id)
+            offset = self._message_offsets.pop(stream_id)
             if type(stream) is Stream:
                 self.account.receive(upload, min(upload.size, stream.received - offset))
             elif type(stream) is UnaryRequest:

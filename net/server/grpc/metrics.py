@@ -83,28 +83,42 @@ def grpc_samples(server: ServerState, in_flight: Mapping[Route, int]) -> Iterato
     client_requests: Counter[tuple[str, str]] = Counter()  # by API version and call type
     for path, route in server.routes.items():
         call_type = "unary" if _grpc_type(path, route) == "unary" else "stream"
-        labels = _labels(path, route)
-        started = 0
-        received = 0
-        sent = 0
-        handled = {0: 0}  # by status code
         # Calls that name the client's API version are counted apart from the others.
-        for version, counters in (("unknown", route), *route.versions.items()):
-            version_started = counters.ok + sum(counters.failed.values()) + in_flight.get(counters, 0)
-            started += version_started
-            received += counters.received if counters.streaming else version_started
-            sent += counters.sent if counters.streaming else counters.ok
-            handled[0] += counters.ok
-            for code, count in counters.failed.items():
-                handled[code] = handled.get(code, 0) + count
-            client_requests[version, call_type] += version_started
-        yield Sample("grpc_server_started_total", started, labels)
-        yield Sample("grpc_server_msg_received_total", received, labels)
-        yield Sample("grpc_server_msg_sent_total", sent, labels)
-        for code, count in sorted(handled.items()):
-            name = CODE_NAMES[Status(code)] if 0 <= code <= 16 else str(code)
-            yield Sample("grpc_server_handled_total", count, (("grpc_code", name), *labels))
+        by_version = [("unknown", route), *route.versions.items()]
+        for version, counters in by_version:
+            client_requests[version, call_type] += _started_calls(counters, in_flight)
+        yield from _method_samples([counters for _, counters in by_version], in_flight, _labels(path, route))
     for (version, call_type), count in client_requests.items():
         if count:
             client_labels = (("client_api_version", version), ("type", call_type))
             yield Sample("etcd_server_client_requests_total", count, client_labels)
+
+
+def _started_calls(counters: Route, in_flight: Mapping[Route, int]) -> int:
+    return counters.ok + sum(counters.failed.values()) + in_flight.get(counters, 0)
+
+
+def _method_samples(
+    versions: list[Route], in_flight: Mapping[Route, int], labels: Labels
+) -> Iterator[Sample]:
+    """Yield the calls and messages of one method, summed over the counters of all API versions."""
+    started = 0
+    received = 0
+    sent = 0
+    handled_by_code = {0: 0}
+    for counters in versions:
+        calls = _started_calls(counters, in_flight)
+        started += calls
+        # Only streams count their messages. A unary call has one request, and one response if it succeeds.
+        received += counters.received if counters.streaming else calls
+        sent += counters.sent if counters.streaming else counters.ok
+        handled_by_code[0] += counters.ok
+        for code, count in counters.failed.items():
+            handled_by_code[code] = handled_by_code.get(code, 0) + count
+    yield Sample("grpc_server_started_total", started, labels)
+    yield Sample("grpc_server_msg_received_total", received, labels)
+    yield Sample("grpc_server_msg_sent_total", sent, labels)
+    for code, count in sorted(handled_by_code.items()):
+        is_standard_code = Status.OK <= code <= Status.UNAUTHENTICATED
+        name = CODE_NAMES[Status(code)] if is_standard_code else str(code)
+        yield Sample("grpc_server_handled_total", count, (("grpc_code", name), *labels))

@@ -38,12 +38,12 @@ class _Connection(Protocol):
     account: Account
     backlog_bytes: int
     drained: trio.lowlevel.ParkingLot
-    with_input: list[GrpcPipelinedCall]
+    calls_with_input: list[GrpcPipelinedCall]
 
     @property
     def client_common_name(self) -> str: ...
 
-    def count_unread(self, sent: int = 0) -> None: ...
+    def report_unread(self, accepted_bytes: int = 0) -> None: ...
 
 
 class GrpcUnaryTask:
@@ -90,7 +90,7 @@ class _OpenStream:
         self._connection.protocol.finish(self._stream, code, message)
         self._connection.server.flusher.request()
 
-    def _end(self, *, success: bool) -> None:
+    def _record_end(self, *, success: bool) -> None:
         """Record the call's duration and detach it from its stream, so that no garbage cycle remains."""
         if self._stream.context is not None:
             self._stream.context = None
@@ -99,7 +99,7 @@ class _OpenStream:
     def _write(self, messages: Sequence[bytes]) -> None:
         is_blocked = self._connection.protocol.send_message(self._stream, *messages)
         if is_blocked:
-            self._connection.count_unread()  # blocked output causes no flush
+            self._connection.report_unread()  # blocked output causes no flush
         self._stream.head.route.sent += len(messages)
 
     def _must_wait_for_window(self) -> bool:
@@ -122,7 +122,7 @@ class GrpcStreamCall(_OpenStream):
         self.remote = connection.remote
         self._inbox: deque[bytes] = deque()
         self._arrived = trio.lowlevel.ParkingLot()
-        self._room = trio.lowlevel.ParkingLot()
+        self._window_wait = trio.lowlevel.ParkingLot()
         self._scope = trio.CancelScope()
         self._budget = connection.server.world.budget
 
@@ -139,7 +139,7 @@ class GrpcStreamCall(_OpenStream):
             else:
                 self.finish()
             finally:
-                self._end(success=success)
+                self._record_end(success=success)
 
     async def receive(self) -> bytes | None:
         """Return the next serialized request, or None once the client has half-closed."""
@@ -163,7 +163,7 @@ class GrpcStreamCall(_OpenStream):
         connection.server.flusher.request()
         while True:
             if self._must_wait_for_window():
-                await self._room.park()
+                await self._window_wait.park()
             elif connection.backlog_bytes > connection.server.limits.stream_queue_bytes:
                 await connection.drained.park()
             else:
@@ -171,7 +171,7 @@ class GrpcStreamCall(_OpenStream):
 
     def writable(self) -> None:
         """Wake the senders, because the stream's queue has drained."""
-        self._room.unpark_all()
+        self._window_wait.unpark_all()
 
     def cancel(self) -> None:
         """Cancel the handler, because the client has reset the stream or its deadline has passed."""
@@ -207,7 +207,7 @@ class GrpcPipelinedCall(_OpenStream):
     def deliver(self, message: bytes) -> None:
         """Add a request from the connection's reader, which calls ``start_batches`` after the last one."""
         if not self._arrived:
-            self._connection.with_input.append(self)
+            self._connection.calls_with_input.append(self)
         self._arrived.append(message)
 
     def start_batches(self) -> None:
@@ -231,10 +231,15 @@ class GrpcPipelinedCall(_OpenStream):
         self.writable()
 
     def writable(self) -> None:
-        """Write the responses that are next in order, and end the stream after the last one."""
+        """Write the responses that are next in order, and end the stream after the last one.
+
+        This runs when a batch completes, when the client half-closes, and when flow control admits more.
+        """
         batches = self._batches
         stream = self._stream
-        while batches and batches[0].responded and not stream.finished and not self._must_wait_for_window():
+        while batches and batches[0].responded and not stream.finished:
+            if self._must_wait_for_window():
+                break
             batch = batches.popleft()
             self._connection.protocol.consumed(stream, batch.messages)  # returns their share of the window
             if batch.responses:
@@ -243,12 +248,13 @@ class GrpcPipelinedCall(_OpenStream):
             if batch.error is not None:
                 self.finish(batch.error.code, batch.error.message)
                 self.cancel()
-        if self._half_closed and not (batches or self._arrived or stream.finished):
+        has_open_requests = batches or self._arrived
+        if self._half_closed and not has_open_requests and not stream.finished:
             self.finish()
-            self._end(success=True)
+            self._record_end(success=True)
 
     def cancel(self) -> None:
         """Abandon the requests in progress, because the stream has failed, was reset or has timed out."""
         while self._batches:
             self._batches.pop().responded = True
-        self._end(success=False)
+        self._record_end(success=False)

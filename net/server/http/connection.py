@@ -15,12 +15,13 @@ from typing import Final
 import trio
 
 from tercet.core.rpc_errors import NOT_READY
+from tercet.core.wire.services import Method
 from tercet.net.common.tasks import in_background
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.world import Connection, World
 
-from ...call import Methods
+from ...call import Methods, UnaryHandler
 from ...handler_errors import Http1Handler, isolate_errors, status_of
 from ...node.startup_gate import StartupGate
 from ..gateway.calls import LineWriter
@@ -131,7 +132,7 @@ class _HttpConnection:
         self._gate = gate
         self._gateway = router.gateway if router.config.enable_grpc_gateway else None
         self._errors = router.gateway.errors if router.gateway else ErrorFormat()
-        self._connected = trio.CancelScope()  # see ``_while_connected``
+        self._connected_scope = trio.CancelScope()  # see ``_while_connected``
         self._http = HttpProtocol(world, connection, router.config.max_request_bytes)
 
     @property
@@ -153,18 +154,22 @@ class _HttpConnection:
                         self._connection.remote,
                         self._http.account,
                     )
-                    try:
-                        await self._respond(request)
-                    except Response as response:
-                        await self._send(response)
-                    except Exception as error:
-                        if isinstance(error, ConnectionError) or self._http.streaming:
-                            raise  # no error response can be sent
-                        status = status_of(self._world.probe, error)
-                        await self._fail(GatewayFailure(status.code, status.message, from_service=False))
+                    await self._respond_or_fail(request)
                     del received, body, request  # an idle connection must not keep its last body
             except ProtocolError as error:
                 await self._send(plain_error(error.status, error.text))
+
+    async def _respond_or_fail(self, request: Request) -> None:
+        """Serve a request, and turn an exception into an error response if one can still be sent."""
+        try:
+            await self._respond(request)
+        except Response as response:
+            await self._send(response)
+        except Exception as error:
+            if isinstance(error, ConnectionError) or self._http.streaming:
+                raise  # the client is gone, or has received part of another response
+            status = status_of(self._world.probe, error)
+            await self._send_failure(GatewayFailure(status.code, status.message, from_service=False))
 
     def bind(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
         """Return the inline handler for requests with this head, or None if they need the task.
@@ -186,21 +191,26 @@ class _HttpConnection:
             Response: A rejection or redirect that the caller must send.
         """
         gateway = self._gateway
-        self._admit(request)
+        self._check_origin_and_host(request)
         if request.method == "CONNECT":  # a 200 would turn the connection into a tunnel
             raise plain_error(405, "Method Not Allowed")
         moved = redirect(request) if request.method != "OPTIONS" else None
         if moved is not None:
             raise moved
         if self._gate is not None and not await self._gate.admit(request.path):
-            await self._fail(GatewayFailure(NOT_READY.code, NOT_READY.message, from_service=False))
+            await self._send_failure(GatewayFailure(NOT_READY.code, NOT_READY.message, from_service=False))
         elif gateway is None or not gateway.owns(request.path) or request.method == "OPTIONS":
             response = await self._router.handle(self._world, request)
             if isinstance(response, StreamedResponse):
                 await self._send_streamed(response)
             else:
                 await self._send(response)
-        elif not gateway.has_route(request.path):
+        else:
+            await self._serve_gateway(gateway, request)
+
+    async def _serve_gateway(self, gateway: Gateway, request: Request) -> None:
+        """Serve a request under a gateway prefix: as a WebSocket, a stream of lines or a unary call."""
+        if not gateway.has_route(request.path):
             await self._send_error(self._errors.no_route(HTTPStatus.NOT_FOUND))
         elif gateway.is_stream(request.path) and is_websocket_upgrade(request.method, request.headers):
             await self._serve_websocket(gateway, request)
@@ -211,8 +221,12 @@ class _HttpConnection:
         else:
             await self._serve_call(gateway, request)
 
-    def _admit(self, request: Request) -> None:
-        """Raise 403 for a foreign Origin, 421 for a plaintext request with a Host that is not listed."""
+    def _check_origin_and_host(self, request: Request) -> None:
+        """Protect against requests from other web sites (see ``cors``).
+
+        Raises:
+            Response: 403 for a foreign Origin, or 421 for a plaintext request whose Host is not listed.
+        """
         config = self._router.config
         host = request.headers.get("host", "")
         if config.reject_cross_origin:
@@ -232,7 +246,7 @@ class _HttpConnection:
         return allowed_host(listed, host) or getattr(self._connection, "secure", False)
 
     async def _serve_call(self, gateway: Gateway, request: Request) -> None:
-        """Serve a unary gateway call. A large response is sent in chunks, as it is encoded."""
+        """Serve a unary gateway call. A call that may wait is cancelled if its client disconnects."""
         body: AsyncGenerator[bytes, None] | None = None
 
         async def call() -> None:
@@ -249,9 +263,13 @@ class _HttpConnection:
             else:
                 await call()
         except GatewayFailure as failure:
-            await self._fail(failure)
+            await self._send_failure(failure)
             return
         assert body is not None
+        await self._send_json(body)
+
+    async def _send_json(self, body: AsyncGenerator[bytes, None]) -> None:
+        """Send the response of a successful unary call: whole if it is short, and otherwise in chunks."""
         async with aclosing(body):
             first = await anext(body)
             # Only the last piece can be this short. As in Go, such a body is sent with its length.
@@ -265,7 +283,7 @@ class _HttpConnection:
                 await self._http.write(piece)
         await self._http.end()
 
-    async def _fail(self, failure: GatewayFailure) -> None:
+    async def _send_failure(self, failure: GatewayFailure) -> None:
         """Send the error response of a gateway call."""
         if self._http.is_http_1_0:  # it has no chunks, and therefore no trailers
             failure = GatewayFailure(failure.code, failure.message, from_service=False)
@@ -282,22 +300,16 @@ class _HttpConnection:
     async def _serve_stream(self, gateway: Gateway, request: Request) -> None:
         """Stream JSON lines until the service finishes or the client disconnects."""
         metadata = metadata_of(request.headers)
+        writer = LineWriter(self._write, self._write_in_pieces)
+        account = self._http.account
+        stream = partial(
+            gateway.stream, self._world, request.path, request.body, metadata, request.remote, writer, account
+        )
         try:
-            await self._while_connected(
-                partial(
-                    gateway.stream,
-                    self._world,
-                    request.path,
-                    request.body,
-                    metadata,
-                    request.remote,
-                    LineWriter(self._write, self._write_in_pieces),
-                    self._http.account,
-                )
-            )
+            await self._while_connected(stream)
         except GatewayFailure as failure:
             if not self._http.streaming:
-                await self._fail(failure)
+                await self._send_failure(failure)
                 return
         if not self._http.streaming:  # the stream ended without a response
             if not self._router.config.behavior.gateway_v2:
@@ -308,51 +320,27 @@ class _HttpConnection:
     async def _serve_websocket(self, gateway: Gateway, request: Request) -> None:
         """Serve a streaming method over a WebSocket. The connection ends with the stream."""
         config = self._router.config
-        # With ``reject_cross_origin``, ``_admit`` has checked the origin already.
+        # With ``reject_cross_origin``, ``_check_origin_and_host`` has checked the origin already.
         if self._origin and not config.reject_cross_origin and not cors_headers(config.cors, self._origin):
             raise plain_error(403, "Forbidden")
         early_bytes = await self._http.switch_protocols(encode_headers(accepting_headers(request.headers)))
         headers = with_token(request.headers)
         socket = WebSocket(self._connection, early_bytes, self._http.account, self._http.uploads, headers)
-        connected = trio.CancelScope()  # cancelled when the client has gone
-
-        async def receive() -> bytes | None:
-            message = None
-            with suppress(OSError, trio.ClosedResourceError):
-                message = await socket.receive()
-            if message is None:
-                connected.cancel()  # a WebSocket has no half-close
-            return message
-
-        async def send_or_cancel(sending: Awaitable[None]) -> None:
-            try:
-                await sending
-            except (OSError, trio.ClosedResourceError):  # do not raise through the service; see _send_body
-                connected.cancel()
-                await trio.lowlevel.checkpoint()
-
-        # A message is a line without its newline.
-        async def write(line: bytes) -> None:
-            await send_or_cancel(socket.send(line.removesuffix(b"\n")))
-
-        async def write_in_pieces(size: int, pieces: AsyncIterator[bytes]) -> None:
-            async with aclosing(_without_newline(pieces)) as text:
-                await send_or_cancel(socket.send_in_pieces(size - 1, text))
-
+        client = _WebSocketClient(socket)
         metadata = metadata_of(headers)
-        with suppress(OSError, trio.ClosedResourceError), connected:
+        with suppress(OSError, trio.ClosedResourceError), client.connected:
             try:
                 await gateway.stream_bidirectional(
                     self._world,
                     request.path,
                     metadata,
                     request.remote,
-                    receive,
-                    LineWriter(write, write_in_pieces),
+                    client.receive,
+                    LineWriter(client.write, client.write_in_pieces),
                     self._http.account,
                 )
             except GatewayFailure as failure:
-                await write(self._errors.stream_line(failure.code, failure.message))
+                await client.write(self._errors.stream_line(failure.code, failure.message))
             await socket.close()
 
     async def _send_streamed(self, response: StreamedResponse) -> None:
@@ -378,7 +366,7 @@ class _HttpConnection:
             await send_chunk()
         except ConnectionError:
             # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
-            self._connected.cancel()
+            self._connected_scope.cancel()
             await trio.lowlevel.checkpoint()
 
     async def _while_connected(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -392,18 +380,18 @@ class _HttpConnection:
 
         async def watch() -> None:
             await self._http.wait_disconnect()
-            self._connected.cancel()
+            self._connected_scope.cancel()
 
         failure: GatewayFailure | None = None
-        with trio.CancelScope() as self._connected:
+        with trio.CancelScope() as self._connected_scope:
             async with in_background(watch):
                 try:
                     await work()
                 except GatewayFailure as error:
                     failure = error  # a disconnect takes precedence
                 except OSError:
-                    self._connected.cancel()
-        if self._connected.cancel_called:
+                    self._connected_scope.cancel()
+        if self._connected_scope.cancel_called:
             raise ConnectionError("the response was aborted")
         if failure is not None:
             raise failure
@@ -421,6 +409,41 @@ class _HttpConnection:
         return encode_headers([*cors, *headers])
 
 
+class _WebSocketClient:
+    """Passes the lines of a gateway stream over a WebSocket, each as one message without its newline.
+
+    A disconnect cancels ``connected``. It is not raised, because the nursery of the service would wrap the
+    error in an ``ExceptionGroup``.
+    """
+
+    def __init__(self, socket: WebSocket) -> None:
+        self.connected = trio.CancelScope()
+        self._socket = socket
+
+    async def receive(self) -> bytes | None:
+        """Return the next message, or None if the client has gone."""
+        message = None
+        with suppress(OSError, trio.ClosedResourceError):
+            message = await self._socket.receive()
+        if message is None:
+            self.connected.cancel()  # a WebSocket has no half-close
+        return message
+
+    async def write(self, line: bytes) -> None:
+        await self._send_or_cancel(self._socket.send(line.removesuffix(b"\n")))
+
+    async def write_in_pieces(self, line_bytes: int, pieces: AsyncIterator[bytes]) -> None:
+        async with aclosing(_without_newline(pieces)) as text:
+            await self._send_or_cancel(self._socket.send_in_pieces(line_bytes - len(b"\n"), text))
+
+    async def _send_or_cancel(self, sending: Awaitable[None]) -> None:
+        try:
+            await sending
+        except (OSError, trio.ClosedResourceError):
+            self.connected.cancel()
+            await trio.lowlevel.checkpoint()
+
+
 async def _without_newline(pieces: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
     """Yield the pieces of a line of JSON, which contains no other newline, without the one at its end."""
     async for piece in pieces:
@@ -435,39 +458,57 @@ def _bind_call(
     The handler parses the body in the event loop, so a request with a large body is left to the task.
     """
     route = gateway.callback_route(head.target)
-    if route is None or head.method != "POST" or (head.fields.length or 0) > PARSE_INLINE_BYTES:
+    has_large_body = (head.fields.length or 0) > PARSE_INLINE_BYTES
+    if route is None or head.method != "POST" or has_large_body:
         return None
-    method, handler = route
-    metadata = metadata_of(head.fields.headers)
-    traffic = gateway.traffic
-    now = world.clock.monotonic
+    return _InlineCalls(world, gateway, route, metadata_of(head.fields.headers), http, remote).try_start
 
-    def on_finished(record_duration: Callable[[bool], None], started: float, call: CallbackCall) -> None:
-        """Record the call's metrics, and send its error or its response as JSON."""
-        record_duration(call.error is None)
-        if traffic is not None:
-            traffic.record_call(
-                method.path, metadata, remote, call.message, sum(map(len, call.parts)), started
-            )
-        if call.error is not None:
-            error = gateway.errors.response(GatewayFailure(call.error.code, call.error.message))
-            http.reply(error.status, encode_headers(error.headers), error.body, error.trailers or b"")
-        elif (small_json := encode_small(method, call.parts)) is not None:
-            if call.reservation is not None:  # the protobuf response is no longer needed
-                call.reservation.resize(0)
-            http.reply(200, _SUCCESS_LINES, small_json)
-        else:
-            # The response is too large to convert in one step.
-            http.reply_in_pieces(_SUCCESS_LINES, encode_chunked(world, method, call))
 
-    def serve(body: bytes) -> bool:
-        """Start the call and return True, or return False without any effect if the body is invalid."""
+class _InlineCalls:
+    """Serves the gateway calls of one connection that have the same request head, without a task."""
+
+    __slots__ = ("_gateway", "_handler", "_http", "_metadata", "_method", "_now", "_remote", "_world")
+
+    def __init__(
+        self, world: World, gateway: Gateway, route: tuple[Method, UnaryHandler], metadata: dict[str, str],
+        http: HttpProtocol, remote: str,
+    ) -> None:  # fmt: skip
+        """Keep what all the calls share. ``route`` is a result of ``Gateway.callback_route``."""
+        self._world = world
+        self._now = world.clock.monotonic
+        self._gateway = gateway
+        self._method, self._handler = route
+        self._metadata = metadata
+        self._http = http
+        self._remote = remote
+
+    def try_start(self, body: bytes) -> bool:
+        """Start a call and return True, or return False without any effect if the body is invalid."""
         try:
-            message = gateway.first_message(method, body)
+            message = self._gateway.first_message(self._method, body)
         except GatewayFailure:
             return False  # the connection's task repeats the request and reports the error
-        done = partial(on_finished, gateway.start_timer(method), now())
-        handler(CallbackCall(message, metadata, done, account=http.account, remote=remote))
+        done = partial(self._respond, self._gateway.start_timer(self._method), self._now())
+        account = self._http.account
+        self._handler(CallbackCall(message, self._metadata, done, account=account, remote=self._remote))
         return True
 
-    return serve
+    def _respond(self, record_success: Callable[[bool], None], started: float, call: CallbackCall) -> None:
+        """Record the metrics of a call that has ended, and send its error or its response as JSON."""
+        method = self._method
+        record_success(call.error is None)
+        traffic = self._gateway.traffic
+        if traffic is not None:
+            sent_bytes = sum(map(len, call.parts))
+            traffic.record_call(method.path, self._metadata, self._remote, call.message, sent_bytes, started)
+        if call.error is not None:
+            error = self._gateway.errors.response(GatewayFailure(call.error.code, call.error.message))
+            self._http.reply(error.status, encode_headers(error.headers), error.body, error.trailers or b"")
+            return
+        whole_json = encode_small(method, call.parts)
+        if whole_json is None:  # the response is too large to convert in one step
+            self._http.reply_in_pieces(_SUCCESS_LINES, encode_chunked(self._world, method, call))
+            return
+        if call.reservation is not None:  # the protobuf response is no longer needed
+            call.reservation.resize(0)
+        self._http.reply(200, _SUCCESS_LINES, whole_json)

@@ -176,7 +176,9 @@ class Handlers:
         self._v2 = v2
         self.config = config
         self._health = HealthChecks(node, gate)
-        self._failed_checks = {name: RepeatedWarning("health check failed") for name in ("health", *CHECKS)}
+        self._failure_warnings = {
+            name: RepeatedWarning("health check failed") for name in ("health", *CHECKS)
+        }
         # A member's services have a console and a recorder; other implementations of ``Methods`` do not.
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = None
@@ -184,8 +186,8 @@ class Handlers:
             self._console = console.handle
         self._recorder: RequestRecorder | None = getattr(methods, "request_recorder", None)
         self._scrapes = 0  # in flight
-        streams = config.max_concurrent_streams
-        max_calls = streams if 0 < streams < UNBOUNDED_STREAMS else None
+        has_stream_limit = 0 < config.max_concurrent_streams < UNBOUNDED_STREAMS
+        max_calls = config.max_concurrent_streams if has_stream_limit else None
         self.gateway: Gateway | None = None
         if methods is not None:
             self.gateway = Gateway(methods, config.behavior, max_calls=max_calls, durations=durations)
@@ -259,24 +261,30 @@ class Handlers:
             return _method_not_allowed("GET")
         serializable = request.query.get("serializable", [""])[0] == "true"
         exclude = [name for name in request.query.get("exclude", []) if name]
-        reason = await self._health.health(world, serializable=serializable, exclude=exclude)
-        world.probe.count("etcd_server_health_failures" if reason else "etcd_server_health_success")
-        if reason:
-            self._failed_checks["health"].log(world, path="/health", reason=reason)
-            return plain_error(503, health_body(self.config, reason, is_healthy=False))
+        failure_reason = await self._health.health(world, serializable=serializable, exclude=exclude)
+        world.probe.count("etcd_server_health_failures" if failure_reason else "etcd_server_health_success")
+        if failure_reason:
+            self._failure_warnings["health"].log(world, path="/health", reason=failure_reason)
+            return plain_error(503, health_body(self.config, failure_reason, is_healthy=False))
         warning = "" if "MACHINES" in exclude else self._health.warning()
         body = health_body(self.config, warning, is_healthy=True)
         return Response(200, [TEXT], body.encode())
 
-    async def _serve_checks(self, world: World, request: Request, endpoint: str, only: str) -> Response:
-        """Serve ``/livez`` or ``/readyz``. ``only`` names one check; "" runs all that are not excluded."""
+    async def _serve_checks(
+        self, world: World, request: Request, endpoint: str, single_check: str
+    ) -> Response:
+        """Serve ``/livez`` or ``/readyz``: 200 if the checks pass, otherwise 503 with a line for each.
+
+        ``single_check`` is the NAME of a request for ``/readyz/NAME``. If it is "", all checks run, except
+        those in ``?exclude=``.
+        """
         if request.method != "GET":
             return _method_not_allowed("GET")
         names = [name for name in CHECKS[endpoint] if name not in request.query.get("exclude", [])]
-        if only:
-            if only not in CHECKS[endpoint]:
+        if single_check:
+            if single_check not in CHECKS[endpoint]:
                 return _not_found()
-            names = [only]
+            names = [single_check]
         lines: list[str] = []
         failures: list[str] = []
         for name in names:
@@ -286,7 +294,7 @@ class Handlers:
             self._count_check(world, endpoint, name, healthy=not reason)
             lines.append(f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok")
         if failures:
-            self._failed_checks[endpoint].log(world, path=f"/{endpoint}", reason="; ".join(failures))
+            self._failure_warnings[endpoint].log(world, path=f"/{endpoint}", reason="; ".join(failures))
             return plain_error(503, "\n".join([*lines, ""]))
         if "verbose" in request.query:
             lines.append("ok")

@@ -78,9 +78,9 @@ class RequestParser:
         self._body_bytes_max = body_bytes_max
         self.buffer = b""
         self.head: Head | None = None  # of the request whose body has not been read
-        self._heads: dict[bytes, Head] = {}
-        self._fields: dict[bytes, Fields] = {}
-        self._searched = 0  # bytes of the buffer that do not contain the end of the head
+        self._head_cache: dict[bytes, Head] = {}
+        self._fields_cache: dict[bytes, Fields] = {}
+        self._searched_bytes = 0  # bytes of the buffer that do not contain the end of the head
         self._body = bytearray()
         self._chunks: _Chunks | None = None
 
@@ -88,24 +88,25 @@ class RequestParser:
         """Return the current request's head, or None if it is incomplete. Raises ``ProtocolError``."""
         if self.head is not None:
             return self.head
-        data = self.buffer
-        head_end = _HEAD_END.search(data, self._searched, HEAD_BYTES_MAX)
+        buffer = self.buffer
+        head_end = _HEAD_END.search(buffer, self._searched_bytes, HEAD_BYTES_MAX)
         if head_end is None:
-            if len(data) >= HEAD_BYTES_MAX:
+            if len(buffer) >= HEAD_BYTES_MAX:
                 raise _bad_request("request head too large", 431)
-            if b"" < data[:1] <= b" ":  # a control character or a space, as in a TLS handshake
+            starts_with_control_or_space = b"" < buffer[:1] <= b" "  # as a TLS handshake does
+            if starts_with_control_or_space:
                 raise _bad_request("illegal request line")
-            self._searched = max(0, len(data) - 2)  # the last 2 bytes may begin the end of the head
+            self._searched_bytes = max(0, len(buffer) - 2)  # the last 2 bytes may begin the end of the head
             return None
         end = head_end.end()
-        raw_head = data[:end]
-        head = self._heads.get(raw_head)
+        raw_head = buffer[:end]
+        head = self._head_cache.get(raw_head)
         if head is None:
             head = self._parse_head(raw_head)
-            _remember(self._heads, raw_head, head)
+            _remember(self._head_cache, raw_head, head)
         self.head = head
-        self.buffer = data[end:]
-        self._searched = 0
+        self.buffer = buffer[end:]
+        self._searched_bytes = 0
         return head
 
     def read_body(self) -> bytes | None:
@@ -114,13 +115,13 @@ class RequestParser:
         length = self.head.fields.length
         if length is None:  # the body is chunked
             self._chunks = self._chunks or _Chunks(self._body)
-            used = self._chunks.decode(self.buffer)
+            used_bytes = self._chunks.decode(self.buffer)
             is_complete = self._chunks.complete
         else:
-            used = min(length - len(self._body), len(self.buffer))
-            self._body += self.buffer[:used]
+            used_bytes = min(length - len(self._body), len(self.buffer))
+            self._body += self.buffer[:used_bytes]
             is_complete = len(self._body) == length
-        self.buffer = self.buffer[used:]
+        self.buffer = self.buffer[used_bytes:]
         if len(self._body) > self._body_bytes_max:
             raise ProtocolError(413, "http: request body too large")
         if not is_complete:
@@ -138,7 +139,7 @@ class RequestParser:
 
     def clear(self) -> None:
         """Drop what reference cycles would keep alive: the cached handlers and a partial body."""
-        self._heads.clear()
+        self._head_cache.clear()
         self._body.clear()
         self.head = None
 
@@ -151,10 +152,10 @@ class RequestParser:
         if not target.isascii():
             target = _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), target)
         block = raw[line.end() :]
-        fields = self._fields.get(block)
+        fields = self._fields_cache.get(block)
         if fields is None:
             fields = _parse_fields(block)
-            _remember(self._fields, block, fields)
+            _remember(self._fields_cache, block, fields)
         is_http_1_0 = version < b"1.1"
         if not is_http_1_0 and "host" not in fields.headers:
             raise _bad_request("missing required Host header")
@@ -180,8 +181,8 @@ class _HeaderList(list[tuple[str, str]]):
         self.append((name.decode("latin-1").lower(), value.rstrip(b" \t").decode("latin-1")))
 
 
-def _parse_fields(block: bytes) -> Fields:
-    """Parse header lines, including the final empty line. As in Go, a line may end with a bare LF."""
+def _split_header_lines(block: bytes) -> _HeaderList:
+    """Return the name and value of each line. As in Go, a line may end with a bare LF."""
     pairs = _HeaderList()
     try:
         httptools.HttpRequestParser(pairs).feed_data(
@@ -190,9 +191,15 @@ def _parse_fields(block: bytes) -> Fields:
     except httptools.HttpParserUpgrade:
         pass  # the router accepts or ignores the offer
     except httptools.HttpParserError:
-        # An unsupported transfer encoding also causes this error, but gets its own status below.
+        # An unsupported transfer encoding also causes this error, but ``_parse_fields`` reports that.
         if dict(pairs).get("transfer-encoding", "chunked").lower() == "chunked":
             raise _bad_request("illegal header line") from None
+    return pairs
+
+
+def _parse_fields(block: bytes) -> Fields:
+    """Parse header lines, including the final empty line. Raises ``ProtocolError``."""
+    pairs = _split_header_lines(block)
     headers = dict(pairs)
     codings = [value.lower() for name, value in pairs if name == "transfer-encoding"]
     if codings not in ([], ["chunked"]):
@@ -201,7 +208,8 @@ def _parse_fields(block: bytes) -> Fields:
     if has_repeated_names and sum(name == "host" for name, _ in pairs) > 1:
         raise _bad_request("too many Host headers")
     connection_values = [value for name, value in pairs if name == "connection"]
-    keep_alive = "close" not in map(str.strip, ",".join(connection_values).lower().split(","))
+    connection_options = ",".join(connection_values).lower().split(",")
+    keep_alive = "close" not in map(str.strip, connection_options)
     is_plain = keep_alive and all(name.startswith("grpc-metadata-") for name in headers.keys() - _PLAIN)
     # A length may have any number of leading zeros, but ``int`` rejects more than 4,300 digits.
     length = None if codings else int(headers.get("content-length", "").lstrip("0") or 0)
@@ -222,7 +230,8 @@ class _Chunks:
         """Decode ``data`` up to the end of the body and return the number of bytes used."""
         used = 0
         while used < len(data) and self._parser is not None:
-            # Feed one line at a time: ``httptools`` does not report where the body ends, but a line ends too.
+            # ``httptools`` does not report where the body ends. That is always at the end of a line, so it
+            # gets one line at a time.
             newline = data.find(b"\n", used)
             end = len(data) if newline < 0 else newline + 1
             self._framing_bytes += end - used

@@ -93,20 +93,20 @@ class HttpProtocol:
         self.headers: Mapping[str, str] = {}  # of the task's request
         self.is_http_1_0 = False  # the task's request is HTTP/1.0, which has no chunks
         self.streaming = False  # the task has begun a response and not ended it
-        self._bodiless = False  # the task's response must not have a body
+        self._omits_body = False  # the task's response must not have a body
         self._clock = world.clock
         self._connection = connection
         self._router: InlineRouter | None = None
         self._inline_headers = b""
         self._parser = RequestParser(max(BODY_BYTES_MAX, 2 * max_request_bytes))
         self._keep_alive = True
-        self._ended = False  # the client sent EOF
-        self._active_at = 0.0  # when the last request or response was processed
-        self._waiting = trio.CancelScope()  # cancel it to wake the task
+        self._has_received_eof = False
+        self._last_active_at = 0.0  # when the last request or response was processed
+        self._task_wait_scope = trio.CancelScope()  # cancel it to wake the task
         self._needs_task = False  # the parser's current request is not served inline
-        self._busy = False  # an inline response is outstanding
+        self._is_response_pending = False  # an inline response is outstanding
         self._is_input_blocked = False  # further input waits for that response
-        self._unfinished: Callable[[], Awaitable[None]] | None = None  # sends the rest of that response
+        self._send_remainder: Callable[[], Awaitable[None]] | None = None  # sends the rest of that response
         self._on_release: Callable[[], None] | None = None  # set while its body is deferred
         self._date_second = -1  # the second that ``_date`` represents
         self._date = b""
@@ -120,11 +120,11 @@ class HttpProtocol:
     def close(self) -> None:
         """Release a deferred response and break reference cycles. The caller closes the connection."""
         self._router = None
-        self._unfinished = None
+        self._send_remainder = None
         self._parser.clear()
         self.account.close()
         self.uploads.release()
-        self._release()
+        self._release_deferred()
 
     # ---- receiving
 
@@ -136,16 +136,16 @@ class HttpProtocol:
         """
         if self.streaming or not self._keep_alive:
             return None
-        # These two apply to the error response if the head is malformed.
+        # If the head is malformed, the caller's error response has a body and closes the connection.
         self._keep_alive = False
-        self._bodiless = False
+        self._omits_body = False
         head = await self._wait_for_head()
         self._needs_task = False
         if head is None:
             return None
         self.headers = head.fields.headers
         self.is_http_1_0 = head.is_http_1_0
-        self._bodiless = head.method == "HEAD"
+        self._omits_body = head.method == "HEAD"
         if not head.is_http_1_0 and self.headers.get("expect", "").lower() == "100-continue":
             await self._send(_STATUS[100] + b"\r\n")
         body = await self._read_body_while_it_arrives()
@@ -194,79 +194,91 @@ class HttpProtocol:
     async def _wait_for_head(self) -> Head | None:
         """Serve inline requests until one needs the task. Return its head, or None to close."""
         clock = self._clock
-        self._active_at = clock.monotonic()
+        self._last_active_at = clock.monotonic()
         while True:
             self._serve_inline()
             if self._needs_task:
                 return self._parser.head
-            if self._unfinished is not None:
-                await self._unfinished()
-                self._unfinished = None
-                self._busy = False
-                self._active_at = clock.monotonic()
+            if self._send_remainder is not None:
+                await self._send_remainder()
+                self._send_remainder = None
+                self._is_response_pending = False
+                self._last_active_at = clock.monotonic()
                 continue
             if self._must_close():
                 return None
-            is_deferred = self._on_release is not None
-            # Inline requests do not wake this task, so it wakes periodically to check the idle time.
-            with clock.timeout(IDLE_SECONDS / 2) as self._waiting:
-                # Backpressure: read nothing until the response is sent. A long poll must see a disconnect.
-                if self._is_input_blocked and not is_deferred:
-                    await trio.sleep_forever()
-                try:
-                    await self._connection.receive_each(self._on_data)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
-                    return None
+            try:
+                await self._receive_until_woken()
+            except (trio.BrokenResourceError, trio.ClosedResourceError):
+                return None
+
+    async def _receive_until_woken(self) -> None:
+        """Let ``_on_data`` serve inline requests until the task is needed, or half the idle time has passed.
+
+        Inline requests do not wake the task, so it must wake periodically to check the idle time.
+        """
+        is_long_poll = self._on_release is not None
+        with self._clock.timeout(IDLE_SECONDS / 2) as self._task_wait_scope:
+            # Backpressure: read nothing until the response is sent. But a long poll must see a disconnect.
+            if self._is_input_blocked and not is_long_poll:
+                await trio.sleep_forever()
+            await self._connection.receive_each(self._on_data)
 
     def _must_close(self) -> bool:
         """Return whether the client has finished, has been idle for too long, or has pipelined too much."""
         if self._on_release is not None:  # a long poll has no timeout
-            return self._ended or len(self._parser.buffer) > HEAD_BYTES_MAX
-        if self._ended and not self._busy:
+            return self._has_received_eof or len(self._parser.buffer) > HEAD_BYTES_MAX
+        if self._has_received_eof and not self._is_response_pending:
             return True
-        return self._clock.monotonic() - self._active_at >= IDLE_SECONDS
+        return self._clock.monotonic() - self._last_active_at >= IDLE_SECONDS
 
     def _on_data(self, data: bytes) -> bool:
         """Serve what was received. Return False to wake the task."""
         self._parser.buffer += data
-        self._ended = not data
+        self._has_received_eof = not data
         self._serve_inline()
-        return not (self._needs_task or self._is_input_blocked or self._ended)
+        return not (self._needs_task or self._is_input_blocked or self._has_received_eof)
 
     def _serve_inline(self) -> None:
         """Serve buffered requests until one is incomplete, has no response yet, or needs the task."""
         parser = self._parser
         self._is_input_blocked = False
         slice_end = self._clock.monotonic() + SLICE_SECONDS
-        while not (self._busy or self._needs_task) and (head := parser.read_head()) is not None:
-            handler = head.handler or self._bind(head)
+        while not (self._is_response_pending or self._needs_task):
+            head = parser.read_head()
+            if head is None:  # it is incomplete
+                break
+            handler = head.handler or self._find_inline_handler(head)
             # After the time slice, the task takes over, because it lets others run between requests.
-            # ``_active_at`` is when the previous request of this loop began.
-            if handler is None or self._active_at > slice_end:
+            # The start of the previous request stands in for the current time, which saves reading the clock.
+            is_slice_over = self._last_active_at > slice_end
+            if handler is None or is_slice_over:
                 self._needs_task = True
                 return
-            data = parser.buffer
-            # A chunked request is not plain, so it never has an inline handler.
-            length = head.fields.length or 0
-            if len(data) < length:  # the body is incomplete
+            buffer = parser.buffer
+            # The length is never None here, because a chunked request has no inline handler.
+            body_bytes = head.fields.length or 0
+            if len(buffer) < body_bytes:  # the body is incomplete
                 return
-            self._busy = True  # until the handler responds, which may be before it returns
-            self._active_at = self._clock.monotonic()
-            is_accepted = handler(data[:length])
+            self._is_response_pending = True  # until the handler responds, which may be before it returns
+            self._last_active_at = self._clock.monotonic()
+            is_accepted = handler(buffer[:body_bytes])
             if not is_accepted:
-                self._busy = False
+                self._is_response_pending = False
                 self._needs_task = True
                 return
+            # Consume the request. This does what ``read_body`` would, without its copies of the body.
             parser.head = None
-            parser.buffer = data[length:]
-            if len(data) == length:  # a shortcut: the buffer has no further request
+            parser.buffer = buffer[body_bytes:]
+            if len(buffer) == body_bytes:  # a shortcut: the buffer has no further request
                 break
         # A pipelined request or the EOF must wait until the outstanding response is sent.
-        self._is_input_blocked = self._busy and (self._ended or bool(parser.buffer))
+        self._is_input_blocked = self._is_response_pending and (self._has_received_eof or bool(parser.buffer))
 
-    def _bind(self, head: Head) -> InlineHandler | None:
+    def _find_inline_handler(self, head: Head) -> InlineHandler | None:
         """Get an inline handler from the router if the request is small and plain. ``head`` caches it."""
-        if head.fields.is_plain and not head.is_http_1_0 and (head.fields.length or 0) <= SMALL_BODY_BYTES:
+        is_small = (head.fields.length or 0) <= SMALL_BODY_BYTES
+        if is_small and head.fields.is_plain and not head.is_http_1_0:
             assert self._router is not None
             head.handler = self._router.bind(head, self)
         return head.handler
@@ -280,13 +292,13 @@ class HttpProtocol:
             body = b"%b0\r\n%b\r\n" % (_chunk(body), trailers)
         else:
             framing = b"Content-Length: %d\r\n" % len(body)
-        self._finish(self._format(status, self._inline_headers + headers, framing, body))
+        self._finish_inline(self._format_response(status, self._inline_headers + headers, framing, body))
 
     def reply_in_pieces(self, headers: bytes, pieces: AsyncGenerator[bytes, None]) -> None:
         """Send a 200 response with a body that is produced as the client reads it."""
 
         async def send() -> None:
-            await self._send(self._format(200, self._inline_headers + headers, _CHUNKED))
+            await self._send(self._format_response(200, self._inline_headers + headers, _CHUNKED))
             async with aclosing(pieces):
                 async for piece in pieces:
                     await self._send(_chunk(piece))
@@ -301,39 +313,39 @@ class HttpProtocol:
         """
         self._on_release = on_release
         if self._is_input_blocked:
-            self._waiting.cancel()  # the task must watch for a disconnect
-        head = self._format(200, self._inline_headers + headers, _CHUNKED)
+            self._task_wait_scope.cancel()  # the task must watch for a disconnect
+        head = self._format_response(200, self._inline_headers + headers, _CHUNKED)
         sent = self._try_send(head)
         return partial(self._send_deferred, head[sent:])
 
     def _send_deferred(self, unsent_head: bytes, body: bytes) -> None:
         """Complete a response of ``defer_body``, unless it is complete or the connection has closed."""
         if self._on_release is not None:
-            self._release()
-            self._active_at = self._clock.monotonic()
-            self._finish(unsent_head + _chunk(body) + b"0\r\n\r\n")
+            self._release_deferred()
+            self._last_active_at = self._clock.monotonic()
+            self._finish_inline(unsent_head + _chunk(body) + b"0\r\n\r\n")
 
-    def _release(self) -> None:
+    def _release_deferred(self) -> None:
         """Call the ``on_release`` of a deferred response, at most once."""
         on_release = self._on_release
         self._on_release = None
         if on_release is not None:
             on_release()
 
-    def _finish(self, data: bytes) -> None:
+    def _finish_inline(self, data: bytes) -> None:
         """Send the final part of an inline response."""
         sent = self._try_send(data)
         if sent < len(data):
             self._finish_in_task(partial(self._send, data[sent:]))
             return
-        self._busy = False
+        self._is_response_pending = False
         if self._is_input_blocked:
-            self._waiting.cancel()  # the task continues with the next request
+            self._task_wait_scope.cancel()  # the task continues with the next request
 
     def _finish_in_task(self, send: Callable[[], Awaitable[None]]) -> None:
         """Wake the connection's task, so that it sends the rest of an inline response with ``send``."""
-        self._unfinished = send
-        self._waiting.cancel()
+        self._send_remainder = send
+        self._task_wait_scope.cancel()
 
     def _try_send(self, data: bytes) -> int:
         """Send without blocking and return the number of bytes accepted."""
@@ -349,7 +361,7 @@ class HttpProtocol:
         if chunked:
             data = self._encode_head(status, headers, None) + self._encode_piece(body) + self._encode_end(b"")
         else:
-            data = self._encode_head(status, headers, len(body)) + (b"" if self._bodiless else body)
+            data = self._encode_head(status, headers, len(body)) + (b"" if self._omits_body else body)
         await self._send(data)
 
     async def begin(self, status: int, headers: bytes) -> None:
@@ -382,9 +394,12 @@ class HttpProtocol:
         return self._parser.buffer
 
     def _encode_head(self, status: int, headers: bytes, length: int | None) -> bytes:
-        """Return the head of a response. Without a length, HTTP/1.0 ends the body by closing."""
-        if status in (204, 304):
-            self._bodiless = True
+        """Return the head of a response, and record whether its status forbids a body.
+
+        Without a ``length``, the body is chunked. HTTP/1.0 has no chunks, so closing the connection ends it.
+        """
+        if status in (204, 304):  # No Content and Not Modified
+            self._omits_body = True
         if status == 204:
             framing = b""
         elif length is not None:
@@ -392,17 +407,17 @@ class HttpProtocol:
         else:
             framing = b"" if self.is_http_1_0 else _CHUNKED
         closing = b"" if self._keep_alive else b"Connection: close\r\n"
-        return self._format(status, headers, framing + closing)
+        return self._format_response(status, headers, framing + closing)
 
     def _encode_piece(self, data: bytes) -> bytes:
-        if self._bodiless:
+        if self._omits_body:
             return b""
         return data if self.is_http_1_0 else _chunk(data)
 
     def _encode_end(self, trailers: bytes) -> bytes:
-        return b"" if self._bodiless or self.is_http_1_0 else b"0\r\n%b\r\n" % trailers
+        return b"" if self._omits_body or self.is_http_1_0 else b"0\r\n%b\r\n" % trailers
 
-    def _format(self, status: int, headers: bytes, framing: bytes, body: bytes = b"") -> bytes:
+    def _format_response(self, status: int, headers: bytes, framing: bytes, body: bytes = b"") -> bytes:
         """Return a response with a Date header. ``framing`` has the headers that delimit the body."""
         now = int(self._clock.wall())
         if now != self._date_second:

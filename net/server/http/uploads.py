@@ -42,13 +42,14 @@ class Uploads:
             return
         account = self._account
         if self._upload is None:
-            # The size only limits concurrent uploads of one connection.
+            # The bytes so far stand in for the size of the request. The account uses that only to limit the
+            # concurrent uploads of a connection, and this connection has one at a time.
             self._upload = account.begin(
                 received, SMALL_BODY_BYTES, metadata_of(headers), "", self._on_granted
             )
         upload = self._upload
         account.request(upload, received)
-        while upload.wanted:
+        while upload.wanted:  # until the account has granted the request
             await self._granted.park()
         account.receive(upload, received)
 

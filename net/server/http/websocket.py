@@ -100,24 +100,28 @@ class WebSocket:
         self._sending = trio.Lock()  # keeps a pong from interleaving with another frame
 
     async def receive(self) -> bytes | None:
-        """Return the next message, or None once the client has closed. Responds to pings."""
-        parts: list[bytes] = []
-        size = 0
-        self._uploads.release()
+        """Return the next message, or None once the connection has closed. Responds to pings.
+
+        A message can arrive in several fragments. One that is too large or malformed closes the connection.
+        """
+        fragments: list[bytes] = []
+        message_bytes = 0
+        self._uploads.release()  # the previous message
         while not self._closed:
             try:
                 for event in self._frames.events():
                     match event:
                         case TextMessage(data=str(data)) | BytesMessage(data=data):
-                            parts.append(data.encode() if isinstance(data, str) else bytes(data))
-                            size += len(parts[-1])
-                            if size > MESSAGE_BYTES_MAX:
+                            fragment = data.encode() if isinstance(data, str) else bytes(data)
+                            fragments.append(fragment)
+                            message_bytes += len(fragment)
+                            if message_bytes > MESSAGE_BYTES_MAX:
                                 await self.close(_TOO_BIG, "message too big")
                                 return None
-                            await self._uploads.charge(size, self._headers)
+                            await self._uploads.charge(message_bytes, self._headers)
                             if event.message_finished:
                                 self._uploads.arrive()
-                                return b"".join(parts)
+                                return b"".join(fragments)
                         case Ping():
                             await self._send(self._frames.send(event.response()))
                         case CloseConnection():

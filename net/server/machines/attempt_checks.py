@@ -24,6 +24,7 @@ _RETRY_SECONDS: Final = 0.2  # Fixed: only a pause between attempts.
 _RUNNING: Final = b"running"
 _STOPPED: Final = b"stopped"
 _NOT_STOPPED: Final = b"not stopped"
+_NO_RESPONSE: Final = b""
 
 
 class AttemptChecks:
@@ -36,7 +37,7 @@ class AttemptChecks:
     def __init__(self, world: World, parts: MemberParts, current: Callable[[], Attempts | None]) -> None:
         self._world = world
         self._parts = parts
-        self._current = current
+        self._current_attempts = current
         self._asking: set[tuple[Attempts, str]] = set()
         parts.peer_calls.register(_METHOD, self._answer)
 
@@ -58,20 +59,21 @@ class AttemptChecks:
         """
         clock = self._world.clock
         deadline = clock.monotonic() + ANSWER_SECONDS
-        while self._current() is attempts:
+        while self._current_attempts() is attempts:  # a new evaluator has attempts of its own
             response = await self._request(token.encode(), member)
-            if response:
+            if response != _NO_RESPONSE:
                 attempts.unanswered_tokens.discard(token)
             else:
                 attempts.unanswered_tokens.add(token)
             if response in (_STOPPED, _NOT_STOPPED) or clock.monotonic() >= deadline:
-                attempts.crash_reports[token] = response != _NOT_STOPPED
+                counts_as_stopped = response != _NOT_STOPPED
+                attempts.crash_reports[token] = counts_as_stopped
                 break
             await clock.sleep(_RETRY_SECONDS)
         self._asking.remove((attempts, token))
 
     async def _request(self, token: bytes, member: int) -> bytes:
-        """Return a member's response about an attempt, or b"" if it gives none."""
+        """Return a member's response about an attempt, or ``_NO_RESPONSE``."""
         if member == self._parts.node.member_id:
             return await self._answer(token)
         if member in self._parts.node.machine.members.removed:
@@ -82,7 +84,7 @@ class AttemptChecks:
         try:
             return await self._parts.peer_calls.call_member(member, _METHOD, token, timeout)
         except RpcError:
-            return b""
+            return _NO_RESPONSE
 
     async def _answer(self, token: bytes) -> bytes:
         has_stopped = self._world.user_code.has_stopped_in(token.decode(errors="replace"))

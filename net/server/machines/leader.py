@@ -93,8 +93,8 @@ class _Pending(Progress):
     """A request that the leader has accepted. ``done`` is None once it has been called."""
 
     __slots__ = (
-        "arrived", "counted", "deadline", "done", "entries", "error", "evaluator", "has_read", "is_reading",
-        "on_results", "recipient",
+        "arrived", "awaits_read_index", "counted", "deadline", "denial", "done", "entry_count", "evaluator",
+        "has_read_index", "on_results", "recipient",
     )  # fmt: skip
 
     def __init__(
@@ -109,15 +109,15 @@ class _Pending(Progress):
         self.arrived = arrived
         self.deadline = deadline
         self.done: Done | None = done
-        self.entries = 0  # the number of proposed entries that hold some of its calls
+        self.entry_count = 0  # the number of proposed entries that hold some of its calls
         self.evaluator: Evaluator | None = None  # of those entries
-        self.error: RpcError | None = None  # a missing permission
-        self.is_reading = False  # a ReadIndex for its lock is in flight
-        self.has_read = False  # this member has applied all that was committed when the request arrived
+        self.denial: RpcError | None = None  # a missing permission
+        self.awaits_read_index = False  # a ReadIndex for its lock is in flight
+        self.has_read_index = False  # this member has applied all that was committed before it arrived
 
-    def on_read(self, error: RpcError | None) -> None:
-        self.is_reading = False
-        self.has_read = error is None
+    def on_read_index(self, error: RpcError | None) -> None:
+        self.awaits_read_index = False
+        self.has_read_index = error is None
 
 
 class Leader:
@@ -156,7 +156,7 @@ class Leader:
         self._held_until = 0.0
         self._suspects: deque[_Pending] = deque()  # retries that wait for an attempt to be replicated
         self._is_suspect_queued = False  # since the last evaluation
-        self._checks = AttemptChecks(
+        self._attempt_checks = AttemptChecks(
             world, parts, lambda: self._evaluator.attempts if self._evaluator else None
         )
         self._queued_bytes = Shares()  # of the unfinished requests, by recipient
@@ -202,7 +202,7 @@ class Leader:
 
     def _reject(self, pending: _Pending, error: RpcError) -> None:
         """Fail a request with a definite error, unless some of its calls are in an entry already."""
-        self._finish(pending, rpc_errors.TIMEOUT if pending.entries else error)
+        self._finish(pending, rpc_errors.TIMEOUT if pending.entry_count else error)
 
     def _on_new_state(self, _: object) -> None:
         """Discard the evaluator and what the polls have shown, because the role or the leader has changed."""
@@ -223,7 +223,8 @@ class Leader:
             self.rollout.clock.observe(stored_time(groups).elapsed, self._world.clock.monotonic())
             self.rollout.wake()
             self.rollout.warn_about_missing_classes()
-        if (self._evaluator is None or self._is_outdated()) and self.rollout.clock.offset is not None:
+        needs_new_evaluator = self._evaluator is None or self._is_outdated()
+        if needs_new_evaluator and self.rollout.clock.offset is not None:
             self._waker.wake()
 
     def _is_outdated(self) -> bool:
@@ -255,30 +256,39 @@ class Leader:
                 evaluator = self._current_evaluator()
                 if evaluator is not None:
                     self._requeue_waiting(evaluator)
-                if evaluator is not None and self._has_work(evaluator):
-                    if not self._backpressure.admits_entry():
-                        await self._await_commit()
-                        continue
+                if evaluator is None or not self._has_work(evaluator):
+                    await self._sleep_while_idle(evaluator)
+                elif not self._backpressure.admits_entry():
+                    await self._await_commit()
+                else:
                     await self._evaluate(evaluator)
                     if evaluator.attempts.members_to_ask:
-                        self._checks.start(nursery, evaluator.attempts)
-                    # A change of role or a failed entry discards the evaluator, also while user code runs.
-                    is_discarded = evaluator is not self._evaluator
-                    if not is_discarded:
-                        self._requeue_waiting(evaluator)
-                    if is_discarded or self._has_work(evaluator):
-                        await trio.lowlevel.checkpoint()
-                        continue
-                self._reject_waiting()
-                seconds = self._seconds_to_wait(evaluator)
-                if seconds is None:
-                    await self._waker.sleep()
-                else:
-                    with clock.timeout(seconds):
-                        await self._waker.sleep()
+                        self._attempt_checks.start(nursery, evaluator.attempts)
+                    await self._wait_after_entry(evaluator)
         finally:
             for pending in (*self._queue, *self._held, *self._suspects):
                 self._finish(pending, rpc_errors.STOPPED)
+
+    async def _wait_after_entry(self, evaluator: Evaluator) -> None:
+        """Let other tasks run if the next entry may have work already. Otherwise sleep until it may."""
+        # A change of role or a failed entry discards the evaluator, also while user code runs.
+        is_discarded = evaluator is not self._evaluator
+        if not is_discarded:
+            self._requeue_waiting(evaluator)
+        if is_discarded or self._has_work(evaluator):
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._sleep_while_idle(evaluator)
+
+    async def _sleep_while_idle(self, evaluator: Evaluator | None) -> None:
+        """Fail the requests that cannot wait, and sleep until woken or until a timer or a poll is due."""
+        self._reject_waiting()
+        seconds = self._seconds_to_wait(evaluator)
+        if seconds is None:
+            await self._waker.sleep()
+        else:
+            with self._world.clock.timeout(seconds):
+                await self._waker.sleep()
 
     async def _await_commit(self) -> None:
         """Fail the requests that have timed out, and sleep until the backlog may have shrunk."""
@@ -292,7 +302,9 @@ class Leader:
         """Return the evaluator, which is replaced if it is outdated; None if evaluation must wait."""
         node = self._node
         # Only an entry of its own term shows a new leader that it has applied all entries of earlier terms.
-        if not node.is_leader or node.machine.applied_term != node.term or self.rollout.clock.offset is None:
+        is_ready_leader = node.is_leader and node.machine.applied_term == node.term
+        has_agreed_time = self.rollout.clock.offset is not None
+        if not (is_ready_leader and has_agreed_time):
             return None
         if self._in_flight >= ENTRIES_IN_FLIGHT or (node.alarms and self._has_alarm(rpc.CORRUPT)):
             return None
@@ -300,15 +312,19 @@ class Leader:
             # Wait for its entries, and then start a new evaluator from the applied rows.
             if self._in_flight:
                 return None
-            for pending in (*self._queue, *self._held):
-                if pending.evaluator is self._evaluator:  # its earlier entries have all taken effect
-                    pending.evaluator = None
-            self._evaluator = None
+            self._retire_evaluator()
         if self._evaluator is None or self._is_outdated():
             limit = node.limits.max_request_bytes
             clock = self._world.clock.monotonic
             self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock, node.member_id)
         return self._evaluator
+
+    def _retire_evaluator(self) -> None:
+        """Discard an evaluator whose entries have all taken effect. Its unfinished requests may continue."""
+        for pending in (*self._queue, *self._held):
+            if pending.evaluator is self._evaluator:
+                pending.evaluator = None  # otherwise ``_admit`` would assume that its entries were lost
+        self._evaluator = None
 
     def _has_alarm(self, kind: int) -> bool:
         return any(alarm.kind == kind for alarm in self._node.alarms)
@@ -319,7 +335,8 @@ class Leader:
             self._queue.extend(self._held)
             self._held = []
         if self._suspects and not evaluator.attempts.replicating_token and not self._is_suspect_queued:
-            # The first one runs now, and the second one gets the next attempt in the same entry.
+            # A suspect runs only after its attempt has been replicated, and no attempt is in flight now. So
+            # the first suspect runs in the next entry, which also records the attempt of the second.
             turns = [self._suspects.popleft() for _ in range(min(len(self._suspects), 2))]
             self._queue.extendleft(reversed(turns))
             self._is_suspect_queued = True
@@ -337,10 +354,15 @@ class Leader:
         if evaluator.next_due is None:
             return inf
         now = self.rollout.clock.next_entry_time(evaluator.time, self._world.clock.monotonic()).elapsed
-        return max(evaluator.next_due, evaluator.time.elapsed + _TIMER_SECONDS_MIN) - now
+        earliest_allowed = evaluator.time.elapsed + _TIMER_SECONDS_MIN  # after the time of the last entry
+        return max(evaluator.next_due, earliest_allowed) - now
 
     def _seconds_to_wait(self, evaluator: Evaluator | None) -> float | None:
-        """Return the seconds to sleep, or None to sleep until woken. Waiting requests hurry the next poll."""
+        """Return the seconds to sleep, or None to sleep until woken.
+
+        Requests may be waiting for an activation or for the replicated time. Both depend on the rollout's
+        next poll of the members, so this also makes that poll urgent.
+        """
         if self._held or (self._queue and self._in_flight < ENTRIES_IN_FLIGHT):
             self.rollout.wake(urgent=True)
             return _POLL_SECONDS
@@ -357,15 +379,18 @@ class Leader:
         If this member does not lead or the CORRUPT alarm is active, fail all waiting requests instead.
         """
         if not self._node.is_leader or (self._node.alarms and self._has_alarm(rpc.CORRUPT)):
-            waiting = (*self._held, *self._queue)
-            self._queue = deque()
-            self._held = []
-            suspects = self._suspects
-            self._suspects = deque()
-            for pending in (*suspects, *waiting):
-                self._reject(pending, rpc_errors.CORRUPT if self._node.is_leader else rpc_errors.NOT_LEADER)
+            self._reject_all()
         while self._queue and self._queue[0].deadline <= self._world.clock.monotonic():
             self._reject(self._queue.popleft(), rpc_errors.NOT_PROPOSED)
+
+    def _reject_all(self) -> None:
+        """Fail all waiting requests: with CORRUPT on the leader, and with NOT_LEADER on another member."""
+        waiting = (*self._suspects, *self._held, *self._queue)
+        self._suspects = deque()
+        self._held = []
+        self._queue = deque()
+        for pending in waiting:
+            self._reject(pending, rpc_errors.CORRUPT if self._node.is_leader else rpc_errors.NOT_LEADER)
 
     async def _evaluate(self, evaluator: Evaluator) -> None:
         """Run the next queued requests, due timers and activations, and propose their writes as one entry."""
@@ -376,14 +401,7 @@ class Leader:
         term = node.term
         auth_revision = node.machine.auth.active_revision
 
-        # A denied request does not run, but it is rejected only with the entry, whose commit proves that its
-        # permissions were current.
-        taken = [self._queue.popleft() for _ in range(min(len(self._queue), _REQUESTS_PER_ENTRY))]
-        self._is_suspect_queued = False
-        admitted = [pending for pending in taken if self._admit(pending, evaluator, now)]
-        denied = [pending for pending in admitted if pending.error is not None]
-        # The condition is a shortcut: without a denial, both lists are equal.
-        requests = [pending for pending in admitted if pending.error is None] if denied else admitted
+        requests, denied = self._take_requests(evaluator, now)
         activations = self._take_activations(evaluator) if rollout.activations else []
         batch = Batch(
             time=rollout.clock.next_entry_time(evaluator.time, now),
@@ -393,20 +411,37 @@ class Leader:
             activations=activations,
         )
 
-        # The user code stops when the entry is full, so it may not reach all requests.
-        time_limit = self._call_seconds
-        schemas = evaluator.schemas
-        if activations and any(Plan(new.schema, schemas.get(new.name)).moved for new in activations):
-            time_limit *= _MOVE_TIME_FACTOR
+        time_limit = self._time_limit(evaluator, activations) if activations else self._call_seconds
         try:
             await self._world.user_code.run(evaluator.evaluate(batch), time_limit, batch.close)
         finally:
-            self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
+            # The user code stops when the entry is full, so it may not have reached all requests. All go back
+            # into the queue, where they also get a response if the member stops.
+            self._queue.extendleft(reversed(requests))
 
         started = self._take_started(batch.started)
-        self._report(batch)
+        self._report_batch(batch)
         if started or denied or evaluator.has_writes:
             self._propose_entry(evaluator, started, denied, term, auth_revision)
+
+    def _take_requests(self, evaluator: Evaluator, now: float) -> tuple[list[_Pending], list[_Pending]]:
+        """Take the requests for the next entry from the queue. Return those that may run, and the denied.
+
+        A request that lacks a permission does not run. But it is rejected only with the entry, whose commit
+        proves that the permissions were current.
+        """
+        taken = [self._queue.popleft() for _ in range(min(len(self._queue), _REQUESTS_PER_ENTRY))]
+        self._is_suspect_queued = False
+        admitted = [pending for pending in taken if self._admit(pending, evaluator, now)]
+        denied = [pending for pending in admitted if pending.denial is not None]
+        if not denied:
+            return admitted, denied
+        return [pending for pending in admitted if pending.denial is None], denied
+
+    def _time_limit(self, evaluator: Evaluator, activations: list[Definition]) -> float:
+        """Return the seconds that a call may take in an entry with these activations."""
+        moves_a_dict = any(Plan(new.schema, evaluator.schemas.get(new.name)).moved for new in activations)
+        return self._call_seconds * _MOVE_TIME_FACTOR if moves_a_dict else self._call_seconds
 
     def _take_activations(self, evaluator: Evaluator) -> list[Definition]:
         """Clear the rollout's list of classes to activate, and return those that can be activated now."""
@@ -434,7 +469,7 @@ class Leader:
             self._postpone(waiting)
         # The unfinished requests go last, so that others get a turn.
         self._queue.extend(pending for pending in started if not pending.is_complete)
-        # The queue is served in the order of arrival, unless it has a backlog.
+        # The queue is served in the order of arrival, unless its first request has waited for long.
         if self._queue and self._world.clock.monotonic() - self._queue[0].arrived > _BACKLOG_SECONDS:
             self._take_turns(started)
         for pending in started:
@@ -458,10 +493,10 @@ class Leader:
         self._last_entry_number = max(self._last_entry_number, last_number) + 1
         payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._last_entry_number, auth_revision))
         for pending in started:
-            pending.entries += 1
+            pending.entry_count += 1
             pending.evaluator = evaluator
         # Each request in the entry, and whether this is its last entry.
-        parts = [(pending, pending.is_complete or pending.error is not None) for pending in started + denied]
+        parts = [(pending, pending.is_complete or pending.denial is not None) for pending in started + denied]
         if evaluator is self._evaluator:  # it may have been discarded while the user code ran
             self._in_flight += 1
         self._quota.count(len(payload))
@@ -479,7 +514,10 @@ class Leader:
         self._queue = deque(sorted(self._queue, key=lambda pending: pending.recipient in served))
 
     def _postpone(self, waiting: list[_Pending]) -> None:
-        """Keep retries whose attempts cannot run yet. They are in no entry, so they can still be rejected."""
+        """Set aside the suspects that cannot run yet, each according to what it waits for.
+
+        They are in no entry, so they can still be rejected.
+        """
         for pending in waiting:
             if pending.wait_reason is Decision.AWAIT_MEMBER:
                 self._hold(pending, self._world.clock.monotonic())
@@ -503,24 +541,38 @@ class Leader:
                 pending.on_results(size)
 
     def _admit(self, pending: _Pending, evaluator: Evaluator, now: float) -> bool:
-        """Authorize a request and return True if it goes into the next entry. Otherwise fail or hold it."""
+        """Return whether a request goes into the next entry: to run, or to be denied (``pending.denial``).
+
+        If not, this method has failed the request, or has set it aside with ``_hold``.
+        """
         request = pending.request
-        # The first calls of a request may be in an entry that was lost with an earlier term of this member.
-        if pending.done is None or pending.deadline <= now or pending.evaluator not in (None, evaluator):
+        is_finished = pending.done is None
+        # Its first calls are in an entry of a discarded evaluator, which may have been lost.
+        may_have_lost_calls = pending.evaluator not in (None, evaluator)
+        if is_finished or pending.deadline <= now or may_have_lost_calls:
             self._reject(pending, rpc_errors.NOT_PROPOSED)
             return False
-        if pending.entries:  # some of its calls have run, so it cannot be returned unstarted
+        if pending.entry_count:  # some of its calls have run, so it cannot be returned unstarted
             pending.is_response_full = pending.recipient.is_behind or self._partial_bytes > PARTIAL_BYTES_MAX
         elif pending.recipient.is_behind:
             self._finish(pending, BACKLOG)
             return False
-        pending.error = self._authorize(request) if self._node.machine.auth.enabled else None
+        pending.denial = self._authorize(request) if self._node.machine.auth.enabled else None
         if request.action == Action.MANAGE:
             evaluator.lifecycle.deployed = self.rollout.deployed()
-        if pending.error is not None:  # the entry carries the denial
+        if pending.denial is not None:  # the entry carries the denial
             return True
         if request.options is not None and not self._check_lock(pending, now):
             return False
+        return self._check_machines(pending, evaluator, now)
+
+    def _check_machines(self, pending: _Pending, evaluator: Evaluator, now: float) -> bool:
+        """Return whether all state machines of a request are active here. Otherwise fail or hold it.
+
+        A request to open a session also fails if it names an unknown method.
+        """
+        request = pending.request
+        # An idempotency key can belong to a command that a later release has removed.
         opens_session = request.action == Action.OPEN_SESSION and not request.has_idempotency_key
         for calls in request.groups:
             if not evaluator.serves(calls.machine):
@@ -541,7 +593,8 @@ class Leader:
         wait_seconds = WAIT_TIMEOUTS * self._node.limits.peer_timeout
         if self.rollout.is_unavailable(machine):
             wait_seconds = _UNAVAILABLE_SECONDS
-        if error.code == Status.NOT_FOUND or now >= pending.arrived + wait_seconds:
+        is_unknown_machine = error.code == Status.NOT_FOUND
+        if is_unknown_machine or now >= pending.arrived + wait_seconds:
             self._reject(pending, error)
         else:
             self._hold(pending, now)
@@ -561,50 +614,50 @@ class Leader:
             return True
         # A follower can apply the creation of the lock, and respond to its client, before the leader does.
         # Only a linearizable read shows that the revision does not exist, however slowly this member applies.
-        if pending.has_read:
+        if pending.has_read_index:
             self._reject(pending, rpc_errors.FUTURE_REVISION)
         else:
-            if not pending.is_reading:
-                pending.is_reading = True
-                self._node.read_index(pending.on_read)
+            if not pending.awaits_read_index:
+                pending.awaits_read_index = True
+                self._node.read_index(pending.on_read_index)
             self._hold(pending, now)
         return False
 
     def _authorize(self, request: Request) -> RpcError | None:
-        """Return the error if the user may not make a request, otherwise None.
-
-        A command needs WRITE and a query READ. Either will do for a method that is not known.
-        """
+        """Return the error if the user may not make a request, otherwise None."""
         auth = self._node.machine.auth
         user = request.user
         if request.action in (Action.RESET_TIME, Action.MANAGE, Action.RETRY_TIMERS, Action.CANCEL_TIMERS):
             return check_admin(auth, user)
         options = request.options
-        if options is not None:
-            if options.held is not None and (error := check_keys(auth, user, options.held.key, b"", READ)):
+        if options is not None and options.held is not None:  # the user must be allowed to read the lock
+            if error := check_keys(auth, user, options.held.key, b"", READ):
                 return error
-            if options.subscription is not None:
-                # A change of a subscription needs WRITE on its pseudo-method, and READ on the events.
-                machine = request.groups[0].machine
-                method = request.groups[0].method
-                error = check_call(auth, user, machine, method, WRITE)
-                return error or check_call(auth, user, machine, "@events", READ)
+        if options is not None and options.subscription is not None:
+            # A change of a subscription needs WRITE on its pseudo-method, and READ on the events.
+            machine = request.groups[0].machine
+            method = request.groups[0].method
+            error = check_call(auth, user, machine, method, WRITE)
+            return error or check_call(auth, user, machine, "@events", READ)
         for calls in request.groups:
-            definition = self._definitions.get(calls.machine)
-            function = definition.methods.get(calls.method) if definition else None
-            kinds: tuple[int, ...] = (WRITE,)
-            # An idempotency key can belong to a command that a later release has removed, or made a query.
-            if not request.has_idempotency_key:
-                if function is None:
-                    kinds = (READ, WRITE)
-                elif function.is_query:
-                    kinds = (READ,)
+            kinds = self._sufficient_permissions(request, calls.machine, calls.method)
             errors = [check_call(auth, user, calls.machine, calls.method, kind) for kind in kinds]
             if all(errors):
                 return errors[0]
         return None
 
-    def _report(self, batch: Batch) -> None:
+    def _sufficient_permissions(self, request: Request, machine: str, method: str) -> tuple[int, ...]:
+        """Return the permissions of which a call needs one: WRITE for a command, and READ for a query."""
+        # An idempotency key can belong to a command that a later release has removed, or made a query.
+        if request.has_idempotency_key:
+            return (WRITE,)
+        definition = self._definitions.get(machine)
+        function = definition.methods.get(method) if definition else None
+        if function is None:  # an unknown method
+            return (READ, WRITE)
+        return (READ,) if function.is_query else (WRITE,)
+
+    def _report_batch(self, batch: Batch) -> None:
         """Publish a batch's log, record how its activations went, and raise NOSPACE if it hit the quota."""
         batch.log.publish(self._world.probe)
         for definition in batch.activations:
@@ -647,20 +700,27 @@ class Leader:
         for pending, is_last in parts:
             if error is not None:
                 self._finish(pending, _error_for(pending, error, is_last=is_last))
-            elif pending.error is not None:
-                self._reject(pending, pending.error)
+            elif pending.denial is not None:
+                self._reject(pending, pending.denial)
             elif is_last:
                 assert isinstance(outcome, ApplyResult)
                 self._finish(pending, Response(outcome.revision, pending.outcomes))
-        is_busy = has_attempt or evaluator.lifecycle.has_work or evaluator.lifecycle.has_changed_schemas
-        if self._queue or error or evaluator.next_due is not None or self.rollout.activations or is_busy:
+        if has_attempt or error or self._may_need_entry(evaluator):
             self._waker.wake()
+
+    def _may_need_entry(self, evaluator: Evaluator) -> bool:
+        """Return whether the task may have work now that one entry fewer is in flight."""
+        lifecycle = evaluator.lifecycle
+        if lifecycle.has_work or lifecycle.has_changed_schemas:
+            return True
+        has_timer = evaluator.next_due is not None
+        return bool(self._queue or has_timer or self.rollout.activations)
 
 
 def _error_for(pending: _Pending, entry_error: RpcError, *, is_last: bool) -> RpcError:
     """Return the error for a request whose entry has failed. ``is_last``: it needs no further entry."""
-    # ``pending.entries`` does not count an entry that only carries a denial.
-    other_entries = pending.entries - 1 if pending.error is None else pending.entries
+    # ``pending.entry_count`` does not count an entry that only carries a denial.
+    other_entries = pending.entry_count - 1 if pending.denial is None else pending.entry_count
     if other_entries > 0 or not is_last:
         return rpc_errors.TIMEOUT  # its calls in other entries may take effect
     # NOT_LEADER makes the member that has received the request send it again.

@@ -50,12 +50,12 @@ class _Query(msgspec.Struct):
     request: Request
     done: Done
     outcome: bytes | Failure | None = None
-    reserved: int = 0  # bytes of its connection's account
+    reserved_bytes: int = 0  # in its connection's account
 
     def release(self) -> None:
-        if self.reserved:
-            account_of(self.call.client).add(-self.reserved)
-            self.reserved = 0
+        if self.reserved_bytes:
+            account_of(self.call.client).add(-self.reserved_bytes)
+            self.reserved_bytes = 0
 
 
 class Queries:
@@ -80,7 +80,7 @@ class Queries:
         self._queues: dict[Client, deque[_Query]] = {}
         self._queued_bytes = Shares()  # of the requests, by client
         #: By state machine: its schema row, and the class bound to it if that is the active one.
-        self._bound: dict[str, tuple[bytes | None, Definition | None]] = {}
+        self._bound_classes: dict[str, tuple[bytes | None, Definition | None]] = {}
         self._is_closed = False  # the current job takes no further query
         self._waker = Waker()
 
@@ -96,7 +96,7 @@ class Queries:
         self._queues.setdefault(query.call.client, deque()).append(query)
         self._waker.wake()
 
-    def _retry(self, query: _Query, size: int) -> None:
+    def _requeue_with_memory(self, query: _Query, size: int) -> None:
         """Queue a query again, once ``size`` bytes are reserved for its result.
 
         The caller has counted the request in ``_queued_bytes`` again. If the client has gone, the query fails
@@ -107,19 +107,19 @@ class Queries:
             self._queued_bytes.add(query.call.client, -query.request.size)
             query.done(rpc_errors.TOO_MANY_REQUESTS)
         elif account.try_add(size):
-            query.reserved = size
+            query.reserved_bytes = size
             self._enqueue(query)
         else:
-            account.when_room(size, partial(self._retry, query, size))
+            account.when_room(size, partial(self._requeue_with_memory, query, size))
 
     async def run(self) -> None:
         """Run the queries until cancelled."""
         while True:
             if not self._queues:
                 await self._waker.sleep()
-            elif queries := self._take():
+            elif queries := self._take_for_job():
                 admitted = [query for query in queries if self._admit(query)]
-                await self._run(admitted)
+                await self._run_job(admitted)
                 self._flush()
                 if self._queues:
                     await trio.lowlevel.checkpoint()
@@ -127,8 +127,8 @@ class Queries:
                 with self._world.clock.timeout(_POLL_SECONDS):
                     await self._waker.sleep()
 
-    def _take(self) -> list[_Query]:
-        """Remove the queries for one job: an equal share from each client that has no backlog."""
+    def _take_for_job(self) -> list[_Query]:
+        """Remove the queries for one job of user code: an equal share from each client without a backlog."""
         queries: list[_Query] = []
         share = max(1, _QUERIES_PER_JOB // len(self._queues))
         for client, queue in list(self._queues.items()):
@@ -161,23 +161,29 @@ class Queries:
         return False
 
     def _has_active_class(self, machine: str) -> bool:
-        """Return whether this member's class has the active schema. If so, ``_bound`` holds it afterwards."""
+        """Return whether this member's class has the active schema. If so, put it in ``_bound_classes``."""
         row = self._node.machine.custom.groups.get(SCHEMAS, _EMPTY).get(machine.encode())
-        cached_row, bound = self._bound.get(machine, (None, None))
-        if row is not cached_row:
-            active = None if row is None else msgspec.msgpack.decode(row, type=Schema)
-            definition = self._definitions[machine]
-            bound = definition.bind(active) if active is not None and active == definition.schema else None
-            self._bound[machine] = row, bound
+        cached_row, bound = self._bound_classes.get(machine, (None, None))
+        if row is not cached_row:  # a change of the schema replaces the row
+            bound = self._bind_if_active(machine, row)
+            self._bound_classes[machine] = row, bound
         return bound is not None
 
-    async def _run(self, queries: list[_Query]) -> None:
+    def _bind_if_active(self, machine: str, schema_row: bytes | None) -> Definition | None:
+        """Return this member's class bound to the stored schema, or None if the class has another schema."""
+        active = None if schema_row is None else msgspec.msgpack.decode(schema_row, type=Schema)
+        definition = self._definitions[machine]
+        if active is None or active != definition.schema:
+            return None
+        return definition.bind(active)
+
+    async def _run_job(self, queries: list[_Query]) -> None:
         """Run queries as one job of user code, and respond. Those that it did not reach are queued again."""
         revision = self._node.machine.revision
         log = CallLog()
         self._is_closed = False
         job = self._evaluate(queries, defaultdict(Group, self._node.machine.custom.groups), log)
-        await self._world.user_code.run(job, self._call_seconds, self._close)
+        await self._world.user_code.run(job, self._call_seconds, self._close_job)
         log.publish(self._world.probe)
         for query in queries:
             if query.outcome is None:
@@ -189,29 +195,33 @@ class Queries:
     def _respond(self, query: _Query, revision: int, outcome: bytes | Failure) -> None:
         """Respond to a query. If there is no memory for a large result, discard it and retry the query."""
         size = len(outcome) if isinstance(outcome, bytes) else 0
-        if size > SMALL_BYTES and size > query.reserved:
-            if not account_of(query.call.client).try_add(size - query.reserved):
+        needs_more_memory = size > SMALL_BYTES and size > query.reserved_bytes
+        if needs_more_memory:
+            if not account_of(query.call.client).try_add(size - query.reserved_bytes):
                 query.release()
                 query.outcome = None
                 self._queued_bytes.add(query.call.client, query.request.size)
-                self._retry(query, size)
+                self._requeue_with_memory(query, size)
                 return
-            query.reserved = size
+            query.reserved_bytes = size
         query.done(Response(revision, [[outcome]]))
-        if query.reserved:
+        if query.reserved_bytes:
             self._flush()  # the transport takes over the memory
             query.release()
 
-    def _close(self) -> None:
+    def _close_job(self) -> None:
         self._is_closed = True
 
     def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> UserCodeJob:
-        """Yield a transaction per query and store its outcome, until the job is closed or full."""
+        """Yield a transaction per query to the runner of user code, and store the outcome that it sends.
+
+        The job ends early if the runner has closed it, or once its results reach ``_RESULT_BYTES_PER_JOB``.
+        """
         clock = self._world.clock.monotonic
         result_bytes = 0
         for query in queries:
             calls = query.request.groups[0]
-            _, definition = self._bound[calls.machine]
+            _, definition = self._bound_classes[calls.machine]
             assert definition is not None
             scope = Scope(definition, rows, Time())
             function = definition.methods[calls.method]

@@ -45,7 +45,7 @@ _URGENT_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 #: A leader runs an ``upgrade`` that has failed again after this many seconds.
 RETRY_SECONDS: Final = 10.0  # Fixed: only a pause between attempts.
 _TRANSFER_TIMEOUTS: Final = 2  # peer timeouts between transfers, each of which pauses all writes
-_LAG_MAX: Final = 1000  # entries by which the target of a transfer may lag
+_LAG_ENTRIES_MAX: Final = 1000  # entries by which the target of a transfer may lag
 _REASON_CHARACTERS_MAX: Final = 1500  # a gRPC status travels in a header
 
 #: The health check needs no login, so with authentication it names no fields or types.
@@ -119,10 +119,12 @@ class Rollout:
         self._is_urgent = False
         self._transferred_at = -inf
         self._warnings: set[str] = set()  # those that still apply
-        self._seen: set[bytes] = set()  # the names of stored state machines
+        self._checked_names: set[bytes] = set()  # the names of stored state machines
         self._outages: _Outages = {}  # as the leader has last found them
-        self._reasons: dict[str, str] = {}  # by state machine: why an announced class cannot read it
-        self._logged: dict[str, str] = {}  # by state machine: the last ``why_unreadable``
+        self._unreadable_reasons: dict[
+            str, str
+        ] = {}  # by state machine: why an announced class cannot read it
+        self._logged_reasons: dict[str, str] = {}  # by state machine: the last ``why_unreadable``
         self._waker = Waker()
         self._node.unreadable_machines = self._unreadable_machines
         parts.peer_calls.register(_METHOD, self._announce)
@@ -134,7 +136,7 @@ class Rollout:
         self.activations = []
         self.clock.offset = None
         self._has_polled = False
-        self._reasons = {}
+        self._unreadable_reasons = {}
         self.wake()
 
     def wake(self, *, urgent: bool = False) -> None:
@@ -187,8 +189,8 @@ class Rollout:
     def warn_about_missing_classes(self) -> None:
         """Log once for each stored state machine whose class this member lacks."""
         for key in self._node.machine.custom.groups.get(SCHEMAS, ()):
-            if key not in self._seen:
-                self._seen.add(key)
+            if key not in self._checked_names:
+                self._checked_names.add(key)
                 name = key.decode()
                 if name not in self._definitions:
                     message = "this member stores a state machine for which it has no class"
@@ -205,12 +207,12 @@ class Rollout:
 
     def problem(self, machine: str, user: Identity) -> str:
         """Return why a class could not be activated, with the details that ``user`` may see; else ""."""
-        problem = self._problem(machine)
+        problem = self._activation_error(machine)
         if problem and check_machine_state(self._node.machine.auth, user, machine) is not None:
             return withhold_details("its activation has failed", machine)
         return problem
 
-    def _problem(self, machine: str) -> str:
+    def _activation_error(self, machine: str) -> str:
         """Return the error of a failed activation, which may quote stored values; "" if there is none."""
         if machine in self._problems:
             return self._problems[machine].error
@@ -223,21 +225,23 @@ class Rollout:
         """Return why the leader cannot run a call. Unless it is NOT_FOUND, waiting may help."""
         known = sorted({name for classes in self._classes.values() for name in classes})
         remedy = "with --machine FILE.py:CLASS"
-        if active is None and machine not in known and self._has_polled:
-            text = (
-                f"available: {', '.join(known)}" if known else f"there are none: start the members {remedy}"
-            )
+        is_unknown = active is None and machine not in known
+        if is_unknown and self._has_polled:  # before the first poll, a member may yet announce it
+            if known:
+                text = f"available: {', '.join(known)}"
+            else:
+                text = f"there are none: start the members {remedy}"
             return RpcRejected(Status.NOT_FOUND, f"unknown state machine {machine[:100]!r}; {text}")
         if problem := self.problem(machine, user):
             text = f"cannot be activated: {problem}"
         elif active is None:
             text = f"{NOT_ANNOUNCED}: check that the members are running, {remedy}"
-        elif machine in self._reasons and self.is_unavailable(machine):
-            text = f"is unavailable: {self._reasons[machine]}"
+        elif machine in self._unreadable_reasons and self.is_unavailable(machine):
+            text = f"is unavailable: {self._unreadable_reasons[machine]}"
         else:
             text = f"{NOT_ANNOUNCED}: start the members with the class of version {active.version}"
-            if machine in self._reasons:
-                text += f"; {self._reasons[machine]}"
+            if machine in self._unreadable_reasons:
+                text += f"; {self._unreadable_reasons[machine]}"
         return RpcRejected(Status.FAILED_PRECONDITION, f"{machine[:100]} {text}")
 
     def is_unavailable(self, machine: str) -> bool:
@@ -260,30 +264,34 @@ class Rollout:
     async def _announce(self, payload: bytes) -> bytes:
         """Respond to a poll, whose payload has the outages that the leader has found."""
         if payload:  # it is empty until the leader has heard from the members
-            self._report(msgspec.msgpack.decode(payload, type=_Outages))
+            self._publish_outages(msgspec.msgpack.decode(payload, type=_Outages))
         return msgspec.msgpack.encode(self._announcement())
 
-    def _report(self, outages: _Outages) -> None:
+    def _publish_outages(self, outages: _Outages) -> None:
         """Publish the outages and this member's unreadable classes to the metrics, health check and log."""
+        # The previous outages are included, so that the gauge of one that has ended returns to 0.
         for name in {**self._definitions, **self._outages, **outages}:
             self._world.probe.gauge("tercet_machine_unavailable", float(name in outages), machine=name)
         self._outages = outages
         self._node.unavailable_machines = {name: cause for name, cause in outages.items() if cause}
         for name in self._definitions:
-            reason = self.why_unreadable(name)
-            self._world.probe.gauge("tercet_machine_unreadable", float(bool(reason)), machine=name)
-            if reason and reason != self._logged.get(name):
-                message = "this member cannot run a state machine, and goes on without it"
-                self._world.probe.log("warn", message, machine=name, error=reason)
-            self._logged[name] = reason
-            if reason:
-                # After a restart, the vote may have been on rows that lacked the end of the log.
-                # The activation has then failed only for this reason.
-                self._problems.pop(name, None)
+            self._report_readability(name)
+
+    def _report_readability(self, machine: str) -> None:
+        """Publish whether this member's class can read the stored state, and log each new reason why not."""
+        reason = self.why_unreadable(machine)
+        self._world.probe.gauge("tercet_machine_unreadable", float(bool(reason)), machine=machine)
+        if reason and reason != self._logged_reasons.get(machine):
+            message = "this member cannot run a state machine, and goes on without it"
+            self._world.probe.log("warn", message, machine=machine, error=reason)
+        self._logged_reasons[machine] = reason
+        if reason:
+            # Forget a failed activation. After a restart, the class may have been chosen for rows that lacked
+            # the end of the log, and has then failed only because it cannot read the complete state.
+            self._problems.pop(machine, None)
 
     async def run(self) -> None:
-        """Poll until cancelled."""
-        clock = self._world.clock
+        """Poll the members whenever this member leads a cluster with state machines, until cancelled."""
         node = self._node
         while True:
             if not self._should_poll():
@@ -292,20 +300,30 @@ class Rollout:
                 continue
             self._is_urgent = False
             term = node.term
-            self._record(node.member_id, self._announcement())
-            async with trio.open_nursery() as nursery:
-                for member in node.members():
-                    if member.id != node.member_id:
-                        nursery.start_soon(self._poll, member.id, term)
+            await self._poll_all(term)
             if node.is_leader and node.term == term:
                 self._has_polled = True
                 self._decide(is_complete=True)
-                # Pause until the next poll, unless a call or the replicated time is waiting for it.
-                due = clock.monotonic() + POLL_SECONDS
-                while node.term == term and clock.monotonic() < due:
-                    await clock.sleep(_URGENT_SECONDS)
-                    if self._is_urgent or self.clock.offset is None:
-                        break
+                await self._pause_between_polls(term)
+
+    async def _poll_all(self, term: int) -> None:
+        """Record this member's announcement, and wait until every other member has responded or failed."""
+        node = self._node
+        self._record_announcement(node.member_id, self._announcement())
+        async with trio.open_nursery() as nursery:
+            for member in node.members():
+                if member.id != node.member_id:
+                    nursery.start_soon(self._poll, member.id, term)
+
+    async def _pause_between_polls(self, term: int) -> None:
+        """Sleep for ``POLL_SECONDS``; less if the term ends, or if a call or the time needs the next poll."""
+        clock = self._world.clock
+        next_poll_at = clock.monotonic() + POLL_SECONDS
+        while self._node.term == term and clock.monotonic() < next_poll_at:
+            await clock.sleep(_URGENT_SECONDS)
+            has_agreed_time = self.clock.offset is not None
+            if self._is_urgent or not has_agreed_time:
+                return
 
     async def _poll(self, member_id: int, term: int) -> None:
         """Request a member's announcement, and record it if ``term`` lasts. Forget a member that fails."""
@@ -319,11 +337,11 @@ class Rollout:
             self._offsets.pop(member_id, None)
         else:
             if self._node.is_leader and self._node.term == term:
-                self._record(member_id, announcement)
+                self._record_announcement(member_id, announcement)
                 if not self._has_polled:  # do not wait for the previous leader, which may never respond
                     self._decide(is_complete=False)
 
-    def _record(self, member_id: int, announcement: _Announcement) -> None:
+    def _record_announcement(self, member_id: int, announcement: _Announcement) -> None:
         self._classes[member_id] = announcement.classes
         # The member read its clock earlier, so a delay makes the time late and fires no timer early.
         self._offsets[member_id] = announcement.wall - self._world.clock.monotonic()
@@ -333,27 +351,32 @@ class Rollout:
     def _decide(self, *, is_complete: bool) -> None:
         """Derive the time and the classes to activate from the announcements so far.
 
-        ``is_complete``: every member has responded or failed. Only then may leadership move, and are the
-        outages reported.
+        Args:
+            is_complete: Whether every member has responded or failed. Only then does this method transfer
+                leadership and report the outages.
         """
         voters = [voter.id for voter in self._node.machine.members.voters()]
         self._agree_on_time(voters, is_complete=is_complete)
         active = stored_schemas(self._node.machine.custom.groups)
-        unreadable = self._check_announced()
+        unreadable = self._find_unreadable_classes()
         targets = active | self._successors(voters, active, unreadable)  # the schemas that should be active
         # No schema should be active while its state machine is being imported, renamed or deleted.
         for name in stored_operations(self._node.machine.custom.groups):
             targets.pop(name, None)
+        self._select_activations(active, targets)
+        if is_complete:
+            self._transfer_leadership(voters, targets)
+            self._publish_outages(self._find_outages(voters, active, targets))
+        self._on_change()
+
+    def _select_activations(self, active: dict[str, Schema], targets: dict[str, Schema]) -> None:
+        """Set ``activations`` to this member's classes that should be active, but are not."""
         self.activations = []
         for name, definition in self._definitions.items():
             if definition.schema == active.get(name):
-                self._problems.pop(name, None)
+                self._problems.pop(name, None)  # an earlier failure to activate it no longer matters
             elif definition.schema == targets.get(name) and self._may_retry(name):
                 self.activations.append(definition)
-        if is_complete:
-            self._transfer_leadership(voters, targets)
-            self._report(self._find_outages(voters, active, targets))
-        self._on_change()
 
     def _find_outages(
         self, voters: list[int], active: dict[str, Schema], targets: dict[str, Schema]
@@ -367,34 +390,37 @@ class Rollout:
         announced = {name: None for classes in self._classes.values() for name in classes}
         outages = {}
         for name in {**active, **announced}:
-            if name in active and any(self._schema_of(voter, name) == active[name] for voter in voters):
+            is_served = name in active and any(
+                self._schema_of(voter, name) == active[name] for voter in voters
+            )
+            if is_served:
                 continue
-            has_failed = bool(self._problem(name))
+            has_failed = bool(self._activation_error(name))
             has_no_successor = name in active and targets.get(name) == active[name]
             if not (has_failed or has_no_successor):
                 continue  # a rolling deployment: the new class has yet to reach a majority or be activated
             if name not in announced:
                 outages[name] = ""  # no member has a class, so it may be retired
-            elif has_failed and name not in self._reasons:
+            elif has_failed and name not in self._unreadable_reasons:
                 outages[name] = _FAILED
             else:
                 outages[name] = self._cause_of_outage(name)
         return outages
 
     def _cause_of_outage(self, machine: str) -> str:
-        if machine in self._reasons:
-            return self._public_reason(self._reasons[machine])
+        if machine in self._unreadable_reasons:
+            return self._public_reason(self._unreadable_reasons[machine])
         return "no running voter has the active class: deploy the same class to a majority"
 
-    def _check_announced(self) -> set[tuple[int, str]]:
-        """Update ``_reasons``, and return the member and the name of each unreadable class."""
+    def _find_unreadable_classes(self) -> set[tuple[int, str]]:
+        """Update ``_unreadable_reasons``, and return the member and the name of each unreadable class."""
         unreadable = set()
-        self._reasons = {}
+        self._unreadable_reasons = {}
         for name, candidates in self.deployed().items():
             for member_id, candidate in candidates.items():
                 if reason := self._why_unreadable(name, candidate):
                     unreadable.add((member_id, name))
-                    self._reasons.setdefault(name, reason[:_REASON_CHARACTERS_MAX])
+                    self._unreadable_reasons.setdefault(name, reason[:_REASON_CHARACTERS_MAX])
         return unreadable
 
     def _successors(
@@ -408,13 +434,15 @@ class Rollout:
                 is_successor = schema != active.get(name) and (voter, name) not in unreadable
                 if is_successor and self._counts_toward_majority(voter, name, announced):
                     votes.append((name, schema))
-        return {name: schema for name, schema in votes if 2 * votes.count((name, schema)) > len(voters)}
+        quorum = len(voters) // 2 + 1
+        return {name: schema for name, schema in votes if votes.count((name, schema)) >= quorum}
 
     def _counts_toward_majority(self, voter: int, machine: str, announced: _Class) -> bool:
         """Return whether the class of a voter counts toward a majority.
 
-        A class that has failed counts only for a leader that can try it again. So a leader with the former
-        class keeps serving, and an upgrade is still retried after it has failed on a majority.
+        If its activation has failed, a class counts only if this leader has the same one and may retry it
+        now. So a leader with the previous class keeps serving instead of transferring leadership, and a
+        leader with the new class retries an upgrade even after it has failed on a majority.
         """
         own_id = self._node.member_id
         if voter != own_id and not announced.problem:
@@ -438,7 +466,9 @@ class Rollout:
             return sum(self._schema_of(member_id, name) == schema for name, schema in targets.items())
 
         up_to_date = [
-            voter for voter in voters if (node.match_index(voter) or 0) + _LAG_MAX >= node.commit_index
+            voter
+            for voter in voters
+            if (node.match_index(voter) or 0) + _LAG_ENTRIES_MAX >= node.commit_index
         ]
         best = max(up_to_date, key=served_count, default=node.member_id)
         allowed_at = self._transferred_at + _TRANSFER_TIMEOUTS * node.limits.peer_timeout
@@ -461,10 +491,20 @@ class Rollout:
         own_offset = self._offsets.get(self._node.member_id)
         if own_offset is None or len(offsets) < quorum:
             return
-        if not is_complete and max(offsets.values()) - min(offsets.values()) > TOLERANCE_SECONDS:
+        clocks_disagree = max(offsets.values()) - min(offsets.values()) > TOLERANCE_SECONDS
+        if clocks_disagree and not is_complete:
             return  # the remaining members decide which clock is right
         offset = agreed_offset(own_offset, offsets.values(), quorum)
         self.clock.offset = offset
+        self._warn_about_clocks(offset, offsets)
+
+    def _warn_about_clocks(self, offset: float, offsets: dict[int, float]) -> None:
+        """Warn if a voter's clock differs from the agreed one, or if the replicated time is ahead of that.
+
+        Args:
+            offset: The agreed wall clock minus this member's monotonic clock, in seconds.
+            offsets: The same for the wall clock of each voter.
+        """
         for member_id, member_offset in offsets.items():
             self._warn_once(
                 abs(member_offset - offset),

@@ -143,7 +143,11 @@ class Router:
             waiting.done(outcome)
 
     async def run(self) -> None:
-        """Forward requests until cancelled."""
+        """Pass the queued requests to the leader in batches, until cancelled.
+
+        This pauses after a request was returned, while there is no leader, and while too many forwards are in
+        flight. On cancellation, the queued requests fail with STOPPED.
+        """
         node = self._node
         try:
             async with trio.open_nursery() as nursery:
@@ -155,8 +159,8 @@ class Router:
                         await self._clock.sleep(_RETRY_SECONDS)
                     can_forward = bool(node.leader_id) and self._forwards < _FORWARDS_MAX
                     # With a limit of 0 bytes, this only fails the expired requests.
-                    batch = self._take(_FORWARD_BYTES if can_forward else 0)
-                    if node.is_leader:
+                    batch = self._take_batch(_FORWARD_BYTES if can_forward else 0)
+                    if node.is_leader:  # it was elected meanwhile, or is retrying its own requests
                         for waiting in batch:
                             self._route(waiting)
                     elif batch:
@@ -166,7 +170,7 @@ class Router:
             for waiting in self._queue:
                 waiting.done(rpc_errors.STOPPED)
 
-    def _take(self, bytes_left: int) -> list[_Waiting]:
+    def _take_batch(self, bytes_left: int) -> list[_Waiting]:
         """Remove requests of about ``bytes_left`` in total, and fail the expired ones at the front.
 
         Requests whose clients have unread responses go to the end of the queue.
@@ -234,11 +238,11 @@ class Router:
         finally:
             results.close()
         return msgspec.msgpack.encode(
-            [_sendable(outcomes.pop(position)) for position in range(len(requests))]
+            [_encodable_outcome(outcomes.pop(position)) for position in range(len(requests))]
         )
 
 
-def _sendable(outcome: Response | RpcError) -> tuple[Response | None, _Error | None]:
+def _encodable_outcome(outcome: Response | RpcError) -> tuple[Response | None, _Error | None]:
     if isinstance(outcome, RpcError):
         return None, _Error(outcome.code, outcome.message, isinstance(outcome, RpcRejected))
     return outcome, None

@@ -145,10 +145,7 @@ class AuthService:
             secret, digest = self._tokens.generate_secret()
             payload = encode_authenticate(request.name, auth_revision, digest)
             try:
-                if self._node.is_learner:  # it accepts no other proposal, but its readers need tokens
-                    applied = Reply.of(await self._node.propose_and_wait(AUTHENTICATE, payload))
-                else:
-                    applied = await caller.propose(AUTHENTICATE, payload)
+                applied = await self._propose_login(payload, caller)
             except RpcError as error:
                 if error == rpc_errors.AUTH_OLD_REVISION:
                     continue  # the password may have changed since it was verified
@@ -158,6 +155,12 @@ class AuthService:
             token = self._tokens.issue(secret, entry_index, request.name, auth_revision)
             return Reply(applied.revision, [rpc.AuthenticateResponse(token=token).SerializeToString()])
         raise rpc_errors.AUTH_OLD_REVISION.with_traceback(None)
+
+    async def _propose_login(self, payload: bytes, caller: Caller) -> Reply:
+        """Replicate a login, also from a learner. That accepts no other proposal, but its readers log in."""
+        if self._node.is_learner:
+            return Reply.of(await self._node.propose_and_wait(AUTHENTICATE, payload))
+        return await caller.propose(AUTHENTICATE, payload)
 
     async def _verify_password(self, request: rpc.AuthenticateRequest, caller: Caller) -> int:
         """Verify the password and return the auth revision that was used. Raises ``RpcError``."""

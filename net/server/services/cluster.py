@@ -69,7 +69,7 @@ class ClusterService:
         self._node = parts.node
         self._committer = parts.committer
         self._leader = leader
-        self._strict = config.strict_reconfig_check
+        self._has_strict_checks = config.strict_reconfig_check
         self._max_learners = config.max_learners
         parts.peer_calls.register("member/promote", self._promote_as_leader)
         parts.peer_calls.register("member/step-aside", self._step_down)
@@ -101,7 +101,8 @@ class ClusterService:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         self._check_removing(request.ID)
         payload = caller.call.message
-        if self._node.leader_id == request.ID and self._voters_except(request.ID):  # one can take over
+        removes_leader = self._node.leader_id == request.ID
+        if removes_leader and self._voters_except(request.ID):  # another voter can take over
             with suppress(RpcError):  # without the transfer, the failover is only slower
                 await self._leader.wait("member/step-aside", payload, caller.call, final=(STEPPED_DOWN,))
         if self._node.member_id == request.ID:
@@ -186,19 +187,23 @@ class ClusterService:
         node = self._node
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        learner_index = node.match_index(member_id)
-        leader_index = node.match_index(node.member_id)
-        if (
-            learner_index is not None
-            and leader_index is not None
-            and learner_index < leader_index * READY_FRACTION
-        ):
+        if self._is_far_behind(member_id):
             raise rpc_errors.LEARNER_NOT_READY.with_traceback(None)
         other_voters = self._voters_except(member_id)  # the learner counts as one more started voter
-        if self._strict and not _is_quorum(1 + _count_started(other_voters), 1 + len(other_voters)):
+        if self._has_strict_checks and not _is_quorum(
+            1 + _count_started(other_voters), 1 + len(other_voters)
+        ):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         applied = await wait_applied(partial(node.propose_change, MemberCommand.PROMOTE, payload))
         return applied.body
+
+    def _is_far_behind(self, member_id: int) -> bool:
+        """Return whether this leader knows that a member has less than ``READY_FRACTION`` of its log."""
+        member_index = self._node.match_index(member_id)
+        leader_index = self._node.match_index(self._node.member_id)
+        if member_index is None or leader_index is None:
+            return False
+        return member_index < leader_index * READY_FRACTION
 
     # Strict reconfiguration checks.
 
@@ -207,26 +212,26 @@ class ClusterService:
 
     def _check_adding(self, *, is_learner: bool) -> None:
         """Raise ``RpcError`` if the cluster would have no quorum until a new member starts."""
-        if not self._strict:
+        if not self._has_strict_checks:
             return
         voters = self._node.machine.members.voters()
-        started = _count_started(voters)
-        if len(voters) == 1 and started == 1:
+        started_count = _count_started(voters)
+        if len(voters) == 1 and started_count == 1:
             voters_after = 1  # a single member could never grow otherwise
         else:
             voters_after = len(voters) + 1  # as in etcd, a learner counts as the voter that it will become
-        if not is_learner and not _is_quorum(started, voters_after):
+        if not is_learner and not _is_quorum(started_count, voters_after):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         # With 1 of 3 down, a fourth voter would block the cluster until it starts. Unlike etcd, this check
         # also requires new members to start one at a time.
-        if started < len(voters) or not _is_quorum(self._count_connected(voters), voters_after):
+        if started_count < len(voters) or not _is_quorum(self._count_connected(voters), voters_after):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
     def _check_removing(self, member_id: int) -> None:
         """Raise ``RpcError`` unless a quorum of the remaining voters is started and connected."""
         members = self._node.machine.members
         leaving = members.get(member_id)
-        if not self._strict or (leaving is not None and leaving.is_learner):
+        if not self._has_strict_checks or (leaving is not None and leaving.is_learner):
             return
         remaining_voters = self._voters_except(member_id)
         if not _is_quorum(_count_started(remaining_voters), len(remaining_voters)):

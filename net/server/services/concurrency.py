@@ -148,12 +148,7 @@ class LockQueue:
         def on_finished(call: CallbackCall) -> None:
             finished.set()
             if is_cancelled and call.error is None:
-                late_response = rpc.TxnResponse.FromString(call.response)
-                if late_response.succeeded:
-                    waiter = Waiter(
-                        prefix, key, late_response.header.revision, late_response.header, value=None
-                    )
-                    self._withdraw(waiter, client)
+                self._withdraw_if_created(prefix, key, call, client)
 
         call = self._start_txn(request, client, on_finished)
         try:
@@ -171,6 +166,12 @@ class LockQueue:
         existing = response.responses[0].response_range.kvs[0]
         return Waiter(prefix, key, existing.create_revision, response.header, existing.value)
 
+    def _withdraw_if_created(self, prefix: bytes, key: bytes, txn: CallbackCall, client: Credentials) -> None:
+        """Delete the key of a cancelled contender if its transaction ``txn`` has created that key."""
+        response = rpc.TxnResponse.FromString(txn.response)
+        if response.succeeded:
+            self._withdraw(Waiter(prefix, key, response.header.revision, response.header, value=None), client)
+
     async def wait_for_turn(self, waiter: Waiter, client: Credentials) -> rpc.ResponseHeader | None:
         """Wait until no earlier key remains. On cancellation, delete the contender's key.
 
@@ -184,7 +185,10 @@ class LockQueue:
         """
         has_waited = False
         try:
-            if waiter.value is None:  # a new key must be cleaned up if the call was cancelled
+            # If the call was cancelled just as its key was created, the key must be deleted again, even if it
+            # is first in the queue.
+            is_new_key = waiter.value is None
+            if is_new_key:
                 await trio.lowlevel.checkpoint_if_cancelled()
             while True:
                 predecessor = await self._predecessor(waiter)
@@ -204,7 +208,8 @@ class LockQueue:
         except (RpcError, trio.Cancelled):
             self._withdraw(waiter, client)
             raise
-        if not response.kvs or response.kvs[0].create_revision != waiter.revision:
+        has_same_key = bool(response.kvs) and response.kvs[0].create_revision == waiter.revision
+        if not has_same_key:
             raise LookupError("session expired")
         return response.header
 
@@ -410,9 +415,13 @@ class ElectionService:
             leader = await self._next_leader(request.name, revision + 1)
             revision = leader.mod_revision
         await self._send_leader(caller, revision, leader)
-        next_revision = revision + 1
+        await self._send_proclamations(caller, leader.key, revision + 1)
+
+    async def _send_proclamations(self, caller: StreamCaller, leader_key: bytes, next_revision: int) -> None:
+        """Send each value that is put under the leader's key from ``next_revision`` until its deletion."""
+        key_waiters = self._lock_queue.key_waiters
         while True:
-            events, next_revision = await key_waiters.events(*_single_key_range(leader.key), next_revision)
+            events, next_revision = await key_waiters.events(*_single_key_range(leader_key), next_revision)
             for event in events:
                 if not event.record.version:  # a deletion
                     return

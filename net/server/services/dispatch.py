@@ -78,16 +78,18 @@ class Dispatcher:
                 assert path not in self.rules, f"{path} has two handlers"
                 self.rules[path] = rule
                 if rule.kind == Kind.UNARY:
-                    self.unary[path] = UnaryTask(partial(self._record_unary, rule, handler), rule.may_block)
+                    self.unary[path] = UnaryTask(
+                        partial(self._serve_and_record_unary, rule, handler), rule.may_block
+                    )
                 elif rule.kind in (Kind.SERVER_STREAM, Kind.BIDIRECTIONAL):
                     self.stream[path] = partial(self._serve_stream, rule, handler)
                 elif METHODS[path].client_streaming:  # a callback that gets batches of requests
-                    serve = partial(self._serve_batch, path, self._callback(rule, handler))
+                    serve = partial(self._serve_batch, path, self._wrap_callback(rule, handler))
                     self.stream[path] = PipelinedStream(serve)
                 else:
-                    self.unary[path] = self._callback(rule, handler)
+                    self.unary[path] = self._wrap_callback(rule, handler)
 
-    async def _record_unary(
+    async def _serve_and_record_unary(
         self, rule: Rule, handler: Callable[[Any, Caller], Awaitable[Reply | Message]], call: UnaryCall
     ) -> None:
         """Serve a unary call, with a record for the diagnostics if its method needs one."""
@@ -133,11 +135,11 @@ class Dispatcher:
             message = await call.receive()
             if message is None:  # the client has half-closed without sending a request
                 raise rpc_errors.undecodable(METHODS[rule.path].request.DESCRIPTOR.full_name)
-            await self._record_responses(rule, handler, call, message)
+            await self._serve_and_record_responses(rule, handler, call, message)
         except Exception as error:
             raise status_of(self._probe, error).with_traceback(None) from None
 
-    async def _record_responses(
+    async def _serve_and_record_responses(
         self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall, message: bytes
     ) -> None:
         """Call ``_serve_responses`` with a record for the diagnostics, which ends with the call's status."""
@@ -157,7 +159,11 @@ class Dispatcher:
     async def _serve_responses(
         self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall, record: RequestRecord
     ) -> None:
-        """Serve the one request of a method with a stream of responses."""
+        """Authorize the request of a server-streaming method, and run its handler.
+
+        The traffic monitor counts the request and each response. A background task ends the stream if the
+        caller loses a required permission.
+        """
         traffic = self._traffic
         message = record.message
         remote = record.remote
@@ -181,7 +187,7 @@ class Dispatcher:
         self._traffic.record_requests(path, batch, batch.client.remote, batch.messages)
         serve(batch)
 
-    def _callback(self, rule: Rule, handler: UnaryHandler) -> UnaryHandler:
+    def _wrap_callback(self, rule: Rule, handler: UnaryHandler) -> UnaryHandler:
         """Wrap a callback in the checks of its rule. An exception fails the call.
 
         The result runs for nearly every request, so it skips the checks that cannot fail.
@@ -204,10 +210,12 @@ class Dispatcher:
             if path in recorded_paths:
                 call = wrap(path, call)
             try:
-                if node.is_learner or not node.leader_id:
+                if node.is_learner or not node.leader_id:  # otherwise ``_admit`` rejects nothing
                     self._admit(rule, call)
                 metadata = call.metadata
-                if not (node.machine.auth.enabled or "token" in metadata or "authorization" in metadata):
+                # A token is checked even while auth seems disabled, because this member may lag.
+                needs_auth = node.machine.auth.enabled or "token" in metadata or "authorization" in metadata
+                if not needs_auth:
                     handler(call)
                 elif authenticator.token_is_ahead(call):
                     # This member has yet to apply the entry that issued the token, so it catches up first.
@@ -257,6 +265,8 @@ class Dispatcher:
             DecodeError: The request is malformed.
         """
         parse = METHODS[rule.path].request.FromString
+        # etcd reports some invalid requests before it checks the caller. A large request is not parsed for an
+        # unknown caller, so its error comes from the handler.
         if rule.validate is not None and len(message) <= _SMALL_BYTES:
             rule.validate(parse(message))
         match rule.access:

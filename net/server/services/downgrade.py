@@ -43,10 +43,12 @@ class DowngradeService:
         if wanted is None and not is_cancel:
             raise _WRONG_FORMAT.with_traceback(None)
         await caller.read_index()
+        # An entry with an empty target cancels the downgrade.
         target = "" if is_cancel else self._check_target(wanted)
         if request.action != rpc.DowngradeRequest.VALIDATE:
             await caller.propose(Command.DOWNGRADE, internal.Downgrade(target=target).SerializeToString())
-        return rpc.DowngradeResponse(version=self._node.machine.cluster_version.rpartition(".")[0])
+        major_and_minor, _, _patch = self._node.machine.cluster_version.rpartition(".")
+        return rpc.DowngradeResponse(version=major_and_minor)
 
     def _check_target(self, wanted: tuple[int, int] | None) -> str:
         """Return the downgrade target, which is one minor version below the cluster version.

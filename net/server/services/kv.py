@@ -100,8 +100,8 @@ class KvService:
         #: etcd 3.4 rejects an invalid token also while auth is disabled.
         self._always_authenticates = not authenticator.behavior.ignores_unneeded_token
         self._max_txn_ops = max_txn_ops
-        self._finish = write_responses.finish
-        self._resume = responses.resume
+        self._respond_to_write = write_responses.finish
+        self._resume_or_fail = responses.resume
 
     @callback("/etcdserverpb.KV/Range", access=Access.BY_REQUEST, on_learner=True)
     def range(self, call: UnaryCall) -> None:
@@ -110,11 +110,13 @@ class KvService:
         if error := check_range(request):
             raise error.with_traceback(None)
         if request.serializable:
-            self._read(call, request)
+            self._read_range(call, request)
         elif self._node.is_learner:
             raise self._authenticator.behavior.learner_error.with_traceback(None)
         else:
-            self._node.read_index(partial(self._resume, call, self._read, (request,)), call.deadline)
+            self._node.read_index(
+                partial(self._resume_or_fail, call, self._read_range, (request,)), call.deadline
+            )
 
     @callback("/etcdserverpb.KV/Put", access=Access.BY_REQUEST)
     def put(self, call: UnaryCall) -> None:
@@ -131,9 +133,10 @@ class KvService:
         request = rpc.DeleteRangeRequest.FromString(call.message)
         if error := check_delete(request):
             raise error.with_traceback(None)
-        if end_to_check(request.key, request.range_end) != request.range_end:
-            # The range is empty, so applying the entry checks nothing. etcd requires access to its start key.
-            request.range_end = b""
+        is_empty_range = end_to_check(request.key, request.range_end) != request.range_end
+        if is_empty_range:
+            # Applying the entry checks no permission for it, but etcd requires access to its start key.
+            request.range_end = b""  # only for this check; the entry carries the client's bytes
             user = self._authenticator.identify(call)
             self._authenticator.require(user, partial(check_delete_permission, request=request))
         self._write(call, Command.DELETE_RANGE, quota_bytes=0, kept_values=0)
@@ -218,7 +221,7 @@ class KvService:
 
     def _after_read_index(self, call: UnaryCall, read: Callable[[UnaryCall], None]) -> None:
         """Call ``read`` once the local state is current, or fail the call."""
-        self._node.read_index(partial(self._resume, call, read, ()), call.deadline)
+        self._node.read_index(partial(self._resume_or_fail, call, read, ()), call.deadline)
 
     def _write(self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int) -> None:
         """Propose a write now, or queue it while the backlog is too large (``write_queue``).
@@ -240,22 +243,23 @@ class KvService:
     def _propose(
         self, kind: int, quota_bytes: int, kept_values: int, call: UnaryCall, deadline: float | None
     ) -> None:
-        """Propose a write that the queue has admitted, unless it exceeds the quota."""
-        if quota_bytes and self._quota.has_alarm() and quota_bytes < self._quota.room():
-            # The write fits, but the NOSPACE alarm would reject its entry. Do not propose it, or clients that
-            # retry would fill a nearly full disk with the log.
-            # ReadIndex shows whether the alarm has been disarmed through another member.
+        """Propose a write that the queue has admitted, unless it exceeds the quota. See ``_write``."""
+        fits_but_has_alarm = quota_bytes and self._quota.has_alarm() and quota_bytes < self._quota.room()
+        if fits_but_has_alarm:
+            # The NOSPACE alarm would reject the entry. Do not propose it, or clients that retry would fill a
+            # nearly full disk with the log. But the alarm may have been disarmed through another member, so
+            # decide only after ReadIndex.
             arguments = (kind, quota_bytes, kept_values, deadline)
-            retry = partial(self._resume, call, self._propose_if_disarmed, arguments)
+            retry = partial(self._resume_or_fail, call, self._propose_if_disarmed, arguments)
             self._node.read_index(retry, deadline)
             return
-        done = partial(self._finish, call)
+        done = partial(self._respond_to_write, call)
         if quota_bytes and self._quota.reject_if_full(quota_bytes, done):
             return
         payload = call.message
         if self._node.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
-        if kept_values:
+        if kept_values:  # the values that these puts copy count toward the backlog until they are applied
             release = self._write_queue.reserve(kept_values)
             done = partial(self._release_and_finish, release, call)
         self._node.propose(kind, payload, done, deadline, call.client, call)
@@ -272,7 +276,7 @@ class KvService:
         self, release: Callable[[], None], call: UnaryCall, outcome: ApplyResult | RpcError
     ) -> None:
         release()
-        self._finish(call, outcome)
+        self._respond_to_write(call, outcome)
 
     def _parse_and_read_multi_get(self, call: UnaryCall) -> None:
         """Continue a transaction of gets after ReadIndex. It waited as bytes, so it is parsed again."""
@@ -315,12 +319,13 @@ class KvService:
         if error := check_keys(self._node.machine.auth, user, request.key, end, READ):
             raise error.with_traceback(None)
 
-    def _read(self, call: UnaryCall, request: rpc.RangeRequest) -> None:
+    def _read_range(self, call: UnaryCall, request: rpc.RangeRequest) -> None:
         """Respond from the current state: inline for a small range, otherwise through the scheduler."""
         machine = self._node.machine
         if machine.auth.enabled or self._always_authenticates:
             self._authorize_range(call, request)
-        if (request.range_end and machine.range_is_long(request)) or self._read_scheduler.is_full(call):
+        is_long = request.range_end and machine.range_is_long(request)
+        if is_long or self._read_scheduler.is_full(call):
             self._reply_incrementally(call, partial(self._timed_range, call, request))
         else:
             started = self._now()

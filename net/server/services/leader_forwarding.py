@@ -77,11 +77,11 @@ class LeaderCalls:
         if scope.cancelled_caught:
             raise rpc_errors.TIMEOUT.with_traceback(None)
         try:
-            return await self._retry(method, payload, deadline, final)
+            return await self._call_with_retries(method, payload, deadline, final)
         finally:
             self._windows.release(call.client)
 
-    async def _retry(
+    async def _call_with_retries(
         self, method: str, payload: bytes, deadline: float, final: tuple[RpcError, ...] = ()
     ) -> bytes:
         """Call the leader until it responds, and return the response.
@@ -106,7 +106,7 @@ class LeaderCalls:
     async def _forward(self, method: str, payload: bytes, done: Callable[[bytes | RpcError], None]) -> None:
         response: bytes | RpcError
         try:
-            response = await self._retry(method, payload, self._clock.monotonic() + self._timeout)
+            response = await self._call_with_retries(method, payload, self._clock.monotonic() + self._timeout)
         except RpcError as error:
             response = error
         done(response)

@@ -107,58 +107,37 @@ class LeaseService:
     @unary("/etcdserverpb.Lease/LeaseLeases", access=Access.USER)
     async def leases(self, request: rpc.LeaseLeasesRequest, caller: Caller) -> Reply:
         """List all lease IDs. Since etcd 3.5, the caller must be allowed to read all of their keys."""
-
-        def read(machine: Machine) -> Steps[Reply]:
-            """List the leases, and check the caller's access to their keys, one page per step."""
-            revision = machine.revision
-            auth = machine.auth
-            is_strict = self._authenticator.behavior.strict_authorization
-            must_check = auth.enabled and is_strict and not auth.is_root(caller.user.name)
-            leases_to_check = list(machine.lessor) if must_check else []
-            ids = yield from self._expirer.ids()
-            for start in range(0, len(leases_to_check), PAGE_KEYS):
-                if start > 0:
-                    yield
-                page = leases_to_check[start : start + PAGE_KEYS]
-                keys = list(chain.from_iterable(lease.keys for lease in page))
-                # Entries are applied between the steps, so the auth revision may have changed.
-                user = self._authenticator.renew(caller.user, caller.call)
-                yield from require_keys(auth, user, keys, READ)
-            parts = yield from _encode_leases(ids)
-            return Reply(revision, parts)
-
         await caller.read_index()
-        return await caller.read(read)
+        return await caller.read(partial(self._list_leases, caller))
+
+    def _list_leases(self, caller: Caller, machine: Machine) -> Steps[Reply]:
+        """List the leases, and check the caller's access to their keys, one page per step."""
+        revision = machine.revision
+        auth = machine.auth
+        is_strict = self._authenticator.behavior.strict_authorization
+        must_check = auth.enabled and is_strict and not auth.is_root(caller.user.name)
+        leases_to_check = list(machine.lessor) if must_check else []
+        ids = yield from self._expirer.ids()
+        for start in range(0, len(leases_to_check), PAGE_KEYS):
+            if start > 0:
+                yield
+            page = leases_to_check[start : start + PAGE_KEYS]
+            keys = list(chain.from_iterable(lease.keys for lease in page))
+            # Entries are applied between the steps, so the auth revision may have changed.
+            user = self._authenticator.renew(caller.user, caller.call)
+            yield from require_keys(auth, user, keys, READ)
+        parts = yield from _encode_leases(ids)
+        return Reply(revision, parts)
 
     @unary("/etcdserverpb.Lease/LeaseTimeToLive", access=Access.USER)
     async def time_to_live(self, request: rpc.LeaseTimeToLiveRequest, caller: Caller) -> Reply:
         """Query the leader and respond with the local header. Listing keys requires read access to all."""
-
-        def add_keys(machine: Machine) -> Steps[Reply]:
-            """Return the leader's response with the lease's keys, in order and one page per step."""
-            revision = machine.revision
-            lease = machine.lessor.get(request.ID)
-            response = rpc.LeaseTimeToLiveResponse.FromString(leader_response)
-            if lease is None:  # it has ended since the leader responded
-                response = rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-            keys = list(lease.keys) if lease is not None and response.TTL >= 0 else []
-            if machine.auth.enabled:
-                yield from require_keys(machine.auth, caller.user, keys, READ)
-            parts = [response.SerializeToString()]
-            sorted_keys = yield from sorted_in_pages(keys)
-            while page := list(islice(sorted_keys, PAGE_KEYS)):
-                # Concatenated protobuf messages merge into one.
-                parts.append(rpc.LeaseTimeToLiveResponse(keys=page).SerializeToString())
-                if len(page) == PAGE_KEYS:
-                    yield
-            return Reply(revision, parts)
-
-        # The keys are read here, so that a call holds none of them while it waits for its client.
+        # This member reads the keys itself, so that a call holds none of them while it waits for its client.
         request_without_keys = rpc.LeaseTimeToLiveRequest(ID=request.ID).SerializeToString()
         leader_response = await self._leader.wait("lease/time-to-live", request_without_keys, caller.call)
         if request.keys:
             await caller.read_index()
-            return await caller.read(add_keys)
+            return await caller.read(partial(_add_keys, request.ID, leader_response, caller))
         caller.recheck()
         return Reply(self._node.machine.revision, [leader_response])
 
@@ -170,6 +149,27 @@ class LeaseService:
     async def run(self) -> None:
         """Forward renewals to the leader until cancelled."""
         await self._renewals.run()
+
+
+def _add_keys(lease_id: int, leader_response: bytes, caller: Caller, machine: Machine) -> Steps[Reply]:
+    """Return the leader's ``LeaseTimeToLiveResponse`` with the lease's keys, sorted and one page per step."""
+    revision = machine.revision
+    lease = machine.lessor.get(lease_id)
+    response = rpc.LeaseTimeToLiveResponse.FromString(leader_response)
+    if lease is None:  # it has ended since the leader responded
+        response = rpc.LeaseTimeToLiveResponse(ID=lease_id, TTL=-1)
+    # A negative TTL tells the client that the lease does not exist.
+    keys = list(lease.keys) if lease is not None and response.TTL >= 0 else []
+    if machine.auth.enabled:
+        yield from require_keys(machine.auth, caller.user, keys, READ)
+    parts = [response.SerializeToString()]
+    sorted_keys = yield from sorted_in_pages(keys)
+    while page := list(islice(sorted_keys, PAGE_KEYS)):
+        # Concatenated protobuf messages merge into one.
+        parts.append(rpc.LeaseTimeToLiveResponse(keys=page).SerializeToString())
+        if len(page) == PAGE_KEYS:
+            yield
+    return Reply(revision, parts)
 
 
 def _encode_leases(ids: Iterator[int]) -> Steps[list[bytes]]:

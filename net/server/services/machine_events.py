@@ -63,11 +63,13 @@ class MachineEventService:
         await caller.read_index()
         await caller.require(partial(check_call, machine=request.machine, method="@events", kind=READ))
         self._require_available(request.machine)
-        if request.wait_ms and not request.only_last and not self._has_events(request.machine, request.after):
+        wants_events = not request.only_last  # otherwise the client wants only the number of the last one
+        if wants_events and request.wait_ms and not self._has_events(request.machine, request.after):
             with self._clock.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
-                await self._wait(_Cursor(request.machine, request.after))
-        # The response would have no event, and the client would repeat the request in a busy loop.
-        if not request.only_last and _is_converting(self._node.machine, request.machine, request.after):
+                await self._wait_for_event(_Cursor(request.machine, request.after))
+        # An event that awaits its conversion is left out of the response. Without a delay, the client would
+        # repeat the request in a busy loop.
+        if wants_events and _is_converting(self._node.machine, request.machine, request.after):
             await self._clock.sleep(_CONVERSION_SECONDS)
         return await caller.read(partial(_read_events, request))
 
@@ -83,7 +85,7 @@ class MachineEventService:
             text = f"unknown state machine {machine_name[:100]!r}; available: {names}"
             raise RpcRejected(Status.NOT_FOUND, text)
 
-    async def _wait(self, cursor: _Cursor) -> None:
+    async def _wait_for_event(self, cursor: _Cursor) -> None:
         """Wait until there is an event after ``cursor``."""
         arrived = trio.Event()
         waiting = self._waiting.setdefault(cursor, {})

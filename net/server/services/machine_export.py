@@ -67,6 +67,13 @@ def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.E
         row_count=sum(len(groups[name]) for name in group_names),
         time_shift=stored_time(groups).shift,
     )
+    yield from _row_messages(groups, machine, group_names)
+
+
+def _row_messages(
+    groups: Mapping[str, Group], machine: str, group_names: list[str]
+) -> Iterator[rpc.ExportResponse]:
+    """Yield the rows of these groups in messages of bounded size. Group names lose the prefix ``machine``."""
     message = rpc.ExportResponse()
     message_bytes = 0
     for name in group_names:

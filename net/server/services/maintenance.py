@@ -60,7 +60,7 @@ class MaintenanceService:
         self._waker = Waker()  # wakes ``run``
         self._schedule = DefragSchedule(world, parts.committer, is_enabled=config.auto_defrag)
         self._turns = DefragTurns(world.clock, parts.node, parts.peer_calls, self._schedule)
-        self._turn_request = trio.CancelScope()  # of the latest request for a turn
+        self._turn_request_scope = trio.CancelScope()  # of the latest request for a turn
         parts.committer.on_commit.append(self._update_schedule)
 
     @unary(_SERVICE + "Status", access=Access.USER_SINCE_3_5, on_learner=True)
@@ -69,6 +69,7 @@ class MaintenanceService:
         node = self._node
         machine = node.machine
         errors = [] if node.durable_leader_id else ["etcdserver: no leader"]
+        # Older releases of etcd end the text of an alarm with a space.
         suffix = "" if self._behavior.trimmed_alarm_text else " "
         errors += [f"memberID:{alarm.member} alarm:{alarm.name}{suffix}" for alarm in machine.alarms]
         size, size_in_use = self._parts.database_size()
@@ -105,7 +106,7 @@ class MaintenanceService:
             self._defragmented = Future()
         finished = self._defragmented
         # Do not wait for an automatic defragmentation's turn. That takes seconds while a member is down.
-        self._turn_request.cancel()
+        self._turn_request_scope.cancel()
         self._waker.wake()
         await finished.wait()
         return Reply(None)
@@ -128,7 +129,10 @@ class MaintenanceService:
             self._waker.wake()
 
     async def _wait_until_due(self) -> bool:
-        """Sleep until woken or until a defragmentation is due. Return whether to request a turn for one."""
+        """Sleep until woken or until an automatic defragmentation is due. Return whether it should start.
+
+        The caller must still request a turn, because the members defragment one at a time.
+        """
         clock = self._world.clock
         self._schedule.update()
         if self._schedule.due is None:
@@ -144,8 +148,8 @@ class MaintenanceService:
         """Return whether an automatic defragmentation may start. A requested one takes precedence."""
         if self._defragmented is not None:
             return False
-        self._turn_request = trio.CancelScope()
-        with self._turn_request:
+        self._turn_request_scope = trio.CancelScope()
+        with self._turn_request_scope:
             return await self._turns.is_next()
         return False  # cancelled by ``defragment``
 
@@ -164,18 +168,18 @@ class MaintenanceService:
         size, size_in_use = self._parts.database_size()
         probe.log("info", "starting defragment", db_size_bytes=size, automatic=is_automatic)
         probe.gauge("etcd_disk_defrag_inflight", 1.0)
-        # The log grows during the copy, and a full disk stops the member. An operator may take that risk.
-        spare_bytes = self._config.wal_segment_bytes + size_in_use // 2 if is_automatic else 0
+        # The log grows during the copy, and a full disk stops the member. An automatic defragmentation must
+        # therefore leave room on the disk. An operator who requests one may take that risk.
+        spare_bytes = 0
+        if is_automatic:
+            spare_bytes = self._config.wal_segment_bytes + size_in_use // 2
         try:
             with self._turns.busy():
                 await self._parts.committer.defragment(spare_bytes=spare_bytes)
         except OSError as error:
             self._schedule.record(clock.monotonic() - started, has_failed=True)
             probe.log("warn", "failed to defragment", error=str(error))
-            code = Status.RESOURCE_EXHAUSTED if error.errno in _EXHAUSTED else Status.UNKNOWN
-            return RpcRejected(
-                code, f"etcdserver: defragmentation failed and changed nothing: {error.strerror}"
-            )
+            return _defragmentation_error(error)
         finally:
             probe.gauge("etcd_disk_defrag_inflight", 0.0)
         seconds = clock.monotonic() - started
@@ -229,3 +233,8 @@ class MaintenanceService:
             if node.leader_id != target:
                 raise TRANSFER_TOO_LONG.with_traceback(None)
         return Reply(None)
+
+
+def _defragmentation_error(error: OSError) -> RpcError:
+    code = Status.RESOURCE_EXHAUSTED if error.errno in _EXHAUSTED else Status.UNKNOWN
+    return RpcRejected(code, f"etcdserver: defragmentation failed and changed nothing: {error.strerror}")

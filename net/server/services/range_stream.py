@@ -67,31 +67,37 @@ class RangeStreamService:
             await wait_for(self._node.read_index)
         end = end_to_check(request.key, request.range_end)
         await caller.require(partial(check_keys, key=request.key, range_end=end, kind=READ))
-        account = account_of(caller.call)
-        size = _SLICES * PAGE_BYTES
-        # Clients also use this method for small ranges, which must not wait for other connections. So if
-        # memory is scarce, first attempt to send the range with a small reservation.
-        # A failed attempt wastes a slice, so a connection makes one at a time, and none while it waits.
-        may_attempt = not account.is_waiting and account not in self._attempting
-        if may_attempt and not account.has_room(size):
-            self._attempting.add(account)
-            try:
-                is_sent = await self._serve(request, caller, SMALL_BYTES, only_if_small=True)
-            finally:
-                self._attempting.remove(account)
-            if is_sent:
-                return
-        await self._serve(request, caller, size, only_if_small=False)
+        reserved_bytes = _SLICES * PAGE_BYTES
+        is_sent = await self._try_small_if_memory_is_scarce(request, caller, reserved_bytes)
+        if not is_sent:
+            await self._reserve_and_send(request, caller, reserved_bytes, only_if_small=False)
 
-    async def _serve(
+    async def _try_small_if_memory_is_scarce(
+        self, request: rpc.RangeRequest, caller: StreamCaller, usual_bytes: int
+    ) -> bool:
+        """Without room for ``usual_bytes``, try a small reservation. Return whether the range was sent.
+
+        Clients also use this RPC for small ranges, which must not wait for other connections. A failed
+        attempt wastes a slice, so a connection makes one at a time, and none while it waits for memory.
+        """
+        account = account_of(caller.call)
+        if account.is_waiting or account in self._attempting or account.has_room(usual_bytes):
+            return False
+        self._attempting.add(account)
+        try:
+            return await self._reserve_and_send(request, caller, SMALL_BYTES, only_if_small=True)
+        finally:
+            self._attempting.remove(account)
+
+    async def _reserve_and_send(
         self, request: rpc.RangeRequest, caller: StreamCaller, size: int, *, only_if_small: bool
     ) -> bool:
-        """Reserve ``size`` bytes and send the range. See ``_send`` for ``only_if_small`` and the result."""
+        """Reserve ``size`` bytes, call ``_send_slices``, and return whether that has sent the range."""
         with await self._reserve(account_of(caller.call), size) as reservation:
             caller.recheck()  # in the step that fixes the revision
             revision = request.revision if request.revision > 0 else self._node.machine.revision
             async with in_background(partial(self._fail_when_compacted, revision)):
-                is_sent = await self._send(request, caller, reservation, only_if_small=only_if_small)
+                is_sent = await self._send_slices(request, caller, reservation, only_if_small=only_if_small)
         return is_sent
 
     async def _reserve(self, account: Account, size: int) -> Reservation:
@@ -111,7 +117,7 @@ class RangeStreamService:
         await self._clock.sleep(_GRACE_SECONDS)
         raise rpc_errors.COMPACTED.with_traceback(None)
 
-    async def _send(
+    async def _send_slices(
         self,
         request: rpc.RangeRequest,
         caller: StreamCaller,
@@ -125,24 +131,24 @@ class RangeStreamService:
         """
         machine = self._node.machine
         header = self._responses.header(machine.revision)
-        unsent = b""  # the latest slice; it waits because the last message must carry the header
+        previous_slice = b""  # each slice waits for the next, because the last one must carry the header
         slices = machine.range_in_slices(request)
         try:
             for parts in slices:
                 slice_bytes = sum(map(len, parts))
-                if only_if_small and (unsent or slice_bytes > reservation.size):
+                if only_if_small and (previous_slice or slice_bytes > reservation.size):
                     return False
                 needed_bytes = slice_bytes if only_if_small else _SLICES * slice_bytes
                 reservation.resize(max(reservation.size, needed_bytes))
-                if unsent:
-                    await caller.send(_stream_response(unsent))
+                if previous_slice:
+                    await caller.send(_stream_response(previous_slice))
                 await trio.lowlevel.checkpoint()
                 if self._node.machine is not machine:  # a snapshot replaced the pinned revision
                     raise rpc_errors.COMPACTED.with_traceback(None)
-                unsent = b"".join(parts)
+                previous_slice = b"".join(parts)
         finally:
             slices.close()  # unpins the revision
-        await caller.send(_stream_response(header + unsent))
+        await caller.send(_stream_response(header + previous_slice))
         return True
 
 

@@ -108,7 +108,7 @@ class Renewals:
         self._single_calls: Counter[int] = Counter()
         self._waker = Waker()
         node.on_soft_state.append(lambda _: self._wake_if_ready())
-        self._response = rpc.LeaseKeepAliveResponse()  # reused, which is faster than a new message
+        self._reused_response = rpc.LeaseKeepAliveResponse()  # faster than a new message
 
     def start(self, batch: RequestBatch) -> None:
         """Serve a batch of ``LeaseKeepAliveRequest``. Raises ``RpcError`` if its token is invalid."""
@@ -143,12 +143,13 @@ class Renewals:
             else:
                 with_few_keys.append(position)
 
-        def fail(call: CallbackCall) -> None:
+        def fail_batch(call: CallbackCall) -> None:
             batch.complete((), call.error)
 
         if with_few_keys:
-            # This job needs a client of its own, because the scheduler runs the jobs of one client in order.
-            call = CallbackCall(b"", batch.metadata, fail)
+            # The scheduler runs the jobs of one client in order. A ``CallbackCall`` is a client of its own,
+            # so this job does not wait behind the stream's leases with many keys.
+            call = CallbackCall(b"", batch.metadata, fail_batch)
             self._read_scheduler.start(call, self._authorize(progress, with_few_keys, user), lambda _: None)
         if with_many_keys:
             self._read_scheduler.enqueue(
@@ -214,6 +215,7 @@ class Renewals:
             self._forward_singles()
             if self._can_forward_batch():
                 self._forward_batch()
+                # With many calls in flight, let renewals accumulate, so that the next call carries more.
                 if self._calls.total() >= _CALLS_BEFORE_COLLECTING and not self._queue:
                     await self._world.clock.sleep(_COLLECT_SECONDS)
 
@@ -232,10 +234,12 @@ class Renewals:
                 ids.append(progress.ids[position])
         leader_id = self._node.leader_id
         self._calls[leader_id] += 1
-        done = partial(self._on_batch, leader_id, parts, len(ids))
+        done = partial(self._on_batch_response, leader_id, parts, len(ids))
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done)
 
-    def _on_batch(self, leader_id: int, parts: list[_Part], count: int, response: bytes | RpcError) -> None:
+    def _on_batch_response(
+        self, leader_id: int, parts: list[_Part], count: int, response: bytes | RpcError
+    ) -> None:
         """Handle the leader's response to ``_forward_batch``, which sent ``count`` renewals.
 
         If the leader is too old to know batches, each renewal is repeated alone.
@@ -264,7 +268,7 @@ class Renewals:
                 else:
                     progress.ttls[position] = ttl
             self._pending.add(progress.party, -renewed)
-            self._settle(progress, renewed)
+            self._count_results(progress, renewed)
 
     def _forward_singles(self) -> None:
         """Send the renewals that need a call of their own, as many as their window allows."""
@@ -272,15 +276,17 @@ class Renewals:
         room = self._window - self._single_calls[leader_id]
         for _ in range(min(len(self._singles), room)):
             progress, position = self._singles.popleft()
-            if progress.batch.responded or position > progress.failed_at:  # the client gets no response
+            # The stream has ended, or will end at an earlier request that has failed.
+            is_response_unneeded = progress.batch.responded or position > progress.failed_at
+            if is_response_unneeded:
                 self._pending.add(progress.party, -1)
-                self._settle(progress, 1)
+                self._count_results(progress, 1)
                 continue
             self._single_calls[leader_id] += 1
-            done = partial(self._on_single, leader_id, progress, position)
+            done = partial(self._on_single_response, leader_id, progress, position)
             self._leader.forward("lease/renew", progress.batch.messages[position], done)
 
-    def _on_single(
+    def _on_single_response(
         self, leader_id: int, progress: _Progress, position: int, response: bytes | RpcError
     ) -> None:
         """Handle the leader's response to a renewal that was sent alone."""
@@ -290,20 +296,20 @@ class Renewals:
             progress.record_error(position, response)
         else:
             progress.ttls[position] = rpc.LeaseKeepAliveResponse.FromString(response).TTL
-        self._settle(progress, 1)
+        self._count_results(progress, 1)
         self._wake_if_ready()
 
     def _fail(self, progress: _Progress, positions: Sequence[int], error: RpcError) -> None:
         progress.record_error(positions[0], error)
-        self._settle(progress, len(positions))
+        self._count_results(progress, len(positions))
 
-    def _settle(self, progress: _Progress, count: int) -> None:
+    def _count_results(self, progress: _Progress, count: int) -> None:
         """Record that ``count`` more requests have a result. After the last one, complete the batch."""
         progress.unsettled -= count
         if progress.unsettled or progress.batch.responded:
             return
         header = self._responses.header(self._node.machine.revision)
-        response = self._response
+        response = self._reused_response
         responses = []
         for position in range(progress.failed_at):
             response.ID = progress.ids[position]

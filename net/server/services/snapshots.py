@@ -70,11 +70,11 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
             return node.machine.store.holds(key, revision, sub)  # a received snapshot may replace the store
 
         # If the commit may still contain compacted records, the store must tell which ones to skip.
-        is_settled = committer.has_stored_compaction(meta.compacted)
+        is_compaction_stored = committer.has_stored_compaction(meta.compacted)
         keys = StoredKeys(
             view,
             meta.compacted,
-            holds=None if is_settled else holds,
+            holds=None if is_compaction_stored else holds,
             compacted_now=lambda: node.machine.store.compacted,
         )
         state = StoredState(view, meta, keys)
@@ -139,7 +139,7 @@ class SnapshotService:
         self._views = Shares()  # by connection
 
     @contextmanager
-    def _counted(self, account: Account) -> Iterator[None]:
+    def _counting_view(self, account: Account) -> Iterator[None]:
         """Count a view for the duration of the block.
 
         Raises:
@@ -159,7 +159,8 @@ class SnapshotService:
     async def snapshot(self, request: rpc.SnapshotRequest, caller: StreamCaller) -> None:
         """Stream the database in chunks, each with the remaining byte count, followed by its hash.
 
-        As in etcd, the state may be stale, unless the client sets ``SNAPSHOT_MODE``.
+        As in etcd, the state may be stale. If the client sets ``SNAPSHOT_MODE`` to "current", it includes all
+        acknowledged writes, and an extra first message has the confirmed revision in its header.
         """
         clock = self._world.clock
         started = clock.monotonic()
@@ -168,7 +169,7 @@ class SnapshotService:
             header = rpc.ResponseHeader(revision=await self._confirm_revision())
             await caller.send(rpc.SnapshotResponse(header=header).SerializeToString())
         sent_at = started
-        with self._counted(account_of(caller.call)), await self._open_view() as view:
+        with self._counting_view(account_of(caller.call)), await self._open_view() as view:
             next_messages = partial(next, _messages_in_steps(view), None)  # returns None after the last step
             while (messages := await self._world.budget.call(next_messages)) is not None:
                 # Show progress with an empty message, but only to a client that has set ``SNAPSHOT_MODE``.
@@ -184,7 +185,7 @@ class SnapshotService:
     async def hash(self, request: rpc.HashRequest, caller: Caller) -> Reply:
         """Respond with the hash that etcd computes for a database with the same entries."""
         started = self._world.clock.monotonic()
-        with self._counted(account_of(caller.call.client)), await self._open_view() as view:
+        with self._counting_view(account_of(caller.call.client)), await self._open_view() as view:
             caller.recheck()
             database_hash = DatabaseHash(view.buckets)
             await self._world.budget.run(database_hash.compute())

@@ -91,20 +91,23 @@ class MachineService:
 
     @callback("/tercetpb.Machines/Call", access=Access.USER, on_learner=True)
     def call(self, call: UnaryCall) -> None:
-        """Run a command, or a query (linearizable unless the request is serializable)."""
+        """Pass a command to the leader, or run a query here: after ReadIndex, unless it is serializable."""
         message = rpc.CallRequest.FromString(call.message)
         if self._node.is_learner and not message.serializable:  # the leader rejects a serializable command
             raise self._node.limits.learner_error.with_traceback(None)
         user = self._authenticator.identify(call)
-        request = self._request(call, user, [_calls(message, [message.arguments])], is_retry=message.is_retry)
+        request = self._build_request(
+            call, user, [_calls_of(message, [message.arguments])], is_retry=message.is_retry
+        )
         respond = partial(self._respond, call, request, partial(_call_response, message.inline_failure))
-        # Only the leader can count the attempts of a query that may have stopped another member.
-        # A serializable query must work without a leader, so it runs here if there is none.
+        # A retry may have stopped another member, and only the leader can count its attempts. But a
+        # serializable query must work without a leader, so it runs here if there is none.
         is_suspect = message.is_retry and bool(self._node.leader_id or not message.serializable)
-        is_for_leader = is_suspect or not self._is_query(message)
-        if message.idempotency_key or message.HasField("held"):
-            request = replace(request, options=_options(message))
-            is_for_leader = True
+        # Only the leader checks idempotency keys and locks.
+        has_key_or_lock = bool(message.idempotency_key) or message.HasField("held")
+        is_for_leader = is_suspect or has_key_or_lock or not self._is_query(message)
+        if has_key_or_lock:
+            request = replace(request, options=_options_of(message))
         elif message.serializable:
             request = replace(request, options=Options(serializable=True))
         if is_for_leader:
@@ -112,10 +115,10 @@ class MachineService:
         elif message.serializable:
             self._queries.submit(call, request, respond)
         else:
-            resume = partial(self._responses.resume, call, self._query, (request, respond))
+            resume = partial(self._responses.resume, call, self._queue_query, (request, respond))
             self._node.read_index(resume, call.deadline)
 
-    def _query(self, call: UnaryCall, request: Request, respond: Done) -> None:
+    def _queue_query(self, call: UnaryCall, request: Request, respond: Done) -> None:
         """Queue a query after ReadIndex, during which users or roles may have changed."""
         self._queries.submit(call, replace(request, user=self._authenticator.identify(call)), respond)
 
@@ -129,14 +132,14 @@ class MachineService:
         """Run several commands in order. Each succeeds or fails independently."""
         # One group beyond the limit suffices to reject the batch.
         messages = rpc.CallManyRequest.FromString(call.message).calls[: CALLS_MAX + 1]
-        groups = [_calls(message, message.arguments[:]) for message in messages]
+        groups = [_calls_of(message, message.arguments[:]) for message in messages]
         # An empty group counts as one call, so that the limit also bounds the number of groups.
         count = sum([len(calls.arguments) or 1 for calls in groups])
         if not 0 < count <= CALLS_MAX:
             raise RpcRejected(
                 Status.INVALID_ARGUMENT, f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
             )
-        request = self._request(call, self._authenticator.identify(call), groups)
+        request = self._build_request(call, self._authenticator.identify(call), groups)
         respond = partial(self._respond, call, request, _call_many_response)
         self._router.submit(request, call.deadline, respond, call.client)
 
@@ -173,7 +176,7 @@ class MachineService:
             groups.append(outcomes)
         return Response(response.revision, groups)
 
-    def _request(
+    def _build_request(
         self, call: UnaryCall, user: Identity, groups: list[Calls], is_retry: bool = False,
         action: Action = Action.CALL,
     ) -> Request:  # fmt: skip
@@ -186,7 +189,7 @@ class MachineService:
     async def open_session(self, request: rpc.CallRequest, caller: Caller) -> rpc.OpenSessionResponse:
         """Open a client session, if the caller may call the command that the request names."""
         # The retry of a call with an idempotency key may name a command that this release no longer has.
-        options = _options(request) if request.idempotency_key else None
+        options = _options_of(request) if request.idempotency_key else None
         if options is None and self._is_query(request):
             return rpc.OpenSessionResponse()  # a query needs no session
         session_id = self._rng.stream("secret/sessions").getrandbits(64) | 1  # never 0
@@ -208,11 +211,8 @@ class MachineService:
         queued = Request(
             caller.user, [], len(message) + _OVERHEAD_BYTES, action=Action.MANAGE, message=message
         )
-        response = await self._route(caller.call, queued)
-        outcome = response.groups[0][0]
-        if isinstance(outcome, Failure):
-            raise RpcRejected(Status(outcome.code), outcome.message)
-        return Reply(response.revision, [outcome])
+        response = await self._call_leader(caller.call, queued)
+        return Reply(response.revision, [_only_result(response)])
 
     @unary("/tercetpb.Machines/ChangeTimers", access=Access.ADMIN)
     async def change_timers(
@@ -239,25 +239,22 @@ class MachineService:
         check_name(request.name)
         if request.action not in request.Action.values():
             raise RpcRejected(Status.INVALID_ARGUMENT, "the action must be OPEN, ACKNOWLEDGE or REMOVE")
-        fence = None if request.action == request.REMOVE else _fence(request.held)
+        fence = None if request.action == request.REMOVE else _fence_of(request.held)
         starts_at_oldest = request.from_oldest and request.action == request.OPEN
         position = None if starts_at_oldest else request.position
         options = Options(fence, subscription=SubscriptionChange(request.name, request.action, position))
         groups = [Calls(request.machine, pseudo_method_name(request.name), [])]
         response = await self._submit(caller, Action.CALL, groups, options)
-        outcome = response.groups[0][0]
-        if isinstance(outcome, Failure):
-            raise RpcRejected(Status(outcome.code), outcome.message)
-        return rpc.SubscriptionResponse(position=int(outcome))
+        return rpc.SubscriptionResponse(position=int(_only_result(response)))
 
     async def _submit(
         self, caller: Caller, action: Action, groups: list[Calls], options: Options | None = None
     ) -> Response:
         call = caller.call
-        request = replace(self._request(call, caller.user, groups, action=action), options=options)
-        return await self._route(call, request)
+        request = replace(self._build_request(call, caller.user, groups, action=action), options=options)
+        return await self._call_leader(call, request)
 
-    async def _route(self, call: UnaryCall, request: Request) -> Response:
+    async def _call_leader(self, call: UnaryCall, request: Request) -> Response:
         """Pass a request to the leader, which may be this member, and return its response."""
         return await wait_for(lambda done: self._router.submit(request, call.deadline, done, call.client))
 
@@ -267,6 +264,7 @@ class MachineService:
         active = stored_schemas(self._node.machine.custom.groups)
         operations = stored_operations(self._node.machine.custom.groups)
         names = dict.fromkeys((*self._definitions, *active))
+        # Also list those that are being imported, renamed or deleted, but not a former name.
         names |= {name: None for name, operation in operations.items() if operation.kind != "renamed"}
         machines = [self._describe(name, active.get(name), caller.user) for name in names]
         for info in machines:
@@ -295,27 +293,35 @@ class MachineService:
         return info
 
 
-def _calls(message: rpc.CallRequest | rpc.Calls, arguments: list[str]) -> Calls:
+def _calls_of(message: rpc.CallRequest | rpc.Calls, arguments: list[str]) -> Calls:
     session = message.session
     return Calls(
         message.machine, message.method, arguments, session.id, session.sequences[:], session.first_pending
     )
 
 
-def _options(message: rpc.CallRequest) -> Options:
+def _options_of(message: rpc.CallRequest) -> Options:
     """Return the options of a call. Raises ``RpcRejected`` for an invalid key or lock."""
     if len(message.idempotency_key.encode()) > IDEMPOTENCY_KEY_BYTES_MAX:
         text = f"an idempotency key can have at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes"
         raise RpcRejected(Status.INVALID_ARGUMENT, text)
-    held = _fence(message.held) if message.HasField("held") else None
+    held = _fence_of(message.held) if message.HasField("held") else None
     return Options(held, message.idempotency_key, message.serializable)
 
 
-def _fence(held: rpc.Held) -> Fence:
+def _fence_of(held: rpc.Held) -> Fence:
     if not 0 < len(held.key) <= HELD_KEY_BYTES_MAX or held.create_revision <= 0:
         text = f"held needs the key of a lock, of 1 to {HELD_KEY_BYTES_MAX} bytes, and its create revision"
         raise RpcRejected(Status.INVALID_ARGUMENT, text)
     return Fence(held.key, held.create_revision, held.lease)
+
+
+def _only_result(response: Response) -> bytes:
+    """Return the result of a request with one call. Raises ``RpcRejected`` if the call has failed."""
+    outcome = response.groups[0][0]
+    if isinstance(outcome, Failure):
+        raise RpcRejected(Status(outcome.code), outcome.message)
+    return outcome
 
 
 def _call_response(inline_failure: bool, response: Response) -> bytes | Failure:
@@ -335,10 +341,8 @@ def _call_many_response(response: Response) -> bytes:
             for position, outcome in enumerate(outcomes)
             if type(outcome) is Failure
         ]
-        results = (
-            [b"" if isinstance(outcome, Failure) else outcome for outcome in outcomes]
-            if failures
-            else outcomes
-        )
+        results = outcomes
+        if failures:
+            results = [b"" if isinstance(outcome, Failure) else outcome for outcome in outcomes]
         message.groups.add(results=results, failures=failures)  # protobuf decodes the UTF-8
     return message.SerializeToString()

@@ -70,6 +70,7 @@ class TrafficService:
                 return MemberReport(member_id, name, None, "did not respond")
         except msgspec.DecodeError:
             pass
+        # The member does not know the call, or its report has another format.
         return MemberReport(member_id, name, None, "runs a version that cannot report its traffic")
 
     async def _serve_report(self, _: bytes) -> bytes:

@@ -206,7 +206,7 @@ class _Stream:
         self._watchers: dict[int, Watcher] = {}
         self._compacted: dict[int, None] = {}  # IDs of compacted watches, until the client cancels them
         self._identity = ANONYMOUS  # last resolved identity
-        self._allowed: dict[int, int] = {}  # by watch ID: ``permissions_version`` at the last check
+        self._authorized_versions: dict[int, int] = {}  # by watch ID: the last ``permissions_version``
         self._next_id = 0
         self._control: deque[bytes] = deque()  # encoded responses that carry no events
         self._ready: OrderedDict[int, Watcher] = OrderedDict()  # watchers with output, in round-robin order
@@ -328,17 +328,17 @@ class _Stream:
         """
         authenticator = self._service.authenticator
         version = authenticator.permissions_version  # 0 while auth is disabled
-        if not version or self._allowed.get(watcher.id) == version:
+        if not version or self._authorized_versions.get(watcher.id) == version:
             return True
         error: RpcError | None
         try:
             self._identity = authenticator.renew(self._identity, self._call)
-            range_end = b"\0" if watcher.end is None else watcher.end
+            range_end = b"\0" if watcher.end is None else watcher.end  # as a request writes "unbounded"
             error = check_keys(authenticator.auth, self._identity, watcher.start, range_end, READ)
         except RpcError as failure:
             error = failure
         if error is None:
-            self._allowed[watcher.id] = version
+            self._authorized_versions[watcher.id] = version
             return True
         self._cancel_with_reason(watcher, _as_reason(error))
         return False
@@ -351,7 +351,7 @@ class _Stream:
     def _create(self, request: rpc.WatchCreateRequest, denial: str) -> None:
         """Create or reject a watch, and queue the response. ``denial`` is "" if the client may watch."""
         store = self._hub.store()
-        key = request.key or b"\0"
+        key = request.key or b"\0"  # an empty key stands for the smallest key
         end = range_end_of(key, request.range_end)
         reason = self._rejection_reason(request, key, end, denial)
         if reason:
@@ -424,7 +424,7 @@ class _Stream:
         if watcher is None:
             return False
         self._ready.pop(watch_id, None)
-        self._allowed.pop(watch_id, None)
+        self._authorized_versions.pop(watch_id, None)
         self._hub.remove_watcher(watcher)
         return True
 
@@ -469,17 +469,17 @@ class _Stream:
     async def _send_events(self) -> None:
         """Reserve memory, fill it with responses and send them. If memory is scarce, they are small."""
         await self._service.world.budget.wait()
-        limit = CHUNK_BYTES if self._account.has_room(CHUNK_BYTES) else min(CHUNK_BYTES, SMALL_BYTES)
+        limit_bytes = CHUNK_BYTES if self._account.has_room(CHUNK_BYTES) else min(CHUNK_BYTES, SMALL_BYTES)
         if self._ready:
             next_watcher = next(iter(self._ready.values()))
-            limit = max(limit, next_watcher.needed_bytes)  # a revision is never split
-        with await self._account.reserve(limit) as reservation:
-            if messages := await self._take_events(limit):
+            limit_bytes = max(limit_bytes, next_watcher.needed_bytes)  # a revision is never split
+        with await self._account.reserve(limit_bytes) as reservation:
+            if messages := await self._take_events(limit_bytes):
                 size = sum(map(len, messages))
                 reservation.resize(size)
-                weight = self._service.traffic.sample(1, size)
-                if weight:  # the traffic monitor has sampled these responses
-                    self._record_sample(weight, messages, size)
+                sample_weight = self._service.traffic.sample(1, size)
+                if sample_weight:  # the traffic monitor has sampled these responses
+                    self._record_sample(sample_weight, messages, size)
                 await self._send(messages)
 
     def _record_sample(self, weight: float, messages: list[bytes], size: int) -> None:
@@ -491,8 +491,8 @@ class _Stream:
         user = self._identity.name or traffic.user_of(self._call)  # a stream outlives its token
         traffic.add(weight, _PATH, self._remote, user, key, sent=size)
 
-    async def _take_events(self, limit: int) -> list[bytes]:
-        """Return the next encoded responses of the ready watchers, in turn, up to about ``limit`` bytes.
+    async def _take_events(self, limit_bytes: int) -> list[bytes]:
+        """Return the next encoded responses of the ready watchers, in turn, up to about ``limit_bytes``.
 
         A lagging watcher must read its events from the history. If that takes more than one step, its
         responses are the last ones in the result.
@@ -500,7 +500,7 @@ class _Stream:
         A watcher that has lost its permission, or whose events were compacted, is cancelled instead.
         """
         messages: list[bytes] = []
-        size = 0
+        total_bytes = 0
         budget = self._service.world.budget
         started = budget.now()
         store = self._hub.store()
@@ -511,21 +511,23 @@ class _Stream:
         header = b""
         encoded_events: list[bytes] = []
         for _ in range(_RESPONSES_PER_YIELD):
-            if not self._ready or self._control or size >= limit:  # control responses take priority
+            if (
+                not self._ready or self._control or total_bytes >= limit_bytes
+            ):  # control responses take priority
                 break
             _watch_id, watcher = self._ready.popitem(last=False)
             if has_auth and not self._reauthorize(watcher):
                 continue
 
             if watcher.lagging:
-                read_history = partial(self._read_history, watcher, watcher.next_revision, limit - size)
-                steps = restarting(lambda: self._service.member.machine, read_history)
-                result = run_first_step(steps)  # the responses, or the generator if more steps remain
+                steps = self._replay_steps(watcher, limit_bytes - total_bytes)
+                responses = run_first_step(steps)
                 started = budget.charge(started)
-                if not isinstance(result, list):
+                if not isinstance(responses, list):  # it is the generator, because more steps remain
                     return messages + await self._finish_replay(watcher, steps)
-                messages += result
-                size += sum(map(len, result))
+                messages += responses
+                total_bytes += sum(map(len, responses))
+                # Further history is read in the next call, after other tasks have run.
                 if watcher.has_output or budget.is_spent:
                     break
                 continue
@@ -533,9 +535,9 @@ class _Stream:
             if watcher.is_compacted(store):
                 self._cancel_compacted(watcher, store)
                 continue
-            events, revision = watcher.take(store, limit - size)
-            if watcher.needed_bytes:  # its next revision does not fit into the rest of ``limit``
-                self._postpone(watcher)
+            events, revision = watcher.take(store, limit_bytes - total_bytes)
+            if watcher.needed_bytes:  # its next revision does not fit into the rest of ``limit_bytes``
+                self._retry_with_more_memory(watcher)
                 break
             prev_kv_from = watcher.prev_kv_from(store)
             if (events, prev_kv_from) != last_encoded:
@@ -543,11 +545,16 @@ class _Stream:
                 header = self._writer.header(revision)
                 encoded_events = encoder.encode(events, store, prev_kv_from)
                 last_encoded = (events, prev_kv_from)
-            for response in self._responses(watcher, encoded_events, revision, header):
+            for response in self._build_responses(watcher, encoded_events, revision, header):
                 messages.append(response)
-                size += len(response)
+                total_bytes += len(response)
         budget.charge(started)
         return messages
+
+    def _replay_steps(self, watcher: Watcher, limit_bytes: int) -> Steps[list[bytes]]:
+        """Return the steps that read a lagging watcher's next responses. They restart after a snapshot."""
+        read_history = partial(self._read_history, watcher, watcher.next_revision, limit_bytes)
+        return restarting(lambda: self._service.member.machine, read_history)
 
     async def _finish_replay(self, watcher: Watcher, steps: Steps[list[bytes]]) -> list[bytes]:
         """Run the remaining steps that read a watcher's history, and return its responses.
@@ -557,14 +564,14 @@ class _Stream:
         budget = self._service.world.budget
         self._replaying = watcher
         with closing(steps):
-            responses = await budget.run(_first_steps(steps))
+            responses = await budget.run(_run_short_steps(steps))
             if responses is None:
                 async with self._service.long_read:
                     responses = await budget.run(steps)
         self._replaying = None
         return responses
 
-    def _postpone(self, watcher: Watcher) -> None:
+    def _retry_with_more_memory(self, watcher: Watcher) -> None:
         """Put a watcher first in line, so that the next reservation fits its next revision.
 
         If that revision exceeds ``RESPONSE_BYTES_MAX``, cancel the watch instead.
@@ -602,22 +609,24 @@ class _Stream:
         if watcher.is_compacted(store):
             self._cancel_compacted(watcher, store)
             return []
-        # The previous values are those of the preceding revision.
+        # Protect the history from a compaction between the steps. That includes the preceding revision,
+        # which has the previous values.
         pinned_revision = max(first_revision - 1, store.intact_from)
         store.pin(pinned_revision)
         try:
             events, revision = yield from watcher.read(store, limit, RESPONSE_BYTES_MAX)
             if not self._is_active(watcher):  # cancelled in the meantime
                 return []
-            if watcher.needed_bytes:
-                self._postpone(watcher)
+            if watcher.needed_bytes:  # its next revision does not fit into ``limit``
+                self._retry_with_more_memory(watcher)
                 return []
             if not watcher.lagging:  # it has caught up
                 self._hub.add_watcher(self, watcher)
-            if not events:
-                return self._responses(watcher, [], revision, self._writer.header(revision))
+            if not events:  # only a progress notification may be due
+                return self._build_responses(watcher, [], revision, self._writer.header(revision))
             responses = yield from self._encode_history(watcher, events, store, revision)
-            # Entries were applied between the steps, so the batch may extend past a revocation.
+            # Entries were applied between the steps. If one has revoked the user's permission, the responses
+            # may contain events from after that.
             if not (self._is_active(watcher) and self._reauthorize(watcher)):
                 return []
             self._count_sent(watcher, len(events))
@@ -628,7 +637,11 @@ class _Stream:
     def _encode_history(
         self, watcher: Watcher, events: list[Event], store: Store, revision: int
     ) -> Steps[list[bytes]]:
-        """Return the responses for events of the history, in steps and with one copy of them in memory."""
+        """Encode events of the history in steps, and return their response, or its fragments.
+
+        Unlike ``_build_responses``, this appends each event to a buffer as soon as it is encoded, so that a
+        large revision is in memory only once.
+        """
         head = self._writer.header(revision) + watcher.id_field
         pace = Pace()
         fragments: list[bytes] = []
@@ -637,7 +650,8 @@ class _Stream:
         for event in events:
             (field,) = self._service.encoder.encode([event], store, watcher.prev_kv_from(store))
             body_bytes = response.tell() - len(head)
-            if watcher.fragment and body_bytes and body_bytes + len(field) > self._service.fragment_bytes:
+            is_fragment_full = body_bytes > 0 and body_bytes + len(field) > self._service.fragment_bytes
+            if watcher.fragment and is_fragment_full:
                 fragments.append(head + _FRAGMENT_FIELD + response.getvalue()[len(head) :])
                 response.seek(len(head))
                 response.truncate()  # the next fragment has the same head
@@ -658,7 +672,7 @@ class _Stream:
         """Return whether this watcher is still active. Its ID may have been reused."""
         return self._watchers.get(watcher.id) is watcher
 
-    def _responses(
+    def _build_responses(
         self, watcher: Watcher, encoded_events: list[bytes], revision: int, header: bytes
     ) -> list[bytes]:
         """Return the responses for encoded events, or for progress; requeue the watcher if it has more."""
@@ -685,7 +699,7 @@ def _watch_id_of(response: bytes) -> int:
     return watch_id - (1 << 64) if watch_id >> 63 else watch_id  # a signed 64-bit integer
 
 
-def _first_steps(steps: Steps[list[bytes]]) -> Steps[list[bytes] | None]:
+def _run_short_steps(steps: Steps[list[bytes]]) -> Steps[list[bytes] | None]:
     """Run at most ``_SHORT_STEPS`` steps. Return their result, or None if more remain."""
     for _ in range(_SHORT_STEPS):
         try:

@@ -16,7 +16,7 @@ from tercet.core.mvcc.record import Event
 from tercet.core.mvcc.store import Store
 from tercet.core.mvcc.watch_index import WatchIndex
 
-from .watcher import Watcher, queued_size
+from .watcher import FROM_OLDEST_UNSENT, Watcher, queued_size
 
 __all__ = ["HubStream", "WatchHub"]
 
@@ -104,7 +104,11 @@ class WatchHub:
             stream.wake(watcher)
 
     def _publish(self, events: Sequence[Event], revision: int) -> None:
-        """Queue newly applied events, up to ``revision``, for their synced watchers, and wake the streams."""
+        """Queue newly applied events, up to ``revision``, for their synced watchers, and wake the streams.
+
+        This runs in the node's task, so its work is bounded: beyond ``_MANY_EVENTS`` or ``_MAX_DELIVERIES``,
+        the affected watchers read the remaining events from the store.
+        """
         if not self._watchers:
             return
         if len(events) > _MANY_EVENTS:
@@ -139,9 +143,9 @@ class WatchHub:
         That frees the values that their queues keep in memory. ``revision`` is that of the next event.
         """
         for watcher in list(self._watchers):
-            if watcher.is_waiting_since(self._checked_revision):
+            if watcher.has_queued_event_before(self._checked_revision):
                 self.remove_watcher(watcher)
-                watcher.fall_behind(0)  # from its first queued event
+                watcher.fall_behind(FROM_OLDEST_UNSENT)
         self._queued_bytes = 0
         self._checked_revision = revision
 

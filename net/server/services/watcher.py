@@ -18,7 +18,7 @@ from tercet.core.mvcc.record import Event, Record, encode_event
 from tercet.core.mvcc.store import Store
 from tercet.core.wire.varint import encode_varint
 
-__all__ = ["CHUNK_BYTES", "EventEncoder", "Watcher", "queued_size"]
+__all__ = ["CHUNK_BYTES", "FROM_OLDEST_UNSENT", "EventEncoder", "Watcher", "queued_size"]
 
 _MAX_PENDING_BYTES = 1 << 20
 _READ_EVENTS = 1000  # events scanned per catch-up step
@@ -26,6 +26,8 @@ CHUNK_BYTES = 512 << 10  # size of a response, unless it has only one revision
 _MEASURED_BYTES = 4 << 20  # a larger revision is read from the store, in steps
 _CACHED_BYTES = 1 << 20
 _ENTRY_BYTES = 200  # memory overhead of a cached event
+#: The argument of ``Watcher.fall_behind`` with which the watcher skips no revision.
+FROM_OLDEST_UNSENT = 0
 _EVENTS_TAG = b"\x5a"  # field 11 of a ``WatchResponse``
 
 
@@ -113,7 +115,7 @@ class Watcher:
         """The number of queued events."""
         return len(self._pending)
 
-    def is_waiting_since(self, revision: int) -> bool:
+    def has_queued_event_before(self, revision: int) -> bool:
         """Return whether an event from before ``revision`` is queued."""
         return bool(self._pending) and self._pending[0].record.mod_revision < revision
 
@@ -164,7 +166,7 @@ class Watcher:
                 event.
         """
         if len(self._pending) >= self._pending_max or self._pending_bytes >= _MAX_PENDING_BYTES:
-            self.fall_behind(0)
+            self.fall_behind(FROM_OLDEST_UNSENT)
             return False
         self._pending.append(event)
         self._count(event, size)
@@ -177,7 +179,8 @@ class Watcher:
             self._is_size_unknown = True
         if self.prev_kv and event.previous is not None:
             self._pending_bytes += _encoded_size(event.previous.data or b"")
-            if event.previous.data is None or _is_repeated(event):  # ``prev_kv`` must be read from the store
+            # In both cases, ``prev_kv`` must be read from the store.
+            if event.previous.data is None or _overwrites_same_txn(event):
                 self._is_size_unknown = True
 
     def _size_of(self, event: Event, store: Store) -> int:
@@ -189,39 +192,45 @@ class Watcher:
                 size += _encoded_size(store.data_of(previous))
         return size
 
-    def _count_fitting(self, events: list[Event], store: Store, limit: int, measure_max: int) -> Steps[int]:
-        """Return how many of the first events fit in ``limit`` bytes. A revision is never split.
+    def _count_fitting(
+        self, events: list[Event], store: Store, limit_bytes: int, measure_bytes_max: int
+    ) -> Steps[int]:
+        """Return how many of the first events fit in ``limit_bytes``. A revision is never split.
 
         If not even the first revision fits, return 0 and set ``needed_bytes`` to its size. Measuring it
-        stops beyond ``measure_max`` bytes, so a larger ``needed_bytes`` is only a lower bound.
+        stops beyond ``measure_bytes_max``, so a larger ``needed_bytes`` is only a lower bound.
         """
         self.needed_bytes = 0
-        size = 0
-        fitting = 0  # the events of the complete revisions that fit
+        total_bytes = 0
+        fitting_count = 0  # the events of the complete revisions that fit
         pace = Pace()
         for position, event in enumerate(events):
             starts_revision = (
                 position > 0 and event.record.mod_revision != events[position - 1].record.mod_revision
             )
             if starts_revision:
-                if size > limit:
+                if total_bytes > limit_bytes:
                     break
-                fitting = position
+                fitting_count = position
             event_bytes = self._size_of(event, store)
-            size += event_bytes
-            # Only the first revision is measured beyond the limit.
-            if size > limit and (fitting > 0 or size > measure_max):
+            total_bytes += event_bytes
+            # The first revision is measured beyond the limit, because the caller must reserve its size.
+            is_first_revision = fitting_count == 0
+            if total_bytes > limit_bytes and (not is_first_revision or total_bytes > measure_bytes_max):
                 break
             if pace.add(size=event_bytes):
                 yield
-        if size <= limit:
+        if total_bytes <= limit_bytes:
             return len(events)
-        if fitting == 0:
-            self.needed_bytes = size
-        return fitting
+        if fitting_count == 0:
+            self.needed_bytes = total_bytes
+        return fitting_count
 
     def fall_behind(self, revision: int) -> None:
-        """Switch to reading the store, from the first queued event or else no earlier than ``revision``."""
+        """Drop the queue, and read the store from its first event on.
+
+        If the queue is empty, read from ``revision`` or ``next_revision``, whichever is later.
+        """
         if self._pending:
             self.read_from(self._pending[0].record.mod_revision)
         else:
@@ -277,33 +286,44 @@ class Watcher:
             self._pending_bytes = 0
             self.needed_bytes = 0
         else:
-            fitting = finish(self._count_fitting(pending, store, limit, _MEASURED_BYTES))
-            if fitting == 0:
-                if self.needed_bytes > _MEASURED_BYTES:  # too large to measure and encode in one step
-                    self.fall_behind(0)
-                # If the watch is cancelled for the size of this revision, the reason names ``next_revision``.
-                self.next_revision = pending[0].record.mod_revision
+            batch = self._take_measured(store, limit)
+            if not batch:
                 return [], store.revision
-            batch = pending[:fitting]
-            # Count the remaining events again, because the one with an unknown size may have been taken.
-            self._pending = pending[fitting:]
-            self._pending_bytes = 0
-            self._is_size_unknown = False
-            for event in self._pending:
-                self._count(event, queued_size(event))
         revision = batch[-1].record.mod_revision
         self.next_revision = revision + 1
         return batch, revision
 
+    def _take_measured(self, store: Store, limit: int) -> list[Event]:
+        """Measure the queued events, and remove and return the first revisions that fit in ``limit`` bytes.
 
-def _is_repeated(event: Event) -> bool:
+        If none fits, ``needed_bytes`` is set. If the first is too large to encode in one step, the watcher
+        also starts to lag, so that it reads that revision from the store in several steps.
+        """
+        queued = self._pending
+        fitting_count = finish(self._count_fitting(queued, store, limit, _MEASURED_BYTES))
+        if fitting_count == 0:
+            if self.needed_bytes > _MEASURED_BYTES:
+                self.fall_behind(FROM_OLDEST_UNSENT)
+            # If the watch is cancelled for the size of this revision, the reason names ``next_revision``.
+            self.next_revision = queued[0].record.mod_revision
+            return []
+        # Count the remaining events again, because the one with an unknown size may have been taken.
+        self._pending = queued[fitting_count:]
+        self._pending_bytes = 0
+        self._is_size_unknown = False
+        for event in self._pending:
+            self._count(event, queued_size(event))
+        return queued[:fitting_count]
+
+
+def _overwrites_same_txn(event: Event) -> bool:
     """Return whether the event replaces a record that the same transaction has written."""
     return event.previous is not None and event.previous.mod_revision == event.record.mod_revision
 
 
 def _previous_of(event: Event, store: Store) -> Record | None:
     """Return an event's ``prev_kv``. As in etcd, this is the key at the preceding revision."""
-    if _is_repeated(event):
+    if _overwrites_same_txn(event):
         return store.at(event.record.key, event.record.mod_revision - 1)
     return event.previous
 

@@ -41,10 +41,10 @@ TINY_BYTES: Final = 1024
 KEPT_VALUE_BYTES: Final = 256 << 10
 #: Limit on the waiting bytes, which the connections share (``Shares``).
 QUEUED_BYTES_MAX: Final = 128 << 20
-#: The backlog is measured again after this fraction of its limit has been admitted.
-_CREDIT_SHARE: Final = 32
-#: After a commit, this fraction of the limit is admitted even if the writes of other members fill it.
-_COMMIT_SHARE: Final = 8
+#: The backlog is measured again after its limit divided by this has been admitted.
+_CREDIT_DIVISOR: Final = 32
+#: After a commit, the limit divided by this is admitted even if the writes of other members fill it.
+_COMMIT_DIVISOR: Final = 8
 _WRITES_PER_STEP: Final = 256
 _POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 
@@ -82,7 +82,7 @@ class WriteQueue:
         # Wakes ``run`` for the first write and after a commit.
         self._waker = Waker()
         parts.committer.on_commit.append(self._on_commit)
-        parts.node.on_stopped.append(lambda: self._expire(inf, rpc_errors.STOPPED))
+        parts.node.on_stopped.append(lambda: self._fail_expired(inf, rpc_errors.STOPPED))
         parts.node.holds_back_writes = self.holds_back_writes
 
     def holds_back_writes(self) -> bool:
@@ -103,7 +103,7 @@ class WriteQueue:
         """
         backlog = self._backlog()
         if backlog < BACKLOG_BYTES and not self._writes:
-            self.credit = min(BACKLOG_BYTES // _CREDIT_SHARE, BACKLOG_BYTES - backlog - size)
+            self.credit = min(BACKLOG_BYTES // _CREDIT_DIVISOR, BACKLOG_BYTES - backlog - size)
             return True
         self.credit = 0
         if size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES:
@@ -115,7 +115,7 @@ class WriteQueue:
         size = min(kept_values * KEPT_VALUE_BYTES, BACKLOG_BYTES)
         self._reserved_bytes += size
         self._guaranteed_bytes -= size
-        self.credit = 0
+        self.credit = 0  # so that the next write measures the backlog
 
         def release() -> None:
             self._reserved_bytes -= size
@@ -129,7 +129,8 @@ class WriteQueue:
 
         Like the waiting writes, these entries get a share of each commit, so that neither starves the other.
         """
-        if self._entry_bytes < BACKLOG_BYTES // _COMMIT_SHARE or self._backlog() < BACKLOG_BYTES:
+        has_share_left = self._entry_bytes < BACKLOG_BYTES // _COMMIT_DIVISOR
+        if has_share_left or self._backlog() < BACKLOG_BYTES:
             return True
         self._is_entry_waiting = True
         return False
@@ -149,7 +150,7 @@ class WriteQueue:
         deadline = self._clock.monotonic() + self._node.limits.request_timeout
         if call.deadline is not None:
             deadline = min(deadline, call.deadline)
-        if not self._writes:
+        if not self._writes:  # the first waiting write hurries the backend commit that makes room
             self._committer.is_urgent = True
             self._waker.wake()
         self._writes.append(call.client, _Write(call, propose, deadline))
@@ -164,8 +165,8 @@ class WriteQueue:
             else:
                 self._committer.is_urgent = False
                 await self._waker.sleep()
-            self._expire(self._clock.monotonic(), rpc_errors.NOT_PROPOSED)
-            while self._propose_some():
+            self._fail_expired(self._clock.monotonic(), rpc_errors.NOT_PROPOSED)
+            while self._propose_step():
                 await trio.lowlevel.checkpoint()
             self._flush()
 
@@ -179,33 +180,40 @@ class WriteQueue:
         self._is_entry_waiting = False
         self._entry_bytes = 0
         if self._writes:
-            self._guaranteed_bytes = BACKLOG_BYTES // _COMMIT_SHARE
+            self._guaranteed_bytes = BACKLOG_BYTES // _COMMIT_DIVISOR
             self._waker.wake()
 
     def _has_room(self) -> bool:
-        """Return whether a waiting write may be proposed. The guaranteed bytes ignore unsaved entries."""
+        """Return whether a waiting write may be proposed.
+
+        While the share of the last commit lasts, only this member's proposals in flight count. Otherwise the
+        unsaved writes of other members could keep the backlog full, and starve the waiting writes.
+        """
         if self._guaranteed_bytes > 0:
             return self._node.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
         return self._backlog() < BACKLOG_BYTES
 
-    def _propose_some(self) -> bool:
-        """Propose up to ``_WRITES_PER_STEP`` writes, round-robin. Return whether more may be ready.
-
-        False means that the queue is empty or the backlog has no room. A write whose client has given up is
-        dropped.
-        """
+    def _propose_step(self) -> bool:
+        """Propose up to ``_WRITES_PER_STEP`` writes, round-robin, and return whether more may be ready."""
         for _ in range(_WRITES_PER_STEP):
             if not (self._writes and self._has_room()):
                 return False
-            call, propose, deadline = self._writes.popleft()
-            self._queued_bytes.add(call.client, -len(call.message))
-            if not call.responded:
-                self._guaranteed_bytes -= len(call.message)
-                # This calls ``propose(call, deadline)``, and fails the call if that raises.
-                self._responses.resume(call, propose, (deadline,), error=None)
+            write = self._writes.popleft()
+            self._queued_bytes.add(write.call.client, -len(write.call.message))
+            is_abandoned = write.call.responded  # the client has cancelled it, or its deadline has passed
+            if not is_abandoned:
+                self._propose(write)
         return True
 
-    def _expire(self, now: float, error: RpcError) -> None:
+    def _propose(self, write: _Write) -> None:
+        """Propose a write that has waited, and charge it to the share that the last commit has guaranteed."""
+        self._guaranteed_bytes -= len(write.call.message)
+        try:
+            write.propose(write.call, write.deadline)
+        except Exception as error:
+            self._responses.fail(write.call, error)
+
+    def _fail_expired(self, now: float, error: RpcError) -> None:
         """Remove the oldest writes of each connection for as long as they are overdue or abandoned."""
         expired = self._writes.remove_while(lambda write: write.deadline <= now or write.call.responded)
         for write in expired:

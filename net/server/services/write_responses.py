@@ -74,8 +74,12 @@ class WriteResponses:
         elif sum(map(len, result)) <= SMALL_BYTES:
             self._responses.reply(call, revision, b"".join(result))
             return
+        self._start_job(call, machine, revision, references)
+
+    def _start_job(self, call: UnaryCall, machine: Machine, revision: int, references: References) -> None:
+        """Let the read scheduler build and send a large response. Its values stay pinned until then."""
         job = _Job(call, machine, revision, references, self._pinned)
-        self._waker.wake()
+        self._waker.wake()  # ``run`` limits how long the pin lasts
 
         def reply(_: UnaryCall, revision: int | None, parts: Sequence[bytes]) -> None:
             job.unpin()

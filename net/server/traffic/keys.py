@@ -47,7 +47,12 @@ _KEY_FIELDS: Final[Mapping[str, tuple[int, ...]]] = {
 }
 _COMPARE: Final = 1  # of a TxnRequest; its other fields are operations
 _COMPARE_KEY: Final = 3
-_NESTED_TXN: Final = 4  # of a RequestOp; its other fields are requests whose first field is the key
+_NESTED_TXN: Final = 4  # of a RequestOp; its other fields are requests with a key
+_REQUEST_KEY: Final = 1
+
+# Protobuf's wire types.
+_VARINT: Final = 0
+_BYTES: Final = 2
 
 _FIRST_WORD: Final = re.compile(rb"/?[^0-9:._-]+[:._-]?")
 _EMPTY: Final = memoryview(b"")
@@ -83,7 +88,10 @@ def longest_prefix(key: bytes) -> bytes:
 
 
 def prefixes_of(prefix: bytes) -> list[bytes]:
-    """Return a result of ``longest_prefix`` and the shorter prefixes that end in a slash, shortest first."""
+    """Return the prefixes under which a result of ``longest_prefix`` counts, shortest first.
+
+    For ``app/jobs/``, these are ``app/`` and ``app/jobs/``. A prefix without a slash has only itself.
+    """
     prefixes: list[bytes] = []
     end = prefix.find(b"/", 1)
     while end >= 0 and len(prefixes) < _DEPTH_MAX:
@@ -97,12 +105,14 @@ def prefixes_of(prefix: bytes) -> list[bytes]:
 def _key_of_txn(txn: memoryview, rng: Random) -> memoryview:
     """Return the key of the comparison or operation that covers a random byte of a transaction."""
     for _ in range(_NESTING_MAX):
-        number, entry = _field_at(txn, int(rng.random() * len(txn)))
-        if number == _COMPARE:
+        random_offset = int(rng.random() * len(txn))
+        list_number, entry = _field_at(txn, random_offset)
+        if list_number == _COMPARE:
             return _first_field(entry, _COMPARE_KEY)
-        number, request = _field_at(entry, 0)
-        if number != _NESTED_TXN:
-            return _first_field(request, 1)
+        # The entry is a ``RequestOp``, whose only field is the request.
+        request_kind, request = _field_at(entry, 0)
+        if request_kind != _NESTED_TXN:
+            return _first_field(request, _REQUEST_KEY)
         txn = request
     return _EMPTY
 
@@ -124,16 +134,19 @@ def _field_at(message: memoryview, offset: int) -> tuple[int, memoryview]:
 
 
 def _fields(message: memoryview) -> Iterator[tuple[int, int, int]]:
-    """Yield each field's number, start and end, up to the first malformed field. An integer is empty."""
+    """Yield each field's number and the offsets of its contents, up to the first malformed field.
+
+    An integer cannot be a key, so its contents are reported as empty.
+    """
     position = 0
     try:
         while position < len(message):
             tag, position = decode_varint(message, position)
             length, start = decode_varint(message, position)
             wire_type = tag & 7
-            if wire_type == 0:  # an integer, which was just read as ``length``
+            if wire_type == _VARINT:  # its value was just read as ``length``
                 length = 0
-            elif wire_type != 2 or start + length > len(message):  # 2: bytes with a length
+            elif wire_type != _BYTES or start + length > len(message):
                 return
             position = start + length
             yield tag >> 3, start, position

@@ -185,22 +185,23 @@ class TrafficMonitor:
         """Like ``record_call`` for unary gRPC calls and the sizes of their responses, at a lower cost."""
         if now >= self._adapt_at:
             self._adapt(now)
-        # Local variables save 20% of the cost. ``_examine`` changes what they hold.
+        # Local variables save 20% of the cost. They are read again after a call that changes their sources.
         sampler = self._sampler
         countdown = sampler.countdown
         call_bytes = sampler.call_bytes
         large_bytes = self._largest.threshold
-        slow_if_started_before = now - self._slow_seconds(now)
+        slow_if_started_before = now - self._slow_threshold(now)
         for call, sent in calls:
             size = len(call.message) + sent
             countdown -= size + call_bytes
-            if countdown < 0 or size > large_bytes or call.started < slow_if_started_before:
+            is_sampled = countdown < 0
+            if is_sampled or size > large_bytes or call.started < slow_if_started_before:
                 sampler.countdown = countdown
-                self._examine(call.path, call, remote, call.message, sent, call.started, now)
+                self._record_notable_call(call.path, call, remote, call.message, sent, call.started, now)
                 countdown = sampler.countdown
                 call_bytes = sampler.call_bytes
                 large_bytes = self._largest.threshold
-                slow_if_started_before = now - self._slow_seconds(now)
+                slow_if_started_before = now - self._slow_threshold(now)
         sampler.countdown = countdown
 
     def record_call(
@@ -216,8 +217,9 @@ class TrafficMonitor:
         sampler = self._sampler
         size = len(request) + sent
         sampler.countdown -= size + sampler.call_bytes
-        if sampler.countdown < 0 or size > self._largest.threshold or now - started > self._slow_seconds(now):
-            self._examine(path, _Token(metadata), remote, request, sent, started, now)
+        is_sampled = sampler.countdown < 0
+        if is_sampled or size > self._largest.threshold or now - started > self._slow_threshold(now):
+            self._record_notable_call(path, _Token(metadata), remote, request, sent, started, now)
 
     def sample(self, count: int, size: int) -> float:
         """Count messages of a stream. Return 0, or else a weight that the caller must pass to ``add``.
@@ -238,7 +240,7 @@ class TrafficMonitor:
         received: int = 0, sent: int = 0,
     ) -> None:  # fmt: skip
         """Store a sample. The amounts are those of the sampled messages alone."""
-        if len(self._samples) == SAMPLES_KEPT:
+        if len(self._samples) == SAMPLES_KEPT:  # drop the oldest; the report then begins at its time
             self._complete_since, _ = self._samples.popleft()
         prefix = longest_prefix(key[:KEY_BYTES_MAX])
         user = user[:_USER_CHARACTERS_MAX]
@@ -292,18 +294,18 @@ class TrafficMonitor:
         """Return the traffic of the last minute."""
         now = self.now()
         since = now - WINDOW_SECONDS
-        self._expire(since)
+        self._drop_samples_before(since)
         seconds = min(now - self._complete_since, WINDOW_SECONDS)
         loads = [load for _, load in self._samples]
         return Report(now, seconds, loads, self._largest.highest(since), self._slowest.highest(since))
 
-    def _slow_seconds(self, now: float) -> float:
-        """Return the duration above which a call must be examined."""
+    def _slow_threshold(self, now: float) -> float:
+        """Return the seconds above which a call may be listed among the slowest, or cause a warning."""
         listed_above = self._slowest.threshold
         warned_above = inf if self._slow_calls is None else self._slow_calls.slow_call_seconds(now)
         return warned_above if warned_above < listed_above else listed_above
 
-    def _examine(
+    def _record_notable_call(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float,
         now: float,
     ) -> None:  # fmt: skip
@@ -312,7 +314,7 @@ class TrafficMonitor:
         is_sampled = self._sampler.countdown < 0
         is_timed = path in self.timed_paths
         if not (is_sampled or is_timed or size > self._largest.threshold):
-            return  # a long wait for a lock
+            return  # it was only slow, which is normal for a method such as Lock
         slow_calls = self._slow_calls
         if is_timed and slow_calls is not None and now - started > slow_calls.slow_call_seconds(now):
             slow_calls.on_slow_call(path, caller, remote, request, sent, started)
@@ -331,13 +333,13 @@ class TrafficMonitor:
         """Adapt the sampler and drop old samples, about once per second. Start a period if it is due."""
         self._adapt_at = now + 1
         self._sampler.adapt(now)
-        self._expire(now - WINDOW_SECONDS)
+        self._drop_samples_before(now - WINDOW_SECONDS)
         if now >= self._period_ends_at:
             self._period_ends_at = now + _PERIOD_SECONDS
             self._largest.start_period()
             self._slowest.start_period()
 
-    def _expire(self, since: float) -> None:
+    def _drop_samples_before(self, since: float) -> None:
         while self._samples and self._samples[0][0] < since:
             self._samples.popleft()
 

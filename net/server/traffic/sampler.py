@@ -34,7 +34,15 @@ class Sampler:
     for ``count`` calls with ``size`` bytes together.
     """
 
-    __slots__ = ("_adapted_at", "_bytes", "_calls", "_distance", "_rng", "call_bytes", "countdown")
+    __slots__ = (
+        "_adapted_at",
+        "_bytes_per_second",
+        "_calls_per_second",
+        "_mean_distance",
+        "_rng",
+        "call_bytes",
+        "countdown",
+    )
 
     def __init__(self, rng: Random, now: float) -> None:
         """Start at the monotonic time ``now``. Every call is sampled until the load is known."""
@@ -44,23 +52,23 @@ class Sampler:
         self.call_bytes = 1
         self._rng = rng
         # The mean distance between points; 0 while every call is sampled.
-        self._distance = 0.0
+        self._mean_distance = 0.0
         # Estimates of the calls and bytes per second: sums that decay by the factor e in each second.
-        self._calls = 0.0
-        self._bytes = 0.0
+        self._calls_per_second = 0.0
+        self._bytes_per_second = 0.0
         # The monotonic time up to which the sums have decayed.
         self._adapted_at = now
 
     def take(self, count: int, size: int, now: float) -> float:
         """Return the weight of a sample, which is at least 1, and choose the next point."""
         weight = 1.0
-        if self._distance:
+        if self._mean_distance:
             length = size + count * self.call_bytes
-            probability = -expm1(-length / self._distance)  # that the call contains a point
+            probability = -expm1(-length / self._mean_distance)  # that the call contains a point
             weight = 1 / probability
         self._decay(now)
-        self._calls += weight * count
-        self._bytes += weight * size
+        self._calls_per_second += weight * count
+        self._bytes_per_second += weight * size
         self._choose_point()
         return weight
 
@@ -71,17 +79,18 @@ class Sampler:
 
     def _decay(self, now: float) -> None:
         factor = exp(min(0.0, self._adapted_at - now))
-        self._calls *= factor
-        self._bytes *= factor
+        self._calls_per_second *= factor
+        self._bytes_per_second *= factor
         self._adapted_at = now
 
     def _choose_point(self) -> None:
         """Replace the next point. That adds no bias, because the exponential distribution has no memory."""
-        if self._calls <= SAMPLES_MIN:
-            self._distance = 0.0
+        if self._calls_per_second <= SAMPLES_MIN:
+            self._mean_distance = 0.0
             self.countdown = 0
             return
-        samples_per_second = min(max(self._calls / _CALLS_PER_SAMPLE, SAMPLES_MIN), SAMPLES_MAX)
-        self.call_bytes = int(self._bytes / self._calls) + 1
-        self._distance = (self._bytes + self._calls * self.call_bytes) / samples_per_second
-        self.countdown = int(self._rng.expovariate(1.0) * self._distance)
+        samples_per_second = min(max(self._calls_per_second / _CALLS_PER_SAMPLE, SAMPLES_MIN), SAMPLES_MAX)
+        self.call_bytes = int(self._bytes_per_second / self._calls_per_second) + 1
+        length_per_second = self._bytes_per_second + self._calls_per_second * self.call_bytes
+        self._mean_distance = length_per_second / samples_per_second
+        self.countdown = int(self._rng.expovariate(1.0) * self._mean_distance)

@@ -92,7 +92,12 @@ def summarize(members: Sequence[MemberReport]) -> rpc.TopResponse:
     response.largest.extend(largest[:CALLS_LISTED])
     response.slowest.extend(slowest[:CALLS_LISTED])
     response.total.CopyFrom(_amount(loads))
+    _add_busiest(response, loads)
+    return response
 
+
+def _add_busiest(response: rpc.TopResponse, loads: list[Load]) -> None:
+    """Add the rows of the clients and of the key prefixes with the most requests or bytes."""
     totals = _Totals(loads)
     clients = _reliable(_grouped(loads, _client_of))
     for client in totals.busiest(clients):
@@ -100,7 +105,6 @@ def summarize(members: Sequence[MemberReport]) -> rpc.TopResponse:
     prefixes = _without_redundant(_reliable(_by_prefix(loads)), totals)
     for prefix in totals.busiest(prefixes):
         response.prefixes.append(_prefix_row(prefix, prefixes[prefix], totals))
-    return response
 
 
 def _merged(loads: Sequence[Load]) -> list[Load]:
@@ -202,7 +206,10 @@ def _without_redundant(groups: dict[bytes, list[Load]], totals: _Totals) -> dict
 
 
 def _main_prefix(loads: list[Load], totals: _Totals) -> bytes:
-    """Return the prefix with the highest score, extended while it keeps most of it; b"" without keys."""
+    """Return the most specific prefix that describes these loads, or b"" if they have no keys.
+
+    If ``app/`` has the highest score and ``app/jobs/`` has most of that, the result is ``app/jobs/``.
+    """
     groups = _by_prefix(loads)
     if not groups:
         return b""

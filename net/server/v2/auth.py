@@ -56,14 +56,17 @@ class Access:
         """Return whether the request may change members and users."""
         if not self.auth_enabled:
             return True
-        return ROOT in self._roles_of(await self._user(request))
+        return ROOT in self._roles_of(await self._authenticate(request))
 
     async def permission(self, request: Request, key: str, *, recursive: bool) -> Callable[[], bool]:
-        """Authenticate a request. The result returns whether it may read or write ``key`` at that moment."""
+        """Authenticate a request, and return a function that checks its access to ``key``.
+
+        The function uses the roles at the time of its call, so a request that has waited can check again.
+        """
         is_write = request.method not in ("GET", "HEAD")
         if not request.headers.get("authorization"):
             return partial(self.allows_guest, key, write=is_write)
-        user = await self._user(request) if self.auth_enabled else None
+        user = await self._authenticate(request) if self.auth_enabled else None
 
         def is_allowed() -> bool:
             if not self.auth_enabled:
@@ -92,15 +95,12 @@ class Access:
             return ()
         return current.roles or ()
 
-    async def _user(self, request: Request) -> User | None:
+    async def _authenticate(self, request: Request) -> User | None:
         """Authenticate the request by name and password; return None on failure."""
-        scheme, _, text = request.headers.get("authorization", "").partition(" ")
-        try:
-            name, colon, password = b64decode(text, validate=True).decode().partition(":")
-        except ValueError:  # invalid base64 or UTF-8
+        credentials = _parse_basic_auth(request.headers.get("authorization", ""))
+        if credentials is None:
             return None
-        if not colon or scheme.lower() != "basic":
-            return None
+        name, password = credentials
         user = await self._verify(name, password)
         if user is None:
             self._recorder.reject_login(name, request.remote, AUTH_FAILED)
@@ -113,6 +113,7 @@ class Access:
         user = find_user(self.tree, name)
         if user is None or not user.password:
             return None
+        # The key includes the stored hash, so that a change of the password invalidates it.
         cache_key = sha256(f"{user.password}:{password}".encode()).digest()
         if cache_key in self._verified:
             self._verified.move_to_end(cache_key)
@@ -165,6 +166,18 @@ class Access:
 
     async def _write(self, request: Request, change: Write) -> None:
         await write(self._node, change, request.record)
+
+
+def _parse_basic_auth(header: str) -> tuple[str, str] | None:
+    """Return the name and the password in an Authorization header, or None unless it is valid Basic auth."""
+    scheme, _, encoded = header.partition(" ")
+    try:
+        name, colon, password = b64decode(encoded, validate=True).decode().partition(":")
+    except ValueError:  # invalid base64 or UTF-8
+        return None
+    if not colon or scheme.lower() != "basic":
+        return None
+    return name, password
 
 
 async def write(node: Node, request: Write, origin: object = None) -> tuple[Event, int]:

@@ -46,7 +46,8 @@ class AuthHandler:
         kind, slash, name = request.path[len(AUTH_PATH) + 1 :].rstrip("/").partition("/")
         if kind not in ("enable", "users", "roles") or (slash and kind == "enable"):
             return plain_error(404, "404 page not found")
-        allowed = "GET" if not name and kind != "enable" else "GET,PUT,DELETE"
+        is_list = not name and kind != "enable"
+        allowed = "GET" if is_list else "GET,PUT,DELETE"
         if request.method not in allowed.split(","):
             return plain_error(405, "Method Not Allowed", [("Allow", allowed)])
         is_status_query = kind == "enable" and request.method == "GET"
@@ -54,6 +55,10 @@ class AuthHandler:
             return no_credentials()
         if "/" in name:
             return error_response(400, "Invalid path", self._headers)
+        return await self._serve_with_retries(request, kind, name)
+
+    async def _serve_with_retries(self, request: Request, kind: str, name: str) -> Response:
+        """Serve ``/v2/auth/KIND/NAME``, and start again if a concurrent request has changed the same node."""
         handler = {"enable": self._serve_enable, "users": self._serve_users, "roles": self._serve_roles}[kind]
         for _ in range(_ATTEMPTS):
             try:
@@ -67,7 +72,7 @@ class AuthHandler:
                 return error_response(denied.status, str(denied), self._headers)
             except RpcError as error:
                 is_conflict = isinstance(error, V2Error) and error.reason in _CONFLICT_REASONS
-                if not is_conflict:  # after a conflict with a concurrent change, try again
+                if not is_conflict:
                     return error_response(500, error.message, self._headers)
         return error_response(409, "auth: too many concurrent modifications", self._headers)
 
@@ -91,10 +96,10 @@ class AuthHandler:
                     request, f"{rules.ROLES}/{rules.GUEST}", rules.GUEST_ROLE, prev_index=0
                 )
         value = "true" if should_enable else "false"
-        await self._access.put(request, rules.ENABLED, value, self._index_of(rules.ENABLED))
+        await self._access.put(request, rules.ENABLED, value, self._modified_index(rules.ENABLED))
         return Response(200, self._headers)
 
-    def _index_of(self, path: str) -> int:
+    def _modified_index(self, path: str) -> int:
         """Return the modified index of a node, or 0 if it does not exist."""
         node = self._access.tree.nodes.get(path)
         return 0 if node is None else node.modified
@@ -108,15 +113,10 @@ class AuthHandler:
         if not name:
             users = [self._user_json(user_name) for user_name in rules.all_users(tree)]
             return self._json_response({"users": users or None})
-        prev_index = self._index_of(path)
+        prev_index = self._modified_index(path)
         user = rules.find_user(tree, name)
         if request.method == "GET":
-            if user is None:
-                raise PermissionDenied(404, f"User {name} does not exist.")
-            for role in user.roles or ():
-                if rules.find_role(tree, role) is None:
-                    raise PermissionDenied(404, f"Role {role} does not exist.")
-            return self._json_response(self._user_json(name))
+            return self._show_user(name, user)
         if request.method == "DELETE":
             if self._access.auth_enabled and name == rules.ROOT:
                 raise PermissionDenied(403, "Cannot delete root user while auth is enabled.")
@@ -129,8 +129,17 @@ class AuthHandler:
             return error_response(400, _invalid_body_message("User", requested), self._headers)
         changed = await self._changed_user(requested, user)
         await self._access.put(request, path, changed, prev_index if user is not None else 0)
-        shown = User(changed.user, roles=changed.roles)
-        return self._json_response(shown, 200 if user is not None else 201)
+        without_password = User(changed.user, roles=changed.roles)
+        return self._json_response(without_password, 200 if user is not None else 201)
+
+    def _show_user(self, name: str, user: User | None) -> Response:
+        """Return a user with expanded roles. Raises ``PermissionDenied`` if it or one of them is missing."""
+        if user is None:
+            raise PermissionDenied(404, f"User {name} does not exist.")
+        for role in user.roles or ():
+            if rules.find_role(self._access.tree, role) is None:
+                raise PermissionDenied(404, f"Role {role} does not exist.")
+        return self._json_response(self._user_json(name))
 
     async def _changed_user(self, requested: User, user: User | None) -> User:
         """Return the user to store for a PUT. ``user`` is the existing one, or None.
@@ -175,7 +184,7 @@ class AuthHandler:
         if not name:
             roles = [rules.find_role(tree, role_name) for role_name in rules.all_roles(tree)]
             return self._json_response({"roles": roles})
-        prev_index = self._index_of(path)
+        prev_index = self._modified_index(path)
         role = rules.find_role(tree, name)
         if request.method == "GET":
             if role is None:
@@ -187,11 +196,20 @@ class AuthHandler:
                 raise PermissionDenied(404, f"Role {name} doesn't exist.")
             await self._access.delete(request, path)
             return Response(200, self._headers)
+        return await self._put_role(request, name, role, prev_index)
+
+    async def _put_role(self, request: Request, name: str, role: Role | None, prev_index: int) -> Response:
+        """Update a role if the request grants or revokes permissions, and otherwise create it.
+
+        ``role`` is the existing one, or None, and ``prev_index`` its modified index.
+        """
+        path = f"{rules.ROLES}/{name}"
         requested = _parse_body(request, Role)
         if requested is None or requested.role != name:
             return error_response(400, _invalid_body_message("Role", requested), self._headers)
         _reject_root_role(name)
-        if not _is_nonempty(requested.grant) and not _is_nonempty(requested.revoke):  # a new role
+        is_update = _is_nonempty(requested.grant) or _is_nonempty(requested.revoke)
+        if not is_update:
             if role is not None:
                 raise PermissionDenied(409, f"Role {name} already exists.")
             created = Role(name, requested.permissions)

@@ -93,13 +93,15 @@ class KeysHandler:
         self._access = access
         self._quota = quota
         self._cluster = cluster
-        self._first_lines = f"Content-Type: application/json\r\n{cluster[0]}: {cluster[1]}\r\n".encode()
+        self._constant_header_lines = (
+            f"Content-Type: application/json\r\n{cluster[0]}: {cluster[1]}\r\n".encode()
+        )
         self._compute_lock = trio.Lock()  # one large job at a time; a listing copies all nodes
         self._reads: dict[str, Read] = {}  # parsed inline GETs by request target
         self._files: dict[str, tuple[Node, bytes]] = {}  # cached response bodies by path
         # The last result of ``_header_lines``, and the store index, commit index and term that it shows.
-        self._lines_for = (-1, 0, 0)
-        self._last_lines = b""
+        self._last_position = (-1, 0, 0)
+        self._last_header_lines = b""
         self.watchers = Watchers(lambda: node.machine.v2)
         self.received: defaultdict[str, int] = defaultdict(int)  # valid requests, by method
 
@@ -112,7 +114,7 @@ class KeysHandler:
             return plain_error(405, "Method Not Allowed", [("Allow", ",".join(_METHODS))])
         path = request.path[len(KEYS_PATH) :].rstrip("/") or "/"
         try:
-            form = await self._form(request)
+            form = await self._parse_form(request)
             parsed = self._parse(method, path, form)
             path_as_given = request.path[len(KEYS_PATH) :] or "/"  # with a trailing slash, /a/ matches /a/*
             is_allowed = await self._access.permission(request, path_as_given, recursive=parsed.recursive)
@@ -120,7 +122,7 @@ class KeysHandler:
                 raise _NO_CREDENTIALS.with_traceback(None)
             # As in etcd, ``quorum=true`` makes the request a plain read even with ``wait=true``.
             if method == "GET" and isinstance(parsed, Read) and parsed.wait and not parsed.quorum:
-                return self._wait(parsed, is_allowed)
+                return self._start_watch(parsed, is_allowed)
             if isinstance(parsed, Read):
                 return await self._read(parsed, is_allowed, account_of(request))
             result: _Result = await wait_for(
@@ -164,7 +166,7 @@ class KeysHandler:
             headers += [("X-Raft-Index", str(node.commit_index)), ("X-Raft-Term", str(node.durable_term))]
         return headers
 
-    async def _form(self, request: Request) -> Form:
+    async def _parse_form(self, request: Request) -> Form:
         """Parse the body and the query; a large body outside the event loop."""
         parse = partial(parse_form, _body_form(request), request.search)
         if len(request.body) <= _PARSE_INLINE_BYTES:
@@ -189,11 +191,11 @@ class KeysHandler:
             except V2Error as error:
                 return self._read_failed(error)
             store.counters["getsSuccess"] += 1
-            store.counters["recursive"] += read.recursive
-            encode = partial(_encode_listing, store.tree.copy(), read, self._now())
+            store.counters["recursive"] += 1 if read.recursive else 0
+            encode = partial(_encode_listing, store.tree.copy(), read, self._now_ns())
             return _Result(200, index, await self._compute.run(encode))
 
-    def _wait(self, read: Read, is_allowed: Callable[[], bool]) -> Response:
+    def _start_watch(self, read: Read, is_allowed: Callable[[], bool]) -> Response:
         """Register a watcher, and return a response that streams its events."""
         watcher = self.watchers.register(
             read.path, is_allowed, recursive=read.recursive, from_index=read.wait_index, once=not read.stream
@@ -217,9 +219,9 @@ class KeysHandler:
         if read is None:
             return None
         done = partial(self._reply, http)
-        on_read_index = self._guarded(partial(self._on_read_index, read, done), done)
+        on_read_index = self._failing_on_exception(partial(self._on_read_index, read, done), done)
 
-        def on_data(_: bytes) -> bool:
+        def try_serve(_body: bytes) -> bool:
             """Serve one GET. Return False to leave it to the task, because it needs auth or is large."""
             if self._access.auth_enabled:
                 return False
@@ -234,7 +236,7 @@ class KeysHandler:
             self.received["GET"] += 1
             return True
 
-        return self._guarded(on_data, done)
+        return self._failing_on_exception(try_serve, done)
 
     def _parse_target(self, target: str) -> Read | None:
         """Parse and cache a GET target; return None if it needs the task."""
@@ -263,42 +265,47 @@ class KeysHandler:
             return None
         is_form = head.fields.headers.get("content-type") == _FORM
         done = partial(self._reply, http)
-        on_applied = self._guarded(partial(self._on_applied, done), done)
+        on_applied = self._failing_on_exception(partial(self._on_applied, done), done)
 
-        def write(body: bytes) -> bool:
+        def try_serve(body: bytes) -> bool:
             """Serve one write. Return False to leave it to the task, because it needs auth or is unusual."""
             # As in Go, the body of a DELETE is ignored.
             if method == "DELETE":
                 body = b""
             if self._access.auth_enabled:
                 return False
-            if body and not is_form:  # the content type may be spelled differently
+            if body and not is_form:  # the task also recognizes a content type with parameters
                 return False
-            simple_write = None if search else parse_simple_write(method, key, body, self._now())
+            # The common request, with only a value in its body, needs no general parser.
+            simple_write = None if search else parse_simple_write(method, key, body, self._now_ns())
             if simple_write is not None:
                 self._propose(simple_write, self._is_auth_disabled, on_applied)
                 self.received[method] += 1
                 return True
             try:
                 form = parse_form(body.decode(), search)
-                parsed = parse_write(method, key, form, self._now())
+                parsed = parse_write(method, key, form, self._now_ns())
             except (V2Error, UnicodeDecodeError):
-                return False
+                return False  # the task parses it again, and reports any error
             self._write(parsed, form, self._is_auth_disabled, done)
             self.received[method] += 1
             return True
 
-        return self._guarded(write, done)
+        return self._failing_on_exception(try_serve, done)
 
-    def _guarded(self, step: Callable[[Any], Any], done: _Done) -> Callable[[Any], Any]:
-        """Wrap a callback so that an exception fails its request (``net.handler_errors``)."""
+    def _failing_on_exception(self, step: Callable[[Any], Any], done: _Done) -> Callable[[Any], Any]:
+        """Wrap a callback so that an exception is passed to ``done`` as an error (``net.handler_errors``).
+
+        The wrapper then returns True. For an ``InlineHandler``, that means that the request has been handled,
+        so the connection's task does not repeat it. The results of other callbacks are ignored.
+        """
 
         def guarded(argument: Any) -> Any:
             try:
                 return step(argument)
             except Exception as error:
                 done(_error_result(status_of(self._probe, error)))
-                return True  # the request has been served
+                return True
 
         return guarded
 
@@ -325,18 +332,18 @@ class KeysHandler:
         if result.status < 300:
             headers = self._header_lines(result.index)
         else:
-            headers = b"%bX-Etcd-Index: %d\r\n" % (self._first_lines, result.index)
+            headers = b"%bX-Etcd-Index: %d\r\n" % (self._constant_header_lines, result.index)
         http.reply(result.status, headers, result.body)
 
     def _header_lines(self, index: int) -> bytes:
         """Return the headers of a successful response, cached until an index or the term changes."""
         node = self._node
         position = (index, node.commit_index, node.durable_term)
-        if position != self._lines_for:
-            self._lines_for = position
+        if position != self._last_position:
+            self._last_position = position
             position_lines = b"X-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n" % position
-            self._last_lines = self._first_lines + position_lines
-        return self._last_lines
+            self._last_header_lines = self._constant_header_lines + position_lines
+        return self._last_header_lines
 
     # ---- execution
 
@@ -344,11 +351,11 @@ class KeysHandler:
         if method in ("GET", "HEAD"):
             parsed: Read | Write = parse_read(path, form)
         else:
-            parsed = parse_write(method, path, form, self._now())
+            parsed = parse_write(method, path, form, self._now_ns())
         self.received[method] += 1
         return parsed
 
-    def _now(self) -> int:
+    def _now_ns(self) -> int:
         return int(self._clock.wall() * SECOND)
 
     def _is_auth_disabled(self) -> bool:
@@ -359,7 +366,9 @@ class KeysHandler:
     ) -> None:
         """Propose a write and call ``done`` with the result, immediately or from the node's task."""
         omits_value = form.get("noValueOnSuccess") in ("true", "1")
-        on_applied = self._guarded(partial(self._on_applied, done, omits_value=omits_value), done)
+        on_applied = self._failing_on_exception(
+            partial(self._on_applied, done, omits_value=omits_value), done
+        )
         self._propose(write, is_allowed, on_applied, origin)
 
     def _propose(
@@ -388,6 +397,7 @@ class KeysHandler:
         if self._write_queue.admits(len(payload)):
             propose(None, deadline=None)
             return
+        # The queue holds calls, so a ``CallbackCall`` stands in for the request. It can only be failed.
         try:
             self._write_queue.enqueue(CallbackCall(payload, {}, fail), propose)
         except RpcError as error:
@@ -402,14 +412,14 @@ class KeysHandler:
     def _read_local(self, read: Read) -> _Result:
         """Return the response to a read from this member's state. That of a file may come from a cache."""
         store = self._node.machine.v2
-        node, body = self._files.get(read.path, _NO_FILE)
+        node, body = self._files.get(read.path, _NO_FILE)  # the node for which the body was cached
         # A write replaces the node, which invalidates the cached body. While a large directory is being
         # removed, its files are still in ``nodes``, so the cache cannot be used.
         is_cached = node is store.tree.nodes.get(read.path) and not store.tree.detached
         if not is_cached:
             try:
                 node = store.tree.listing(
-                    read.path, self._now(), recursive=read.recursive, in_order=read.in_order
+                    read.path, self._now_ns(), recursive=read.recursive, in_order=read.in_order
                 )
             except V2Error as error:
                 return self._read_failed(error)

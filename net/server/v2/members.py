@@ -102,13 +102,7 @@ class MembersHandler:
 
     async def _change(self, request: Request, name: str) -> Response:
         """Update (PUT) or remove (DELETE) the member whose hexadecimal ID is ``name``."""
-        try:
-            member_id = int(name, 16)
-        except ValueError:
-            member_id = -1
-        # ``int`` also accepts a minus sign and surrounding whitespace.
-        if not 0 <= member_id < 1 << 64 or name.strip() != name:
-            raise _HttpError(404, f"No such member: {name}")
+        member_id = _parse_member_id(name)
         if request.method == "PUT":
             update = rpc.MemberUpdateRequest(ID=member_id, peerURLs=_read_urls(request))
             await self._call(request, "MemberUpdate", update, name)
@@ -126,6 +120,19 @@ class MembersHandler:
         except RpcError as error:
             raise _to_http_error(error, name) from None
         return call.response
+
+
+def _parse_member_id(text: str) -> int:
+    """Parse a hexadecimal 64-bit member ID. Raises ``_HttpError`` (404) for any other text."""
+    not_found = f"No such member: {text}"
+    try:
+        member_id = int(text, 16)
+    except ValueError:
+        raise _HttpError(404, not_found) from None
+    # ``int`` also accepts a minus sign and surrounding whitespace.
+    if not 0 <= member_id < 1 << 64 or text.strip() != text:
+        raise _HttpError(404, not_found)
+    return member_id
 
 
 def _to_http_error(error: RpcError, name: str) -> _HttpError:

@@ -73,7 +73,7 @@ def _unquoted(text: str) -> str:
 
 def parse_read(path: str, form: Form) -> Read:
     """Parse a GET or HEAD request. Raises ``V2Error``."""
-    read, _prev_index, _is_dir = _parse("GET", path, form)
+    read, _prev_index, _is_dir = _parse_common("GET", path, form)
     return read
 
 
@@ -83,10 +83,10 @@ def parse_write(method: str, path: str, form: Form, now: int) -> Write:
     Args:
         now: nanoseconds since 1970.
     """
-    read, prev_index, is_dir = _parse(method, path, form)
-    ttl = _number(form, "ttl", Reason.TTL_NAN) if form.get("ttl") else None
-    prev_exist = _bool(form, "prevExist", quoted=False) if "prevExist" in form else None
-    refresh = _bool(form, "refresh", quoted=False)
+    read, prev_index, is_dir = _parse_common(method, path, form)
+    ttl = _parse_number(form, "ttl", Reason.TTL_NAN) if form.get("ttl") else None
+    prev_exist = _parse_bool(form, "prevExist", quoted=False) if "prevExist" in form else None
+    refresh = _parse_bool(form, "refresh", quoted=False)
     if refresh:
         if form.get("value"):
             raise V2Error(Reason.REFRESH_VALUE, "A value was provided on a refresh")
@@ -119,27 +119,27 @@ def parse_simple_write(method: str, path: str, body: bytes, now: int) -> Write |
     return Write(method, path, now, body.removeprefix(b"value=").decode())
 
 
-def _parse(method: str, path: str, form: Form) -> tuple[Read, int, bool]:
+def _parse_common(method: str, path: str, form: Form) -> tuple[Read, int, bool]:
     """Validate the parameters common to all methods. Return a ``Read``, ``prevIndex`` and ``dir``."""
     if path.count("/") > DEPTH_MAX:
         raise V2Error(Reason.INVALID_FORM, f"a key has at most {DEPTH_MAX} levels")
-    prev_index = _number(form, "prevIndex", Reason.INDEX_NAN)
-    wait_index = _number(form, "waitIndex", Reason.INDEX_NAN)
-    recursive = _bool(form, "recursive")
-    in_order = _bool(form, "sorted")
-    wait = _bool(form, "wait")
-    is_dir = _bool(form, "dir")
-    quorum = _bool(form, "quorum")
-    stream = _bool(form, "stream")
+    prev_index = _parse_number(form, "prevIndex", Reason.INDEX_NAN)
+    wait_index = _parse_number(form, "waitIndex", Reason.INDEX_NAN)
+    recursive = _parse_bool(form, "recursive")
+    in_order = _parse_bool(form, "sorted")
+    wait = _parse_bool(form, "wait")
+    is_dir = _parse_bool(form, "dir")
+    quorum = _parse_bool(form, "quorum")
+    stream = _parse_bool(form, "stream")
     if wait and method != "GET":
         raise V2Error(Reason.INVALID_FIELD, '"wait" can only be used with GET requests')
     if form.get("prevValue") == "":
         raise V2Error(Reason.PREV_VALUE_REQUIRED, '"prevValue" cannot be empty')
-    _bool(form, "noValueOnSuccess")  # only validated here
+    _parse_bool(form, "noValueOnSuccess")  # only validated here
     return Read(path, recursive, in_order, quorum, wait, wait_index, stream), prev_index, is_dir
 
 
-def _bool(form: Form, name: str, *, quoted: bool = True) -> bool:
+def _parse_bool(form: Form, name: str, *, quoted: bool = True) -> bool:
     """Return a boolean parameter; False if it is absent. ``quoted`` puts quotes around it in the error."""
     text = form.get(name)
     if text is None:
@@ -151,12 +151,11 @@ def _bool(form: Form, name: str, *, quoted: bool = True) -> bool:
     return value
 
 
-def _number(form: Form, name: str, reason: Reason) -> int:
+def _parse_number(form: Form, name: str, reason: Reason) -> int:
     """Return an unsigned 64-bit parameter; 0 if it is absent. An invalid one raises ``reason``."""
     text = form.get(name)
     if text is None:
         return 0
-    number = int(text) if _NUMBER.fullmatch(text) else _UINT64_END
-    if number >= _UINT64_END:
+    if not _NUMBER.fullmatch(text) or int(text) >= _UINT64_END:
         raise V2Error(reason, f'invalid value for "{name}"')
-    return number
+    return int(text)

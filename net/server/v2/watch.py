@@ -86,8 +86,9 @@ class Watcher:
             return True
         directory = "" if path == "/" else path
         if key.startswith(f"{directory}/"):  # a descendant
-            is_hidden = "/_" in key.removeprefix(directory)
+            is_hidden = "/_" in key.removeprefix(directory)  # a hidden name starts with an underscore
             return self.recursive and not is_hidden
+        # Otherwise, only the removal of a directory that contains the watched path matches.
         return _removes_directory(event) and path.startswith(f"{key}/")
 
 

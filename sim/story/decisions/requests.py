@@ -306,7 +306,7 @@ def _call_failure(log: DecisionLog, leader: Leader, pending: _Pending, outcome: 
             log.role(),
             describe_calls(pending.request.groups),
             log.clock.monotonic() - pending.arrived,
-            pending.entries,
+            pending.entry_count,
             outcome.message,
             about=objects_of_calls(pending.request.groups),
         )
