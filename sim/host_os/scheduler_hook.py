@@ -117,7 +117,7 @@ class HostScheduler:
             return True
         # ``is_due`` counts this step. For a step, the armed fault pauses the host instead of crashing it.
         if not host.paused and host.is_due("step"):
-            host.crash_at("step")
+            host.fire_armed_fault("step")
             if self.on_stop is not None:
                 self.on_stop(host, task)
         if host.paused:

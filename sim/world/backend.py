@@ -107,7 +107,7 @@ class SimBackend:
         self._current = _View(inode.state, process, {})  # the last commit that has returned
         self._file_bytes = 0  # after that commit
         self._bytes_in_use = 0  # likewise
-        self._refresh()
+        self._read_newest_commit()
 
     async def commit(self, changes: Iterable[Change]) -> None:
         """Apply the changes atomically, in the time of one fsync. It can be cancelled only at its start.
@@ -117,45 +117,53 @@ class SimBackend:
                 commit may be durable nevertheless.
         """
         await self._disk.start_job()
-        with self._writing():
-            if THREAD_DELAY_MS:  # the thread stops after a few changes, and reads the others later
-                remaining = iter(changes)
-                early = list(islice(remaining, self._disk.rng.randrange(_EARLY_CHANGES)))
-                changes = chain(early, remaining)
+        with self._exclusive_write():
+            if THREAD_DELAY_MS:
+                changes = self._read_first_changes_now(changes)
                 await self._delay_thread()
-            state, written_bytes, checksum = self._with_changes(changes)
-            size = self._size_after(state, written_bytes)
+            state, written_bytes, checksum = self._apply_to_copy(changes)
+            size = self._file_size_after(state, written_bytes)
             with self._tracking_failures():
-                await self._write(state, size - self._inode.size, checksum)
+                await self._sync_state(state, size - self._inode.size, checksum)
         self._inode.extend(size)
-        self._retain_pages(written_bytes)
-        self._refresh()
+        self._grow_for_open_views(written_bytes)
+        self._read_newest_commit()
+
+    def _read_first_changes_now(self, changes: Iterable[Change]) -> Iterable[Change]:
+        """Return the same changes, of which a few have been read already and the others are read lazily.
+
+        A real thread can stop in the middle of the iteration, while the event loop continues.
+        """
+        remaining = iter(changes)
+        early = list(islice(remaining, self._disk.rng.randrange(_EARLY_CHANGES)))
+        return chain(early, remaining)
 
     def commit_now(self, changes: Iterable[Change]) -> None:
         """Like ``commit``, but block the event loop. The changes are durable when the program resumes."""
         self._process.blocking_disk_operation("commit_now")
         disk = self._disk
-        with self._writing():
-            state, written_bytes, checksum = self._with_changes(changes)
-            size = self._size_after(state, written_bytes)
+        with self._exclusive_write():
+            state, written_bytes, checksum = self._apply_to_copy(changes)
+            size = self._file_size_after(state, written_bytes)
             with self._tracking_failures():
-                self._require_reader()
+                self._require_free_reader_slot()
                 disk.check_error()
                 disk.check_space(size - self._inode.size)
+        # An armed crash comes before the commit has any effect, and ``check`` then raises ``ProcessDied``.
         if disk.host.is_due("sync"):
-            disk.host.crash_at("sync")
+            disk.host.fire_armed_fault("sync")
             self._process.check()
         # The program sees the commit immediately, but it becomes durable only at the end of the blocking
         # sync.
         self._inode.settle(state, durable=False)
         self._inode.extend(size)
-        self._retain_pages(written_bytes)
-        self._refresh()
-        disk.block(partial(self._settle, state, checksum))
+        self._grow_for_open_views(written_bytes)
+        self._read_newest_commit()
+        disk.block(partial(self._make_durable, state, checksum))
 
-    async def _write(self, state: State, growth: int, checksum: int) -> None:
+    async def _sync_state(self, state: State, growth: int, checksum: int) -> None:
         """Make ``state`` durable and visible to new views, some time before this returns."""
-        self._require_reader()
+        self._require_free_reader_slot()
         await self._disk.commit(_Commit(self._disk, self._inode, self._process, state, growth, checksum))
         if THREAD_DELAY_MS:
             await self._delay_thread()
@@ -165,7 +173,7 @@ class SimBackend:
         await self._disk.wait_for_thread(self._process, THREAD_DELAY_MS * 1_000_000)
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _exclusive_write(self) -> Iterator[None]:
         """Enforce the rule that commits and the steps of a defragmentation do not overlap."""
         self._process.check()
         assert not self._is_writing, "a commit or a defragmentation of this backend is already in progress"
@@ -175,11 +183,11 @@ class SimBackend:
         finally:
             self._is_writing = False
 
-    def _require_reader(self) -> None:
+    def _require_free_reader_slot(self) -> None:
         if len(self._views) >= VIEWS_MAX:
             raise OSError(errno.EIO, f"the backend has no free reader: {len(self._views)} views are open")
 
-    def _size_after(self, state: State, written_bytes: int) -> int:
+    def _file_size_after(self, state: State, written_bytes: int) -> int:
         """Return the size of the file after a commit of ``written_bytes`` that results in ``state``.
 
         The file never shrinks. Fragmentation extends it to at most ``_FRAGMENTED_FACTOR_MAX`` times the bytes
@@ -193,13 +201,13 @@ class SimBackend:
             size = max(size, in_use + view.retained_bytes + _whole_pages(written_bytes))
         return size
 
-    def _retain_pages(self, written_bytes: int) -> None:
+    def _grow_for_open_views(self, written_bytes: int) -> None:
         """Extend the file by the pages of a commit, if an open view prevents the reuse of free pages."""
         for view in self._views:
             view.retained_bytes += _whole_pages(written_bytes)
             self._inode.extend(self._inode.in_use() + view.retained_bytes)
 
-    def _refresh(self) -> None:
+    def _read_newest_commit(self) -> None:
         """Advance the backend's own reads to the newest commit."""
         self._invalidate_reads()
         self._current = _View(self._inode.state, self._process, {})
@@ -215,7 +223,10 @@ class SimBackend:
 
     @contextmanager
     def _tracking_failures(self) -> Iterator[None]:
-        """Note a commit that succeeds after one has failed, for ``sim.checkers.driver_rules``."""
+        """Set ``committed_after_error`` if the commit in the body succeeds after an earlier one has failed.
+
+        A member must stop after a failed commit, which ``sim.checkers.driver_rules`` checks.
+        """
         had_failed = self._has_failed
         try:
             yield
@@ -225,7 +236,7 @@ class SimBackend:
         if had_failed:
             self._disk.committed_after_error = True
 
-    def _settle(self, state: State, checksum: int) -> None:
+    def _make_durable(self, state: State, checksum: int) -> None:
         self._inode.settle(state, durable=not self._disk.lying)
         self._disk.note_commit(checksum)
 
@@ -251,7 +262,7 @@ class SimBackend:
 
     def view(self) -> _View:
         self._check_readable()
-        self._require_reader()
+        self._require_free_reader_slot()
         return _View(self._inode.state, self._process, self._views)
 
     def size(self) -> int:
@@ -277,24 +288,26 @@ class SimBackend:
         """Copy the file in steps, each inside ``guard``. The last step replaces the file with the copy."""
         copy_ns = self._disk.copy_ns
         steps = 1 + max(self._inode.in_use() // DEFRAGMENT_STEP_BYTES, copy_ns // DEFRAGMENT_STEP_NS)
+        step_ns = copy_ns // steps
         for _ in range(steps - 1):
             async with guard():
-                await self._copy_step(copy_ns // steps, spare_bytes)
+                await self._copy_step(step_ns, spare_bytes)
+
         async with guard():
-            await self._copy_step(copy_ns // steps, spare_bytes)
+            await self._copy_step(step_ns, spare_bytes)
             self._inode = self._disk.replace_backend(self._inode, self._process)
             self._views = {}  # the open ones keep the replaced file
-            self._refresh()
+            self._read_newest_commit()
 
     async def _copy_step(self, duration_ns: int, spare_bytes: int) -> None:
         """Take the time of one step, and fail unless the disk has room for the whole copy."""
         await self._disk.start_job()
-        with self._writing():
+        with self._exclusive_write():
             if duration_ns:
                 await self._disk.keep_busy(self._process, duration_ns)
             # An empty commit supplies the sync, its faults and the check for space.
-            state, _, checksum = self._with_changes(())
-            await self._write(state, self._inode.in_use() + spare_bytes, checksum)
+            state, _, checksum = self._apply_to_copy(())
+            await self._sync_state(state, self._inode.in_use() + spare_bytes, checksum)
 
     def close(self) -> None:
         assert not (self._is_writing and self._process.alive), "the backend was closed during a commit"
@@ -314,20 +327,20 @@ class SimBackend:
         if self._disk.error_rate:
             self._disk.check_error()
 
-    def _with_changes(self, changes: Iterable[Change]) -> tuple[State, int, int]:
+    def _apply_to_copy(self, changes: Iterable[Change]) -> tuple[State, int, int]:
         """Return the state after the changes, the bytes that they write, and a checksum for the digest."""
         self._process.disk_operation()
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
         state = dict(self._inode.state)
-        copied: dict[str, None] = {}  # buckets already copied
+        copied_buckets: set[str] = set()  # open views share the buckets, so a change needs a copy
         written_bytes = 0
         checksum = 0
         for bucket, key, value in changes:
             if not 0 < len(key) <= _KEY_BYTES_MAX:
                 raise ValueError(f"need a key of 1 to {_KEY_BYTES_MAX} bytes, got {len(key)}")
-            if bucket not in copied:
-                copied[bucket] = None
+            if bucket not in copied_buckets:
+                copied_buckets.add(bucket)
                 state[bucket] = state[bucket].copy() if bucket in state else Bucket({}, 0)
             rows = state[bucket]
             checksum = crc32(key, checksum)

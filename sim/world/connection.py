@@ -35,6 +35,7 @@ _NOTE_DELIVERY = 0x20
 _NOTE_FAILURE = 0x21
 #: The type and version of a handshake record, and of the ChangeCipherSpec that precedes an encrypted one.
 _TLS_HANDSHAKE_STARTS = (b"\x16\x03\x01", b"\x16\x03\x03", b"\x14\x03\x03")
+_TLS_HEADER_BYTES = 5  # a type, a version and a 2-byte length (RFC 8446, section 5.1)
 _CHUNK_GAP = 50_000  # ns between the two parts of a split delivery
 _PIECES_PER_SECOND = 10  # segments per second on a bandwidth-limited link
 _PACKET_BYTES = 1460  # minimum segment size on such a link
@@ -45,8 +46,10 @@ def is_tls_handshake(data: bytes) -> bool:
     if not data.startswith(_TLS_HANDSHAKE_STARTS):
         return False
     position = 0
-    while position < len(data):  # each record has a type, a version and a length (RFC 8446, section 5.1)
-        position += 5 + int.from_bytes(data[position + 3 : position + 5])
+    while position < len(data):
+        header_end = position + _TLS_HEADER_BYTES
+        payload_bytes = int.from_bytes(data[header_end - 2 : header_end])
+        position = header_end + payload_bytes
     return position == len(data)
 
 
@@ -148,68 +151,75 @@ class Pipe:
 
     def send(self, data: bytes, fin: bool = False) -> None:
         """Put ``data`` and, with ``fin``, the end of the stream in flight. The caller checks the window."""
-        now = self.engine.now
-        stalled = self.link.source.stalled_until
-        if stalled > now:  # a blocked program runs ahead of virtual time
-            now = stalled
-        in_flight = self.in_flight
-        self.outstanding_bytes += len(data)
         link = self.link
+        sent_at = self.engine.now
+        if link.source.stalled_until > sent_at:  # a blocked program runs ahead of virtual time
+            sent_at = link.source.stalled_until
+        self.outstanding_bytes += len(data)
         if data and self.sender.observer is not None:
             self.sender.observer.on_send(data)
         if self.carries_tls and is_tls_handshake(data):
             self.handshake_bytes = self.outstanding_bytes
+
         fault = None
         # Without a trigger or a pending fault, ``announce`` would do nothing.
         if data and (link.source.on_io or link.message_faults):
             fault = link.announce()
-        if fault is not None:
-            self._launch_with_fault(now, data, fault)
-        elif self.handshake_bytes and self.handshake_bytes == self.outstanding_bytes:
-            self._launch(now, data, fin)  # whole, because the size of a handshake message is random
-        elif link.bytes_per_second:
-            self._launch_in_segments(now, data, fin)
-        elif in_flight and not fin and in_flight[-1].sent == now and not in_flight[-1].fin:
-            in_flight[-1].data += data  # coalesce writes made at the same instant
-        else:
-            self._launch(now, data, fin)
 
-    def _launch_in_segments(self, now: int, data: bytes, fin: bool) -> None:
+        ends_with_handshake = 0 < self.handshake_bytes == self.outstanding_bytes
+        newest = self.in_flight[-1] if self.in_flight else None
+        if fault is not None:
+            self._launch_with_fault(sent_at, data, fault)
+        elif ends_with_handshake:
+            # The size of a handshake message is random, so it must not decide the number of segments.
+            self._launch(sent_at, data, fin)
+        elif link.bytes_per_second:
+            self._launch_in_segments(sent_at, data, fin)
+        elif newest is not None and newest.sent == sent_at and not (fin or newest.fin):
+            newest.data += data  # writes made at the same instant share a segment
+        else:
+            self._launch(sent_at, data, fin)
+
+    def _launch_in_segments(self, sent_at: int, data: bytes, fin: bool) -> None:
         """Split a write on a bandwidth-limited link, so that early bytes arrive before later ones."""
         size = _segment_bytes(self.link)
         for start in range(0, len(data) or 1, size):  # a FIN without data needs a segment too
             is_last = start + size >= len(data)
-            self._launch(now, data[start : start + size], fin and is_last)
+            self._launch(sent_at, data[start : start + size], fin and is_last)
 
-    def _launch(self, now: int, data: bytes, fin: bool) -> None:
-        """Schedule the arrival of one segment, which the program has sent at ``now``, behind all others."""
+    def _launch(self, sent_at: int, data: bytes, fin: bool, *, not_before: int = 0) -> None:
+        """Schedule the arrival of one segment, behind all earlier ones. Times are in virtual ns."""
         # The size of a TLS handshake message is random, so it must not affect the arrival time.
         size = _PACKET_BYTES if self.carries_tls and is_tls_handshake(data) else len(data)
-        # A stream of heartbeats always has a few in flight. It must not wait for a bulk transfer.
+        # A connection with little data in flight, such as one for heartbeats, must not wait on the link for
+        # the bulk transfer of another connection.
         is_light = not self.in_flight or self.outstanding_bytes <= _segment_bytes(self.link)
         arrival = self.link.arrival(size, is_light=is_light)
         if arrival < self.last_arrival:
             arrival = self.last_arrival
+        if arrival < not_before:
+            arrival = not_before
+
         self.last_arrival = arrival
-        self.in_flight.append(_Segment(now, arrival, data, fin))
+        self.in_flight.append(_Segment(sent_at, arrival, data, fin))
         self.engine.at(arrival, self._arrive)
 
-    def _launch_with_fault(self, now: int, data: bytes, fault: MessageFault) -> None:
+    def _launch_with_fault(self, sent_at: int, data: bytes, fault: MessageFault) -> None:
         """Launch a segment late, or break the connection before it arrives.
 
         TCP keeps the order and discards duplicates. It loses data only if the connection breaks.
         """
-        # ``_launch`` lets no segment arrive before ``last_arrival``, so raising that delays this one.
-        due = max(self.last_arrival, now + self.link.delay())
+        normal_arrival = max(self.last_arrival, sent_at + self.link.delay())
         if fault.action == "delay":
-            self.last_arrival = due + fault.delay
-        elif fault.action == "hold":  # if the sender dies in the meantime, ``discard_after`` removes the data
-            self.last_arrival = due + fault.delay
-            now += fault.delay
+            self._launch(sent_at, data, fin=False, not_before=normal_arrival + fault.delay)
+        elif fault.action == "hold":
+            # The data counts as sent later, so ``discard_after`` removes it if the sender dies before then.
+            self._launch(sent_at + fault.delay, data, fin=False, not_before=normal_arrival + fault.delay)
         elif fault.action == "drop":
-            self.engine.at(due, self._break)
-            self.last_arrival = due + 1
-        self._launch(now, data, fin=False)
+            self.engine.at(normal_arrival, self._break)
+            self._launch(sent_at, data, fin=False, not_before=normal_arrival + 1)
+        else:  # the receiver never sees a duplicate
+            self._launch(sent_at, data, fin=False)
 
     def _break(self, _: object) -> bool:
         self.kill()
@@ -221,7 +231,8 @@ class Pipe:
         buffer = self.buffer
         if self.link.target.on_io is not None:
             self.link.announce_receipt()
-        if len(buffer[0]) <= limit and len(buffer) == 1:
+        fits_without_copy = len(buffer) == 1 and len(buffer[0]) <= limit
+        if fits_without_copy:
             data = buffer.popleft()
         else:
             joined = b"".join(buffer)
@@ -277,7 +288,10 @@ class Pipe:
     # -- events -----------------------------------------------------------------------------------
 
     def _arrive(self, _: object) -> bool:
-        """Deliver the segments that are due or, if the link blocks them, wait for a release or a retry."""
+        """Deliver the segments that are due, and return whether a task was woken.
+
+        A clogged link holds them until its release. A cut link loses them until a retransmission.
+        """
         if self.dead or self.blocked or not self.in_flight:
             return False
         link = self.link
@@ -285,7 +299,7 @@ class Pipe:
             self.blocked = True
             self.is_held = True
             link.wait_for_release(self)
-            self._miss_acknowledgment()
+            self._start_retransmitting()
             return False
         # The segment is lost. Only a retransmission delivers it, and a sender without power makes none.
         if link.cut or not link.target.up:
@@ -293,12 +307,12 @@ class Pipe:
                 self.kill()
                 return False
             self.blocked = True
-            self._miss_acknowledgment()
+            self._start_retransmitting()
             return False
         # Across a one-way cut, the data arrives but the sender does not learn that. The congestion window
         # is not simulated, so later data arrives too.
         if self.back.cut or self.back.clogged:
-            self._miss_acknowledgment()
+            self._start_retransmitting()
         else:
             self.retransmission = None
         return self._deliver()
@@ -309,7 +323,7 @@ class Pipe:
         self.is_held = False
         return self._arrive(None)
 
-    def _miss_acknowledgment(self) -> None:
+    def _start_retransmitting(self) -> None:
         """Start the retransmission timer, unless it runs already or the sender has lost power."""
         if self.retransmission is None and not self.orphaned:
             self.retransmission = Backoff(self.engine.now)
@@ -337,27 +351,33 @@ class Pipe:
         woke = False
         if not self.blocked:
             # The data has arrived, but the acknowledgment or the reset was lost.
-            if self.sender.probe_peer():
+            is_acknowledged = self.sender.probe_peer()
+            if is_acknowledged:
                 self.retransmission = None
         # Deliver the lost segment if the link works again. ``released`` delivers one that a clog holds.
         elif not (self.is_held or self.link.dead):
             self.blocked = False
             woke = self._arrive(None)
-        if series is self.retransmission:
+        is_still_unacknowledged = series is self.retransmission
+        if is_still_unacknowledged:
             self._set_retransmission_timer(series)
         return woke
 
     def _probe_window(self, series: Backoff) -> bool:
-        """Probe a closed window, which detects a receiver that has vanished with a full buffer."""
+        """Probe a closed window, and schedule the next probe or time out. Return whether a task was woken.
+
+        The probes detect a receiver that has vanished while its buffer was full.
+        """
         sender = self.sender
         # An event cannot be cancelled, so ignore one of a series that has ended or has been replaced.
         if sender.gone or not self.is_window_closed or series is not self.window_probing:
             return False
         now = self.engine.now
         user_timeout = sender.settings.user_timeout_ns
+        has_user_timeout_passed = user_timeout > 0 and now - series.began >= user_timeout
         if self.in_flight:  # the data is still on its way, so the receiver has not closed the window yet
             series.began = now
-        elif series.unanswered >= RETRIES or 0 < user_timeout <= now - series.began:
+        elif series.unanswered >= RETRIES or has_user_timeout_passed:
             return sender.fail(errno.ETIMEDOUT)
         elif sender.probe_peer():
             series.unanswered = 0
@@ -380,7 +400,7 @@ class Pipe:
                 in_flight.clear()
                 receiver.reset_peer()
                 if not self.sender.gone:  # if the reset is lost, a retransmission causes another
-                    self._miss_acknowledgment()
+                    self._start_retransmitting()
                 return False
             self.delivered_at = now
             data = segment.data
@@ -552,7 +572,11 @@ class Endpoint:
             self._receiving = False
 
     async def receive_each(self, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
-        """As in ``Connection``. As with the real poller, no task runs between the callbacks of one burst."""
+        """Pass received data to ``on_data`` until that returns False or the stream ends.
+
+        As with the real poller, no other task runs between the callbacks for data that has already arrived.
+        ``urgent`` has no effect in a simulation.
+        """
         self._start_receiving()
         pipe = self._in
         try:
@@ -566,12 +590,14 @@ class Endpoint:
                 # random.
                 can_split = pipe.link.split_rate and not pipe.handshake_bytes
                 split_at = pipe.link.split_point(pipe.buffered) if can_split else 0
+                max_bytes = min(split_at, RECEIVE_BYTES) if split_at else RECEIVE_BYTES
                 try:
-                    data = self._read(min(split_at or RECEIVE_BYTES, RECEIVE_BYTES))
+                    data = self._read(max_bytes)
                 except OSError as problem:
                     raise trio.BrokenResourceError(str(problem)) from problem
                 # The callback gets the end of the stream too, as empty data.
-                if not on_data(data) or not data:
+                wants_more = on_data(data)
+                if not wants_more or not data:
                     break
             self._check_open()  # the callback may have closed the connection
             await self._yield_after_call()
@@ -708,30 +734,38 @@ class Endpoint:
             silent: Do not notify the peer until it sends something, as after a power cut.
         """
         if self.observer is not None:
-            self.observer.on_end(self._ending_by_owner(silent))
-        self._forget()
+            self.observer.on_end(self._reason_for_cut(silent))
+        self._close_locally()
         # A connection that has failed sends nothing more.
         if self._error:
             return
         if silent:
             self._out.orphan()
         elif reset:
-            # ``orphan`` lets the data in flight arrive before the reset, and ``kill`` drops it.
-            if self._has_data_ahead_of_reset():
-                self._out.orphan()
-            else:
-                self._out.kill()
-            self.reset_peer()
+            self._abort_sending()
         else:
-            # A program that ran ahead of virtual time may have sent data and a FIN after its death.
-            killed_at = self.process.ended
-            if killed_at is not None:
-                has_discarded_fin = self._out.discard_after(killed_at)
-                if has_discarded_fin:
-                    self._sending_closed = False
-            if not self._sending_closed:
-                self._sending_closed = True
-                self._out.send(b"", fin=True)
+            self._finish_sending()
+
+    def _abort_sending(self) -> None:
+        """Send a reset. The data in flight is lost, unless Linux would have transmitted it already."""
+        if self._has_data_ahead_of_reset():
+            self._out.orphan()
+        else:
+            self._out.kill()
+        self.reset_peer()
+
+    def _finish_sending(self) -> None:
+        """Send a FIN after the data in flight, unless the program has sent one itself."""
+        # A program that ran ahead of virtual time may have sent data and a FIN after its death.
+        killed_at = self.process.ended
+        if killed_at is not None:
+            has_discarded_fin = self._out.discard_after(killed_at)
+            if has_discarded_fin:
+                self._sending_closed = False
+
+        if not self._sending_closed:
+            self._sending_closed = True
+            self._out.send(b"", fin=True)
 
     def _has_data_ahead_of_reset(self) -> bool:
         """Return whether data is in flight that Linux would have transmitted already, so that it arrives."""
@@ -740,7 +774,7 @@ class Endpoint:
             return False
         return sum(len(segment.data) for segment in out.in_flight) <= _INITIAL_WINDOW_BYTES
 
-    def _ending_by_owner(self, silent: bool) -> Ending:
+    def _reason_for_cut(self, silent: bool) -> Ending:
         if silent:
             return Ending.POWER_CUT
         return Ending.CLOSED if self.process.alive else Ending.PROCESS_ENDED
@@ -763,7 +797,8 @@ class Endpoint:
     def reset_peer(self) -> None:
         """Send a reset to the peer. It is lost if the link is cut.
 
-        It overtakes the data in flight, unless ``_has_data_ahead_of_reset``.
+        It overtakes the data in flight, except for data that Linux would have transmitted already. The reset
+        then arrives right after that data.
         """
         link = self._out.link
         if not link.source.up:
@@ -781,7 +816,7 @@ class Endpoint:
 
         engine.after(link.delay(), arrives)
 
-    def _forget(self) -> None:
+    def _close_locally(self) -> None:
         """Close this end locally: discard its unread data, and wake the tasks that wait on it."""
         self._closed = True
         self.gone = True

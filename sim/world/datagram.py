@@ -6,14 +6,14 @@ Each datagram has its own delay, so a later one can arrive first. A lossy link d
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from zlib import crc32
 
 import trio
 
 from ..engine.engine import Engine
 from .host import DeferredWakeup, Host, Process, Waiter
-from .link import Link
+from .link import Link, MessageFault
 from .names import is_local
 
 __all__ = ["BROADCAST", "SimDatagramSocket"]
@@ -36,6 +36,46 @@ class _Network(Protocol):
     def resolve(self, address: str, caller: Host) -> Host: ...
 
     def link(self, source: Host, target: Host) -> Link: ...
+
+
+class _Datagram(NamedTuple):
+    """A datagram in flight. ``source`` and ``destination`` begin with an IP address and a port."""
+
+    data: bytes
+    source: tuple[str, int]
+    destination: tuple[Any, ...]
+    sender: Process
+    sent_at: int  # in virtual ns
+    target: Host
+    link: Link
+    back: Link
+
+    def is_lost(self) -> bool:
+        """Return whether it fails to reach the host ``target``, at the time at which it is due there."""
+        # A sender that ran ahead of virtual time may have died before it sent the datagram.
+        was_never_sent = self.sender.ended is not None and self.sender.ended < self.sent_at
+        ip = self.destination[0]
+        has_target_moved = ip not in (self.target.address, BROADCAST) and not is_local(ip)
+        return self.link.dead or self.link.clogged > 0 or was_never_sent or has_target_moved
+
+
+def _delays_of_copies(link: Link, fault: MessageFault | None) -> list[int]:
+    """Return the delay in ns of each copy of a datagram. A lost one has none, and a duplicated one two."""
+    if fault is None:
+        if link.loses_packet():
+            return []
+        delays = [link.delay()]
+        if link.loss and link.loses_packet():  # a lossy link duplicates at the same rate
+            delays.append(link.delay())
+        return delays
+
+    if fault.action == "drop":
+        return []
+    if fault.action == "hold":  # the wait comes before the datagram is sent
+        return [link.delay()]
+    if fault.action == "delay":
+        return [link.delay() + fault.delay]
+    return [link.delay() + fault.delay, link.delay()]
 
 
 class SimDatagramSocket:
@@ -94,49 +134,42 @@ class SimDatagramSocket:
         """Schedule the arrival of a datagram at one host. A fault may lose, delay or duplicate it."""
         engine = self._network.engine
         process = self._process
-        ip, port = address[:2]
-        sender = (self.source(address), self.port)
+        source = (self.source(address), self.port)
         link = self._network.link(process.host, target)
         back = self._network.link(target, process.host)
-        sent_at = max(engine.now, process.host.stalled_until)
-
-        def arrive(_: object) -> bool:
-            """Queue the datagram at its receiver, or report a closed port to a connected sender."""
-            # A sender that ran ahead of virtual time may have died before it sent the datagram.
-            if link.dead or link.clogged or (process.ended is not None and process.ended < sent_at):
-                return False
-            if ip not in (target.address, BROADCAST) and not is_local(ip):
-                return False  # the host has left this address
-            receiver = self._network.udp_sockets.get((target.name, port))
-            if receiver is None or not receiver._accepts(ip, sender):
-                if self.peer == address:
-                    engine.after(back.delay(), refuse)
-                return False
-            if len(receiver.queue) >= QUEUE_MAX:
-                return False
-            receiver.queue.append((data, sender))
-            link.announce_receipt()
-            engine.note(_NOTE_DATAGRAM, target.index, crc32(data))
-            return receiver.waiter.fire()
-
-        def refuse(_: object) -> bool:
-            if not back.dead:
-                self.refused = True
-            return self.waiter.fire()
-
+        sent_at = max(engine.now, process.host.stalled_until)  # a blocked program runs ahead of virtual time
         fault = link.announce("datagram")
-        if fault is None:
-            if not link.loses_packet():
-                engine.at(sent_at + link.delay(), arrive)
-                if link.loss and link.loses_packet():  # a lossy link duplicates at the same rate
-                    engine.at(sent_at + link.delay(), arrive)
-        elif fault.action == "hold":
-            sent_at += fault.delay  # so that ``arrive`` discards it if the sender dies in the meantime
-            engine.at(sent_at + link.delay(), arrive)
-        elif fault.action != "drop":
-            engine.at(sent_at + link.delay() + fault.delay, arrive)
-            if fault.action == "duplicate":
-                engine.at(sent_at + link.delay(), arrive)
+        if fault is not None and fault.action == "hold":
+            sent_at += fault.delay  # so that the datagram is lost if the sender dies in the meantime
+
+        datagram = _Datagram(data, source, address, process, sent_at, target, link, back)
+        for delay in _delays_of_copies(link, fault):
+            engine.at(sent_at + delay, self._arrive, datagram)
+
+    def _arrive(self, datagram: _Datagram) -> bool:
+        """Queue a datagram that this socket has sent at its receiver. Return whether a task was woken."""
+        if datagram.is_lost():
+            return False
+
+        engine = self._network.engine
+        ip, port = datagram.destination[:2]
+        receiver = self._network.udp_sockets.get((datagram.target.name, port))
+        if receiver is None or not receiver._accepts(ip, datagram.source):
+            if self.peer == datagram.destination:  # only a connected socket learns that the port is closed
+                engine.after(datagram.back.delay(), self._on_port_unreachable, datagram.back)
+            return False
+        if len(receiver.queue) >= QUEUE_MAX:
+            return False
+
+        receiver.queue.append((datagram.data, datagram.source))
+        datagram.link.announce_receipt()
+        engine.note(_NOTE_DATAGRAM, datagram.target.index, crc32(datagram.data))
+        return receiver.waiter.fire()
+
+    def _on_port_unreachable(self, back: Link) -> bool:
+        if not back.dead:
+            self.refused = True
+        return self.waiter.fire()
 
     def _accepts(self, ip: str, sender: tuple[str, int]) -> bool:
         """Return whether this socket receives a datagram that ``sender`` has sent to ``ip``."""

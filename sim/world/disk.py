@@ -36,7 +36,7 @@ from .host import Host, Process, Waiter
 from .inode import Inode
 from .journal import Journal, Model
 
-__all__ = ["CUT_MODES", "SimDisk"]
+__all__ = ["CUT_MODES", "SimDisk", "WriteInFlight"]
 
 _NOTE_WRITE = 0x10
 _NOTE_SYNC = 0x11
@@ -63,6 +63,14 @@ class _NameChange(NamedTuple):
                 files.pop(path, None)
             else:
                 files[path] = inode
+
+
+class WriteInFlight(NamedTuple):
+    """A write whose disk thread has not finished its sync."""
+
+    write_count: int  # ``Inode.written`` right after the write
+    offset: int
+    length: int
 
 
 class _PendingSync:
@@ -127,14 +135,13 @@ class SimDisk:
         self.mounted: Mounted | None = None
         #: Called with a description of each change that a power cut has made to ``mounted``.
         self.on_loss: Callable[[str], None] | None = None
-        #: For each file that a thread is writing and syncing: ``Inode.written``, the offset and the length.
-        self.writes_in_flight: dict[Inode, tuple[int, int, int]] = {}
+        self.writes_in_flight: dict[Inode, WriteInFlight] = {}
         # The entries that are durable in their own directory. A power cut may still lose that directory.
         self._durable_files: dict[str, Inode] = {}
         self._durable_directories: dict[str, None] = {"/": None}
         self._journal = Journal(model, self._persist_names)  # the other changes of names
         # By directory path or inode number: the sequence number of the last change of its names or size.
-        self._last_changes: dict[str | int, int] = {}
+        self._last_change_sequences: dict[str | int, int] = {}
         self._synced_sequence = 0  # ext4 and XFS have persisted all changes up to this sequence number
         self._pending_syncs: dict[_PendingSync, None] = {}
         self._last_inode_number = 0
@@ -152,12 +159,12 @@ class SimDisk:
 
     def durable_file(self, path: str) -> Inode | None:
         """Return the inode that is durably linked at ``path``, or None. It may have unsynced writes."""
-        self._persist_until(self.engine.now)  # the program may resume at this same instant
-        return self._durable_files.get(path) if self._is_reachable(path.rpartition("/")[0]) else None
+        self._finish_syncs_due_by(self.engine.now)  # the program may resume at this same instant
+        return self._durable_files.get(path) if self._is_durable_directory(path.rpartition("/")[0]) else None
 
     def durable_directory(self, directory: str, suffix: str) -> list[tuple[str, Inode]]:
         """Return the durably linked files in a directory whose names end in ``suffix``, sorted by name."""
-        if not self._is_reachable(directory):
+        if not self._is_durable_directory(directory):
             return []
         prefix = f"{directory}/"
         descendants = [
@@ -167,7 +174,7 @@ class SimDisk:
         ]
         return sorted((name, inode) for name, inode in descendants if "/" not in name)
 
-    def _is_reachable(self, directory: str) -> bool:
+    def _is_durable_directory(self, directory: str) -> bool:
         """Return whether a directory and all directories above it are durable. "" stands for the root."""
         while directory:
             if directory not in self._durable_directories:
@@ -176,16 +183,16 @@ class SimDisk:
         return True
 
     def copy_from(self, other: SimDisk) -> None:
-        """Fill this empty disk with copies of another one's files, including what POSIX does not promise."""
-        copy = cache(Inode.copy)  # a file can have several names
+        """Fill this empty disk with a copy of another one, whose unsynced changes stay unsynced here."""
+        copy = cache(Inode.copy)  # a file can have several names, which must share one copy
         self._last_inode_number = other._last_inode_number
         self.directories = dict(other.directories)
         self.files = {path: copy(inode) for path, inode in other.files.items()}
         self._durable_directories = dict(other._durable_directories)
         self._durable_files = {path: copy(inode) for path, inode in other._durable_files.items()}
         for change in other._journal.pending():
-            files = {path: inode and copy(inode) for path, inode in change.files.items()}
-            self._record(change._replace(files=files))
+            files = {path: None if inode is None else copy(inode) for path, inode in change.files.items()}
+            self._add_to_journal(change._replace(files=files))
 
     def new_inode(self) -> Inode:
         self._last_inode_number += 1
@@ -228,23 +235,26 @@ class SimDisk:
     def _change_names(self, change: _NameChange) -> None:
         self._announce("write")
         change.apply(self.files, self.directories)
-        self._record(change)
+        self._add_to_journal(change)
 
-    def _record(self, change: _NameChange) -> None:
-        """Add a change of names to the journal, and note it for each directory and file that it involves."""
+    def _add_to_journal(self, change: _NameChange) -> None:
+        """Add a change of names to the journal, as the last change of each directory and file involved.
+
+        On ext4 and XFS, the fsync of any of them then persists this change and all earlier ones.
+        """
         paths = [change.directory] if change.directory else list(change.files)
         parents = [posixpath.dirname(path) for path in paths]
         sequence = self._journal.record(change, parents, paths)
-        self._last_changes.update(dict.fromkeys(parents, sequence))
+        self._last_change_sequences.update(dict.fromkeys(parents, sequence))
         if change.directory:
-            self._last_changes[change.directory] = sequence
+            self._last_change_sequences[change.directory] = sequence
         for inode in change.files.values():
             if inode is not None:
-                self._last_changes[inode.number] = sequence
+                self._last_change_sequences[inode.number] = sequence
 
     def note_resize(self, inode: Inode) -> None:
         """Record a change of a file's size. On ext4 and XFS, its sync then persists all earlier names."""
-        self._last_changes[inode.number] = self._journal.sequence
+        self._last_change_sequences[inode.number] = self._journal.sequence
 
     def commit_directory(self, directory: str) -> None:
         """Make all earlier changes to a directory's entries durable, unless the disk is lying."""
@@ -254,7 +264,7 @@ class SimDisk:
             self.on_sync()
         now = self.program_now()
         changes = self._journal.owned_by(directory)
-        commit = partial(self._commit_names, changes, self._last_changes.get(directory, 0))
+        commit = partial(self._commit_names, changes, self._last_change_sequences.get(directory, 0))
         if now == self.engine.now:
             commit()
         else:  # the program runs ahead of virtual time, and may still die before this call
@@ -262,7 +272,8 @@ class SimDisk:
 
     def _commit_names(self, sequences: list[int], last_change: int) -> None:
         self._synced_sequence = max(self._synced_sequence, last_change)
-        if self._journal.commit(sequences) and self.on_namespace_change is not None:
+        has_persisted_any = self._journal.commit(sequences)
+        if has_persisted_any and self.on_namespace_change is not None:
             self.on_namespace_change()
 
     def _persist_names(self, change: _NameChange) -> None:
@@ -279,40 +290,41 @@ class SimDisk:
         """Call ``persist`` at ``due``, unless the power is cut first or the program dies before ``begun``."""
         pending = _PendingSync(begun, due, persist)
         self._pending_syncs[pending] = None
-        self.engine.at(due, self._persist, pending)
+        self.engine.at(due, self._finish_pending_sync, pending)
 
-    def _persist(self, pending: _PendingSync) -> bool:
+    def _finish_pending_sync(self, pending: _PendingSync) -> bool:
         if pending in self._pending_syncs:
             del self._pending_syncs[pending]
             pending.persist()
         return False
 
-    def _persist_until(self, now: int) -> None:
+    def _finish_syncs_due_by(self, now: int) -> None:
         for pending in list(self._pending_syncs):
             if pending.due <= now:
-                self._persist(pending)
+                self._finish_pending_sync(pending)
 
     def die_at(self, now: int) -> None:
         """Roll back the operations that the program made after ``now``, when it died.
 
         A sync that had begun by then still completes, unless the power is cut too.
         """
-        self._persist_until(now)
+        self._finish_syncs_due_by(now)
         for pending in list(self._pending_syncs):
             if pending.begun > now:
                 del self._pending_syncs[pending]
         # The journal is in time order, so all changes after the first late one are late too.
-        if self._journal.discard_from(lambda change: change.at > now):
+        has_discarded_any = self._journal.discard_from(lambda change: change.at > now)
+        if has_discarded_any:
             self._rebuild_names()
         for path in sorted(self.files):
             self.files[path].roll_back_after(now)
 
     def interrupt_writes(self) -> None:
         """Handle a kill, which can end a write that is in flight at a page boundary."""
-        for inode, (write_count, offset, length) in self.writes_in_flight.items():
-            part = self.partial_length(offset, length)
-            if part:
-                inode.shorten_write(write_count, part)
+        for inode, write in self.writes_in_flight.items():
+            written_bytes = self.partial_length(write.offset, write.length)
+            if written_bytes:
+                inode.shorten_write(write.write_count, written_bytes)
         self.writes_in_flight.clear()
 
     def partial_length(self, offset: int, length: int) -> int:
@@ -336,24 +348,29 @@ class SimDisk:
         self._power_cuts += 1
         self._pending_syncs.clear()
         self.writes_in_flight.clear()
-        # A single dirty file needs no mode of its own, which would only halve the number of torn writes.
+        # The files are inspected first, because losing names may remove some of them.
         dirty_files = sum(inode.dirty for inode in self.files.values())
-        is_mixed = len(self._journal.pending()) + dirty_files > 1
-        self._cut_names(chosen)
-        for path in sorted(self.files):
-            inode = self.files[path]
-            file_mode = inode.own_cut_mode(chosen, self.rng) if is_mixed else chosen
-            effect = inode.power_cut(file_mode, self.rng)
-            if effect == "tear":
-                self.host.count("disk.torn")
+        has_several_unsynced = len(self._journal.pending()) + dirty_files > 1
+        self._lose_unsynced_names(chosen)
+        # A single dirty file needs no mode of its own, which would only halve the number of torn writes.
+        self._lose_unsynced_writes(chosen, varies_by_file=has_several_unsynced)
         if self.mounted is not None:
             for loss in self.mounted.power_cut(chosen):
                 if self.on_loss is not None:
                     self.on_loss(loss)
         return chosen
 
-    def _cut_names(self, mode: str) -> None:
-        """Lose changes of names, and the contents of each lost directory."""
+    def _lose_unsynced_writes(self, mode: str, *, varies_by_file: bool) -> None:
+        """Apply a power cut to the data of each file. With ``varies_by_file``, some lose all instead."""
+        for path in sorted(self.files):
+            inode = self.files[path]
+            file_mode = inode.own_cut_mode(mode, self.rng) if varies_by_file else mode
+            effect = inode.power_cut(file_mode, self.rng)
+            if effect == "tear":
+                self.host.count("disk.torn")
+
+    def _lose_unsynced_names(self, mode: str) -> None:
+        """Apply a power cut to the changes of names. A lost directory takes its contents with it."""
         # In the model ``common``, an fsync has also persisted all changes before its own. They stay in the
         # journal until now, so that the checkers see only what POSIX promises.
         if self._journal.is_ordered:
@@ -364,9 +381,11 @@ class SimDisk:
             self._durable_files = {
                 path: inode
                 for path, inode in self._durable_files.items()
-                if self._is_reachable(path.rpartition("/")[0])
+                if self._is_durable_directory(path.rpartition("/")[0])
             }
-            self._durable_directories = dict.fromkeys(filter(self._is_reachable, self._durable_directories))
+            self._durable_directories = dict.fromkeys(
+                filter(self._is_durable_directory, self._durable_directories)
+            )
         self._rebuild_names()
 
     def wipe(self) -> None:
@@ -389,7 +408,7 @@ class SimDisk:
         if not self.has_space(growth):
             self.host.count("disk.full")
             # For a disk failure, this only notifies the nemesis. The host keeps running.
-            self.host.crash_at("disk-full")
+            self.host.fire_armed_fault("disk-full")
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def misread(self, data: bytes) -> bytes:
@@ -409,16 +428,17 @@ class SimDisk:
     def random_error(self) -> OSError | None:
         """Count an operation, and return the error with which a fault fails it, or None."""
         is_armed = self.host.is_due("disk-error")
-        if not (is_armed or (self.error_rate and self.rng.random() < self.error_rate)):
+        fails = is_armed or (self.error_rate > 0 and self.rng.random() < self.error_rate)
+        if not fails:
             return None
         self.host.count("disk.error")
         # For a disk failure, this only notifies the nemesis. The host keeps running.
-        self.host.crash_at("disk-error")
+        self.host.fire_armed_fault("disk-error")
         if is_armed and self.rng.random() < 0.5:
             return OSError(errno.ENOSPC, "No space left on device")
         return OSError(errno.EIO, "Input/output error")
 
-    def sync_delay(self) -> int:
+    def _announce_and_start_sync(self) -> int:
         """Announce and start a sync, and return its random latency in ns."""
         self._announce("sync")
         return self.start_sync()
@@ -437,10 +457,11 @@ class SimDisk:
         # A failing sync takes its time too. It loses writes when it completes, and raises only then.
         problem = self.random_error()
         job = _Sync(self, inode, process, fails=problem is not None)
-        ends_at = job.begun + self.sync_delay()
-        # worst case: any message that did not wait for the sync has been delivered
+        ends_at = job.begun + self._announce_and_start_sync()
+        # A crash 1 ns before the end is the worst case: any message that did not wait for the sync has been
+        # delivered by then.
         if self.host.is_due("sync"):
-            self._crash_later(ends_at - 1)
+            self._schedule_crash_in_sync(ends_at - 1)
         self.engine.at(ends_at, job.complete)
         with trio.CancelScope(shield=True):
             while not job.finished:
@@ -476,11 +497,11 @@ class SimDisk:
             self._fail_sync(inode, inode.written)
             raise problem
         if self.host.is_due("sync"):
-            self.host.crash_at("sync")
+            self.host.fire_armed_fault("sync")
             process.check()
-        self.block(
-            partial(self._complete_sync, inode, inode.written, self._last_changes.get(inode.number, 0))
-        )
+        write_count = inode.written
+        last_change = self._last_change_sequences.get(inode.number, 0)
+        self.block(partial(self._complete_sync, inode, write_count, last_change))
 
     def _fail_sync(self, inode: Inode, write_count: int) -> None:
         inode.fail_sync(write_count, self.rng, may_revert=self.model == "posix")
@@ -488,7 +509,7 @@ class SimDisk:
     def block(self, persist: Callable[[], None]) -> None:
         """Block the program's event loop for one sync, at the end of which ``persist`` persists the data."""
         begun = self.program_now()
-        delay = self.sync_delay()
+        delay = self._announce_and_start_sync()
         self.schedule_durable(begun, begun + delay, persist)  # due before the program resumes
         self.host.stall(delay)
 
@@ -497,12 +518,13 @@ class SimDisk:
         self.check_error()
         self.check_space(job.growth)
         start = self.program_now()
-        delay = self.sync_delay() + self.commit_ns
+        delay = self._announce_and_start_sync() + self.commit_ns
         self.busy_until = max(self.busy_until, start + delay)
         # The crash and the commit get independent times, so the crash may come before or after it is durable.
         if self.host.is_due("sync"):
-            self._crash_later(start + self.rng.randrange(delay + 1))
-        self.engine.at(start + self.rng.randrange(delay + 1), job.settle)
+            self._schedule_crash_in_sync(start + self.rng.randrange(delay + 1))
+        durable_at = start + self.rng.randrange(delay + 1)
+        self.engine.at(durable_at, job.settle)
         self.engine.at(start + delay, job.complete)
         with trio.CancelScope(shield=True):
             while not job.finished:
@@ -523,14 +545,15 @@ class SimDisk:
         self.syncs += 1
         self.engine.note(_NOTE_COMMIT, self.host.index, checksum)
 
-    def _crash_later(self, when: int) -> None:
+    def _schedule_crash_in_sync(self, when: int) -> None:
         """Cut the power at ``when``, in the middle of a sync, unless the host has crashed by then."""
-        self.host.arm("sync", 0)  # the fault may be healed before then
+        # ``is_due`` has disarmed the fault. Arm it again, without a countdown, so that healing can cancel it.
+        self.host.arm("sync", 0)
         self.engine.at(when, self._crash_in_sync, self._power_cuts)
 
     def _crash_in_sync(self, power_cuts: int) -> None:
         if power_cuts == self._power_cuts and self.host.is_armed("sync"):
-            self.host.crash_at("sync")
+            self.host.fire_armed_fault("sync")
 
     def _complete_sync(self, inode: Inode, write_count: int, last_change: int) -> None:
         """End a successful sync. A lying disk persists nothing.
@@ -582,7 +605,7 @@ class _Sync:
         self.fails = fails
         self.begun = disk.program_now()
         self.write_count = inode.written
-        self.last_change = disk._last_changes.get(inode.number, 0)
+        self.last_change = disk._last_change_sequences.get(inode.number, 0)
         self.power_cuts = disk._power_cuts
         self.finished = False
         self.waiter = Waiter(process)

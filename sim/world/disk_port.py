@@ -16,7 +16,7 @@ from tercet.net.world import DiskSpace
 
 from .backend import SimBackend
 from .backend_inode import BackendInode
-from .disk import SimDisk
+from .disk import SimDisk, WriteInFlight
 from .host import Process
 from .inode import Inode
 
@@ -48,13 +48,13 @@ class _File:
         self._inode = inode
         self._open = True
 
-    def _operation(self) -> None:
+    def _begin_operation(self) -> None:
         """Count a disk operation, at which a fault may crash the process or raise ``OSError``."""
         self._process.disk_operation()
         self._disk.check_error()
 
-    def _blocking_operation(self, name: str) -> None:
-        """Like ``_operation``, for a call that must not run on the event loop of a Raft core."""
+    def _begin_blocking_operation(self, name: str) -> None:
+        """Like ``_begin_operation``, for a call that must not run on the event loop of a Raft core."""
         self._process.blocking_disk_operation(name)
         self._disk.check_error()
 
@@ -75,19 +75,22 @@ class _File:
         """Write to the page cache, or raise ``OSError``. A failed write may leave its first pages."""
         disk = self._disk
         try:
-            self._operation()
+            self._begin_operation()
             if disk.capacity is not None:
                 disk.check_space(offset + len(data) - self._inode.size)
         except OSError:
-            partial_bytes = disk.partial_length(offset, len(data))
-            if (
-                partial_bytes
-                and self._process.alive
-                and disk.has_space(offset + partial_bytes - self._inode.size)
-            ):
-                self._write(offset, data[:partial_bytes])
+            self._write_first_pages(offset, data)
             raise
         self._write(offset, data)
+
+    def _write_first_pages(self, offset: int, data: bytes) -> None:
+        """Keep a random number of the first pages of a failed write, perhaps none, if the disk has room."""
+        partial_bytes = self._disk.partial_length(offset, len(data))
+        if not partial_bytes or not self._process.alive:
+            return
+        growth = offset + partial_bytes - self._inode.size
+        if self._disk.has_space(growth):
+            self._write(offset, data[:partial_bytes])
 
     def _write(self, offset: int, data: bytes) -> None:
         if offset + len(data) > self._inode.size:
@@ -97,18 +100,18 @@ class _File:
 
     def read_at(self, offset: int, length: int) -> bytes:
         self._require_open()
-        self._operation()
+        self._begin_operation()
         data = self._inode.read(offset, length)
         return self._disk.misread(data) if self._disk.misreads and data else data
 
     def truncate(self, size: int) -> None:
         self._require_open()
-        self._blocking_operation("truncate")
+        self._begin_blocking_operation("truncate")
         self._resize(size)
 
     def allocate(self, size: int) -> None:
         self._require_open()
-        self._blocking_operation("allocate")
+        self._begin_blocking_operation("allocate")
         if size > self._inode.size:
             self._resize(size)
 
@@ -123,7 +126,7 @@ class _File:
         await self._sync()
 
     async def _sync(self) -> None:
-        self._operation()
+        self._begin_operation()
         await self._disk.sync(self._inode, self._process)
         self._process.check()
 
@@ -135,7 +138,7 @@ class _File:
             await self._disk.wait_for_thread(self._process)
         self._write_or_fail(offset, data)
         in_flight = self._disk.writes_in_flight
-        in_flight[self._inode] = (self._inode.written, offset, len(data))
+        in_flight[self._inode] = WriteInFlight(self._inode.written, offset, len(data))
         try:
             await self._sync()
         finally:

@@ -204,7 +204,9 @@ class Host:
         self.stalled_until = 0
 
     def arm(self, operation: str, count: int) -> None:
-        """Arm a crash at the ``count``-th operation from now, from 1. With 0, the caller triggers it.
+        """Arm a crash at the ``count``-th operation of a kind from now; 1 means the next one.
+
+        With a ``count`` of 0, no operation triggers it, and the caller calls ``fire_armed_fault`` itself.
 
         ``disk`` and ``network`` crash before the operation takes effect, and ``sync`` just before it
         completes. ``point`` crashes at any failpoint, and a failpoint's name only at that one. ``step``
@@ -227,19 +229,20 @@ class Host:
     def reached(self, operation: str) -> None:
         """Count an operation, and crash before it takes effect if a crash is due."""
         if self.is_due(operation):
-            self.crash_at(operation)
+            self.fire_armed_fault(operation)
 
     def is_due(self, operation: str) -> bool:
         """Count an operation and return whether the armed crash is due, which also disarms it."""
-        left = self._armed.get(operation, 0)
-        if left > 1:
-            self._armed[operation] = left - 1
-        elif left == 1:
+        countdown = self._armed.get(operation, 0)
+        if countdown == 1:
             del self._armed[operation]
-        return left == 1
+            return True
+        if countdown > 1:
+            self._armed[operation] = countdown - 1
+        return False
 
-    def crash_at(self, operation: str) -> None:
-        """Trigger the armed crash."""
+    def fire_armed_fault(self, operation: str) -> None:
+        """Carry out the fault that ``arm`` describes for this kind of operation, usually a power cut."""
         if self.on_crash_point is not None:
             self.on_crash_point(self, operation)
 
@@ -319,11 +322,12 @@ class Process:
         Raises:
             AssertionError: The program made the call on the event loop while its Raft core runs.
         """
-        core = self.core_task
+        core_task = self.core_task
         is_on_event_loop = not self.in_disk_thread and CURRENT_PROCESS.get(None) is self
-        # The rule applies only while the core's task runs. Startup and shutdown may block.
-        if core is not None and is_on_event_loop:
-            if self.alive and inspect.getcoroutinestate(core.coro) != inspect.CORO_CLOSED:
+        if core_task is not None and is_on_event_loop and self.alive:
+            # The rule applies only while the core's task runs. Startup and shutdown may block.
+            is_core_running = inspect.getcoroutinestate(core_task.coro) != inspect.CORO_CLOSED
+            if is_core_running:
                 raise AssertionError(f"{self.host.name} called {name} on the event loop of its Raft core")
         self.disk_operation()
 

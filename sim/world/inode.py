@@ -21,6 +21,7 @@ from typing import Protocol, TypeAlias
 __all__ = ["PARTIAL_MODES", "SECTOR", "Inode"]
 
 SECTOR = 512
+_BEFORE_THE_RUN = -1  # a virtual time
 #: The modes of a power cut that keep a random part of what is not durable.
 PARTIAL_MODES = ("prefix", "scatter")
 
@@ -48,11 +49,11 @@ class Inode:
     """A file's contents. ``number`` increases in creation order."""
 
     __slots__ = (
-        "_committed",
+        "_committed_count",
         "_durable",
         "_durable_size",
         "_pending",
-        "_times",
+        "_pending_times",
         "data",
         "mirrors",
         "number",
@@ -67,8 +68,8 @@ class Inode:
         self._durable = bytearray()
         self._durable_size = 0
         self._pending: list[_Operation] = []
-        self._times: list[int] = []  # timestamps of the pending operations, non-decreasing
-        self._committed = 0  # total number of operations made durable
+        self._pending_times: list[int] = []  # timestamps of the pending operations, non-decreasing
+        self._committed_count = 0  # total number of operations made durable
 
     # -- the page cache ---------------------------------------------------------------------------
 
@@ -77,7 +78,7 @@ class Inode:
         _put(self.data, offset, data)
         self.size = max(self.size, offset + len(data))
         self._pending.append((offset, bytes(data)))
-        self._times.append(at)
+        self._pending_times.append(at)
         for mirror in self.mirrors:
             mirror.changed(offset, data)
 
@@ -85,17 +86,17 @@ class Inode:
         del self.data[size:]
         self.size = size
         self._pending.append((size, None))
-        self._times.append(at)
+        self._pending_times.append(at)
         for mirror in self.mirrors:
             mirror.resized(size)
 
     def roll_back_after(self, now: int) -> None:
         """Roll back the operations after ``now``, when the program died."""
-        happened = bisect_right(self._times, now)
-        if happened == len(self._times):
+        kept_count = bisect_right(self._pending_times, now)
+        if kept_count == len(self._pending_times):
             return
-        del self._pending[happened:]
-        del self._times[happened:]
+        del self._pending[kept_count:]
+        del self._pending_times[kept_count:]
         self._rebuild_cache()
 
     def shorten_write(self, write_count: int, length: int) -> None:
@@ -136,7 +137,7 @@ class Inode:
         # ``roll_back_after`` also rebuilds the cache, so save that first.
         cached_data = bytearray(self.data)
         cached_size = self.size
-        self.roll_back_after(-1)  # all that are still pending
+        self.roll_back_after(_BEFORE_THE_RUN)  # discards all operations that are still pending
         if stays_cached:
             self.data = cached_data
             self.size = cached_size
@@ -156,7 +157,7 @@ class Inode:
         """The number of writes and size changes so far, for use with ``commit``."""
         for mirror in self.mirrors:
             mirror.flush(0, self.size)
-        return self._committed + len(self._pending)
+        return self._committed_count + len(self._pending)
 
     @property
     def dirty(self) -> bool:
@@ -168,14 +169,14 @@ class Inode:
 
     def commit(self, write_count: int) -> None:
         """Make the first ``write_count`` operations durable, as ``written`` counts them."""
-        count = min(write_count - self._committed, len(self._pending))
+        count = min(write_count - self._committed_count, len(self._pending))
         if count <= 0:
             return
         for operation in self._pending[:count]:
-            self._apply(operation)
+            self._make_durable(operation)
         del self._pending[:count]
-        del self._times[:count]
-        self._committed += count
+        del self._pending_times[:count]
+        self._committed_count += count
 
     def copy(self) -> Inode:
         """Return an independent file with the same cached, pending and durable contents."""
@@ -183,7 +184,7 @@ class Inode:
         other.data = self.data.copy()
         other._durable = self._durable.copy()
         other._pending = self._pending.copy()
-        other._times = self._times.copy()
+        other._pending_times = self._pending_times.copy()
         other.mirrors = ()
         return other
 
@@ -202,12 +203,12 @@ class Inode:
         """
         pending = self._pending
         self._pending = []
-        self._times.clear()
+        self._pending_times.clear()
         # Lost operations count too, so that ``written`` does not decrease.
-        self._committed += len(pending)
+        self._committed_count += len(pending)
         if mode == "keep":
             for operation in pending:
-                self._apply(operation)
+                self._make_durable(operation)
         elif mode == "prefix":
             self._keep_prefix(pending, rng)
         elif mode == "scatter":
@@ -222,42 +223,46 @@ class Inode:
         """Persist a random number of the oldest operations, and of the first sectors of the next one."""
         count = rng.randrange(len(pending) + 1)
         for operation in pending[:count]:
-            self._apply(operation)
+            self._make_durable(operation)
         if count == len(pending):
             return
         offset, data = pending[count]
         if data is None:
             return  # a change of the size is atomic
-        sectors = _by_sector(offset, data)
+        sectors = _split_into_sectors(offset, data)
         kept_count = rng.randrange(len(sectors) + 1)
         for sector in sectors[:kept_count]:
-            self._apply(sector)
+            self._make_durable(sector)
 
     def _tear(self, pending: list[_Operation], rng: random.Random) -> str:
-        """Persist all but a part of the last write. Return "tear", or "lose" if that cannot be split."""
-        last = pending.pop() if pending else (0, None)
-        for operation in pending:
-            self._apply(operation)
-        offset, data = last
-        pieces = _by_sector(offset, data) if data else []
-        if len(pieces) < 2:
+        """Persist all but a part of the last write. Return "tear", or "lose" if that cannot be split.
+
+        The last operation is removed from ``pending``.
+        """
+        if not pending:
             return "lose"
-        for start, piece in rng.sample(pieces, rng.randint(1, len(pieces) - 1)):
-            self._apply((start, piece))
+        offset, data = pending.pop()
+        for operation in pending:
+            self._make_durable(operation)
+
+        sectors = _split_into_sectors(offset, data) if data else []
+        if len(sectors) < 2:
+            return "lose"
+        kept_count = rng.randint(1, len(sectors) - 1)
+        for sector in rng.sample(sectors, kept_count):
+            self._make_durable(sector)
         return "tear"
 
     def _keep_sectors(self, pending: list[_Operation], rng: random.Random) -> None:
         """Persist each sector of each write, and each change of the size, with a probability of 50%."""
-        for offset, data in pending:
-            if data is None:
+        for operation in pending:
+            offset, data = operation
+            atomic_parts = [operation] if data is None else _split_into_sectors(offset, data)
+            for part in atomic_parts:
                 if rng.getrandbits(1):
-                    self._apply((offset, None))
-                continue
-            for start, piece in _by_sector(offset, data):
-                if rng.getrandbits(1):
-                    self._apply((start, piece))
+                    self._make_durable(part)
 
-    def _apply(self, operation: _Operation) -> None:
+    def _make_durable(self, operation: _Operation) -> None:
         """Make one operation durable."""
         offset, data = operation
         if data is None:
@@ -294,12 +299,12 @@ def _put(store: bytearray, offset: int, data: bytes) -> None:
     store[offset : offset + len(data)] = data
 
 
-def _by_sector(offset: int, data: bytes) -> list[tuple[int, bytes]]:
-    """Split a write at the sector boundaries, and return the offset and the data of each piece."""
-    pieces = []
-    at = 0
-    while at < len(data):
-        step = min(SECTOR - (offset + at) % SECTOR, len(data) - at)
-        pieces.append((offset + at, data[at : at + step]))
-        at += step
-    return pieces
+def _split_into_sectors(offset: int, data: bytes) -> list[_Operation]:
+    """Split a write at the sector boundaries, into one write for each sector."""
+    writes: list[_Operation] = []
+    start = 0
+    while start < len(data):
+        bytes_to_boundary = SECTOR - (offset + start) % SECTOR
+        writes.append((offset + start, data[start : start + bytes_to_boundary]))
+        start += bytes_to_boundary
+    return writes

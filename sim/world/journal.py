@@ -57,7 +57,7 @@ class Journal(Generic[Change]):
         self._persist = persist
         self._pending: dict[int, _Entry[Change]] = {}  # by increasing number
         self._by_owner: dict[Hashable, dict[int, None]] = {}  # the numbers of each owner's pending changes
-        self._last: dict[Hashable, int] = {}  # the number of the last pending change of each key
+        self._last_by_key: dict[Hashable, int] = {}  # the number of the last pending change of each key
 
     def next_sequence(self) -> int:
         """Return the number for a new change or write."""
@@ -78,16 +78,18 @@ class Journal(Generic[Change]):
             keys: What it changes. Changes that share a key persist in order.
             emptied: The directory that it removes, or None.
         """
-        entry = _Entry(change, list(dict.fromkeys(owners)), list(keys), [])
-        entry.prerequisites.extend(self._last[key] for key in entry.keys if key in self._last)
-        if emptied is not None:
-            entry.prerequisites.extend(self.owned_by(emptied))
+        changed_keys = list(keys)
+        prerequisites = [self._last_by_key[key] for key in changed_keys if key in self._last_by_key]
+        if emptied is not None:  # a directory can be removed only after its entries are
+            prerequisites += self.owned_by(emptied)
+        distinct_owners = list(dict.fromkeys(owners))
+        entry = _Entry(change, distinct_owners, changed_keys, prerequisites)
         self._add(self.next_sequence(), entry)
         return self.sequence
 
     def _add(self, sequence: int, entry: _Entry[Change]) -> None:
         self._pending[sequence] = entry
-        self._last.update(dict.fromkeys(entry.keys, sequence))
+        self._last_by_key.update(dict.fromkeys(entry.keys, sequence))
         for owner in entry.owners:
             self._by_owner.setdefault(owner, {})[sequence] = None
 
@@ -112,6 +114,14 @@ class Journal(Generic[Change]):
 
     def commit(self, sequences: Iterable[int]) -> bool:
         """Make these changes durable, and those that they need. Return whether any was still pending."""
+        entries = self._pop_with_prerequisites(sequences)
+        for sequence, entry in sorted(entries.items()):
+            self._persist(entry.change)
+            self._remove_from_indexes(sequence, entry)
+        return bool(entries)
+
+    def _pop_with_prerequisites(self, sequences: Iterable[int]) -> dict[int, _Entry[Change]]:
+        """Remove and return those of the changes that are pending, and all pending ones that they need."""
         entries: dict[int, _Entry[Change]] = {}
         wanted = list(sequences)
         while wanted:
@@ -119,16 +129,16 @@ class Journal(Generic[Change]):
             if sequence in self._pending:
                 entries[sequence] = self._pending.pop(sequence)
                 wanted += entries[sequence].prerequisites
-        for sequence, entry in sorted(entries.items()):
-            self._persist(entry.change)
-            for key in entry.keys:
-                if self._last.get(key) == sequence:
-                    del self._last[key]
-            for owner in entry.owners:
-                del self._by_owner[owner][sequence]
-                if not self._by_owner[owner]:
-                    del self._by_owner[owner]
-        return bool(entries)
+        return entries
+
+    def _remove_from_indexes(self, sequence: int, entry: _Entry[Change]) -> None:
+        for key in entry.keys:
+            if self._last_by_key.get(key) == sequence:
+                del self._last_by_key[key]
+        for owner in entry.owners:
+            del self._by_owner[owner][sequence]
+            if not self._by_owner[owner]:
+                del self._by_owner[owner]
 
     def discard_from(self, is_first: Callable[[Change], bool]) -> bool:
         """Forget the first pending change that matches, and all later ones. Return whether one matched."""
@@ -144,7 +154,7 @@ class Journal(Generic[Change]):
         """Forget all pending changes."""
         self._pending.clear()
         self._by_owner.clear()
-        self._last.clear()
+        self._last_by_key.clear()
 
     def power_cut(self, mode: str, rng: random.Random) -> int | None:
         """Persist some changes, forget the others, and return the number of the first lost one or None.
@@ -155,20 +165,24 @@ class Journal(Generic[Change]):
             # The journal is committed every few seconds, and each file is written back at its own time. So
             # the most common damage is a file whose name survives without its data.
             mode = rng.choice(("keep", mode))
-        # Select the changes that persist. The other modes, such as "keep", keep all.
-        sequences = list(self._pending)
-        if mode == "scatter" and not self.is_ordered and sequences:
-            lost = self._choose_lost(rng)
-            sequences = [sequence for sequence in sequences if sequence not in lost]
-        elif mode in PARTIAL_MODES:
-            kept_count = rng.randrange(len(sequences) + 1)
-            sequences = sequences[:kept_count]
-        elif mode == "lose":
-            sequences = []
-        self.commit(sequences)
+        self.commit(self._choose_survivors(mode, rng))
         first_lost = next(iter(self._pending), None)
         self.clear()
         return first_lost
+
+    def _choose_survivors(self, mode: str, rng: random.Random) -> list[int]:
+        """Return the numbers of the pending changes that persist in a power cut of ``mode``."""
+        sequences = list(self._pending)
+        # Only a journal without an order can lose a change and keep a later one. The others keep a prefix.
+        if mode == "scatter" and not self.is_ordered and sequences:
+            lost = self._choose_lost(rng)
+            return [sequence for sequence in sequences if sequence not in lost]
+        if mode in PARTIAL_MODES:
+            kept_count = rng.randrange(len(sequences) + 1)
+            return sequences[:kept_count]
+        if mode == "lose":
+            return []
+        return sequences  # "keep" and "tear"
 
     def _choose_lost(self, rng: random.Random) -> set[int]:
         """Return the numbers of random pending changes, and of all that cannot persist without them."""

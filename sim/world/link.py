@@ -88,9 +88,8 @@ class Link:
         self.target = target
         self._rng = stream(engine.seed, "link", f"{source.name}>{target.name}")
         is_loopback = source is target
-        self.latency = (
-            _LOOPBACK_NS if is_loopback else 200_000 + self._rng.randrange(1_000_000)
-        )  # ns, one way
+        # In ns, one way.
+        self.latency = _LOOPBACK_NS if is_loopback else 200_000 + self._rng.randrange(1_000_000)
         self.jitter = 0 if is_loopback else self.latency // 2
         self.extra_latency = 0
         self.extra_jitter = 0
@@ -141,8 +140,9 @@ class Link:
     def arrival(self, size: int, *, is_light: bool = False) -> int:
         """Return the arrival time, in virtual ns, of ``size`` bytes sent now.
 
-        ``is_light`` means that their connection has little else in flight. They then wait only for the link's
-        queue, not for the whole backlog of other connections, which is still in their senders' buffers.
+        A link with limited bandwidth transmits in order, so the bytes wait for its backlog. ``is_light``
+        means that their connection has little else in flight. They then wait for at most ``_QUEUE_NS``,
+        because on a real network the rest of the backlog would still be in the buffers of other senders.
         """
         now = self._engine.now
         stalled = self.source.stalled_until

@@ -35,7 +35,7 @@ from .link import Link
 
 __all__ = ["Proxy"]
 
-_PREFIX = struct.Struct(">II")
+_FRAME_HEADER = struct.Struct(">II")
 _DAMAGED_CHUNKS = 4  # damage hits one of the first chunks of a connection
 _REPLAY_BUFFER = 64  # number of messages stored for replay
 #: Upper bounds, in ns, for the delay of a delayed or duplicated message; one is chosen at random.
@@ -78,7 +78,7 @@ class _ProxiedPipe(Pipe):
     """The dialer's outgoing pipe, filtered by the proxy."""
 
     __slots__ = (
-        "_intact_chunks",
+        "_chunks_until_damage",
         "_partial_frame",
         "_passthrough",
         "_proxy",
@@ -95,9 +95,9 @@ class _ProxiedPipe(Pipe):
         self._saw_preamble = False
         self._passthrough = False  # forward everything without decoding
         self._snapshot_frames = 0  # so far; 0 unless this is a snapshot connection
-        self._intact_chunks = -1  # snapshot chunks before the one to damage; negative: none is damaged
+        self._chunks_until_damage = -1  # negative: no further chunk of a snapshot is damaged
         if proxy.snapshot_damage_rate and proxy.rng.random() < proxy.snapshot_damage_rate:
-            self._intact_chunks = proxy.rng.randrange(_DAMAGED_CHUNKS)
+            self._chunks_until_damage = proxy.rng.randrange(_DAMAGED_CHUNKS)
 
     def send(self, data: bytes, fin: bool = False) -> None:
         if not self._passthrough:
@@ -106,69 +106,75 @@ class _ProxiedPipe(Pipe):
             super().send(data, fin)
         self.update_window()  # buffered or dropped data does not occupy the window
 
-    def _count(self, fault: str) -> None:
+    def _count_fault(self, fault: str) -> None:
         """Count a fault injected into a message."""
         self.sender.process.host.count(f"wire.{fault}")
 
     def _forward(self, data: bytes) -> bytes:
         """Return the bytes to forward now, and buffer any incomplete frame."""
-        passed = b""
+        forwarded = b""
         if not self._saw_preamble:
             if not data.startswith(MAGIC):
                 self._passthrough = True
                 self._partial_frame = b""
                 return data
             self._saw_preamble = True
-            passed = MAGIC
+            forwarded = MAGIC
             data = data[len(MAGIC) :]
-        while len(data) >= _PREFIX.size:
-            length, _checksum = _PREFIX.unpack_from(data)
-            end = _PREFIX.size + length
+        while len(data) >= _FRAME_HEADER.size:
+            length, _checksum = _FRAME_HEADER.unpack_from(data)
+            end = _FRAME_HEADER.size + length
             if len(data) < end:
                 break
-            passed += self._filter_frame(data[:end])
+            forwarded += self._filter_frame(data[:end])
             data = data[end:]
         self._partial_frame = data
         # Stop decoding once all faults have ended, but only between two frames.
         if self._proxy.inactive and not data:
             self._passthrough = True
-        return passed
+        return forwarded
 
     def _filter_frame(self, frame: bytes) -> bytes:
-        """Apply faults to a complete frame and return the bytes to forward.
-
-        All frames of a snapshot connection go to ``_filter_snapshot_frame``. Elsewhere, the messages of a
-        batch become separate frames, so that each can be dropped or delayed.
-        """
+        """Apply faults to a complete frame and return the bytes to forward."""
         proxy = self._proxy
         (content,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
         if isinstance(content, SnapshotChunk) and proxy.snapshot_damage_rate:
-            if self._intact_chunks == 0:
+            if self._chunks_until_damage == 0:
                 frame = self._damage(content)
-            self._intact_chunks -= 1
+            self._chunks_until_damage -= 1
+
         begins_snapshot = isinstance(content, Hello) and content.purpose is Purpose.SNAPSHOT
-        if begins_snapshot or self._snapshot_frames:
+        is_snapshot_connection = begins_snapshot or self._snapshot_frames > 0
+        if is_snapshot_connection:
             return self._filter_snapshot_frame(frame)
+
+        # The messages of a batch become separate frames, so that each can be dropped or delayed.
         if isinstance(content, Batch) and not proxy.inactive:
-            frame = b""
-            for message in content.messages:
-                frame += self._filter_message(message)
+            frame = b"".join([self._filter_message(message) for message in content.messages])
         if frame and proxy.rng.random() < proxy.corrupt_rate:
-            bit = proxy.rng.randrange(8 * len(frame))
-            damaged = bytearray(frame)
-            damaged[bit // 8] ^= 1 << bit % 8
-            frame = bytes(damaged)
-            self._count("damaged")
+            frame = self._flip_random_bit(frame)
         return frame
+
+    def _flip_random_bit(self, frame: bytes) -> bytes:
+        bit = self._proxy.rng.randrange(8 * len(frame))
+        damaged = bytearray(frame)
+        damaged[bit // 8] ^= 1 << bit % 8
+        self._count_fault("damaged")
+        return bytes(damaged)
 
     def _damage(self, chunk: SnapshotChunk) -> bytes:
         """Return frames with valid checksums that repeat a chunk, omit it, or change one of its rows."""
-        self._count("damaged-snapshot")
+        self._count_fault("damaged-snapshot")
         rng = self._proxy.rng
         bucket, key, value = chunk.rows[0]
-        changed_row = rng.choice(((bucket, key, value[::-1]), (bucket, key[::-1], value)))
-        changed = SnapshotChunk(chunk.number, (changed_row, *chunk.rows[1:]))
-        replacements = rng.choice(([chunk, chunk], [], [changed]))
+        with_reversed_value = (bucket, key, value[::-1])
+        with_reversed_key = (bucket, key[::-1], value)
+        changed_row = rng.choice((with_reversed_value, with_reversed_key))
+
+        repeated = [chunk, chunk]
+        omitted: list[SnapshotChunk] = []
+        changed = [SnapshotChunk(chunk.number, (changed_row, *chunk.rows[1:]))]
+        replacements = rng.choice((repeated, omitted, changed))
         return b"".join(map(encode, replacements))
 
     def _filter_snapshot_frame(self, frame: bytes) -> bytes:
@@ -178,7 +184,7 @@ class _ProxiedPipe(Pipe):
         if not limit or self._snapshot_frames <= limit:
             return frame
         if self._snapshot_frames == limit + 1:
-            self._count("cut-snapshot")
+            self._count_fault("cut-snapshot")
             self.engine.after(SECOND // 20, self._break)  # let the forwarded frames arrive first
         return b""
 
@@ -194,7 +200,7 @@ class _ProxiedPipe(Pipe):
         proxy = self._proxy
         rng = proxy.rng
         if type(message).__name__ in proxy.withheld:
-            self._count("withheld")
+            self._count_fault("withheld")
             return b""
         # A repeated proposal would execute twice.
         if not isinstance(message, ProposeRequest):
@@ -210,6 +216,6 @@ class _ProxiedPipe(Pipe):
 
     def _deliver_late(self, message: Message, fault: str, _: object) -> bool:
         if not (self.dead or self.orphaned or self.sender.gone):
-            self._count(fault)
+            self._count_fault(fault)
             super().send(encode(Batch((message,))))
         return False

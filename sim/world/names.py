@@ -26,7 +26,7 @@ def is_local(address: str) -> bool:
     return address == ANY or address.startswith("127.")
 
 
-def _without_lookup(name: str) -> str | None:
+def _literal_address(name: str) -> str | None:
     """Return the address for an alias or a numeric address, or None for any other name."""
     address = _ALIASES.get(name.strip("[]"), name)
     return address if address.replace(".", "").isdigit() else None
@@ -53,7 +53,7 @@ class NameServer:
 
     def delay_of(self, name: str, caller: Host) -> float:
         """Return the seconds that a lookup of a name or address by ``caller`` takes now."""
-        if not self.delay or name == caller.name or _without_lookup(name) is not None:
+        if not self.delay or name == caller.name or _literal_address(name) is not None:
             return 0.0
         return self.delay_for(caller)
 
@@ -76,7 +76,7 @@ class NameServer:
         if name == caller.name:
             return caller.address
         host = self._hosts.get(name)
-        literal_address = _without_lookup(name) if host is None else None
+        literal_address = _literal_address(name) if host is None else None
         if literal_address is not None:
             return literal_address
         self._require_up(name, caller)
@@ -118,7 +118,8 @@ class NameServer:
         that the caller has got from a lookup becomes stale.
         """
         address = self.address_of(name, caller)
-        if address in self._former_owners and (caller.name, address) not in self.answers:
+        is_from_lookup = (caller.name, address) in self.answers
+        if address in self._former_owners and not is_from_lookup:
             return self._former_owners[address].address
         return address
 
@@ -131,8 +132,9 @@ class NameServer:
 
     def move(self, host: Host, address: str = "") -> None:
         """Give a host that has no sockets another address; "" selects one that was never used."""
-        # In a swap, the other host has already taken the address.
-        if not any(other is not host and other.address == host.address for other in self._hosts.values()):
+        # When two hosts swap addresses, the first one to move has already taken the address of the second.
+        is_taken = any(other is not host and other.address == host.address for other in self._hosts.values())
+        if not is_taken:
             self._former_owners[host.address] = host
         self._moves += 1
         host.address = address or f"10.1.{self._moves >> 8}.{self._moves & 255}"

@@ -309,10 +309,10 @@ class ConnectionAttempt:
         """Handle the SYN at the server: lose it, refuse it, or establish the connection."""
         if self.aborted:
             return False
-        if self.forward.dead or self.forward.clogged:
-            return self.lost()
-        if self.ip != self.target.address and not is_local(self.ip):  # the host has left this address
-            return self.lost()
+        has_target_moved = self.ip != self.target.address and not is_local(self.ip)
+        if self.forward.dead or self.forward.clogged or has_target_moved:
+            self._retransmit(self.syn_arrives)
+            return False
         listener = self.network.bound(self.target, self.ip, self.port)
         engine = self.network.engine
         if listener is None and self.network.on_unbound_address is not None:
@@ -321,9 +321,11 @@ class ConnectionAttempt:
         if listener is None or not listener.backlog or self.target.refuses:
             engine.after(self.back.delay(), self.refused)
             return False
-        # If the SYN-ACK is lost, the server's program must not see a connection.
+        # A full backlog drops the SYN. If the SYN-ACK would be lost, the server's program must not see a
+        # connection either.
         if listener.full or self.back.dead or self.back.clogged:
-            return self.lost()
+            self._retransmit(self.syn_arrives)
+            return False
         return self._establish(listener)
 
     def _establish(self, listener: SimListener) -> bool:
@@ -348,7 +350,8 @@ class ConnectionAttempt:
         if self.aborted:
             return False
         if self.back.dead or self.back.clogged:
-            return self._retry(self.syn_ack_arrives)
+            self._retransmit(self.syn_ack_arrives)
+            return False
         return self.waiter.fire()
 
     def refused(self, _: object) -> bool:
@@ -356,27 +359,22 @@ class ConnectionAttempt:
         if self.aborted:
             return False
         if self.back.dead or self.back.clogged:
-            return self.lost()
+            self._retransmit(self.syn_arrives)
+            return False
         self.error = errno.ECONNREFUSED
         return self.waiter.fire()
 
-    def lost(self) -> bool:
-        return self._retry(self.syn_arrives)
-
-    def _retry(self, arrival: Callable[[object], bool]) -> bool:
-        """Retransmit a lost packet after the backoff, unless the attempt times out first.
-
-        ``arrival`` handles the repeated packet. The result is always False, because this wakes no task.
-        """
+    def _retransmit(self, on_arrival: Callable[[object], bool]) -> None:
+        """Let a lost packet arrive again after the backoff, which doubles, unless the attempt times out."""
         engine = self.network.engine
         deadline = self.started + self.settings.connect_timeout_ns
-        if engine.now + self.backoff < deadline:
-            engine.after(self.backoff, arrival)
-            self.forward.note_retransmission(engine.now + self.backoff)
+        retransmit_at = engine.now + self.backoff
+        if retransmit_at < deadline:
+            engine.at(retransmit_at, on_arrival)
+            self.forward.note_retransmission(retransmit_at)
         else:
             engine.at(deadline, self._time_out)
         self.backoff = min(2 * self.backoff, RTO_MAX)
-        return False
 
     def _time_out(self, _: object) -> bool:
         if self.aborted:
@@ -443,17 +441,16 @@ class NetworkPort:
     async def lookup_host(self, host: str) -> tuple[str, ...]:
         names = self._network.names
         caller = self._process.host
-        await self._wait(names.delay_of(host, caller))
+        await self._wait_for_name_server(names.delay_of(host, caller))
         return (await self._in_thread(partial(names.address_of, host, caller)),)
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
         names = self._network.names
         caller = self._process.host
-        await self._wait(names.reverse_delay_of(address, caller))
+        await self._wait_for_name_server(names.reverse_delay_of(address, caller))
         return (await self._in_thread(partial(names.name_of, address, caller)),)
 
-    async def _wait(self, seconds: float) -> None:
-        """Wait for a slow name server."""
+    async def _wait_for_name_server(self, seconds: float) -> None:
         if seconds:
             await self._process.world.clock.sleep(seconds)
 
@@ -463,7 +460,7 @@ class NetworkPort:
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
         caller = self._process.host
-        await self._wait(self._network.names.delay_for(caller))
+        await self._wait_for_name_server(self._network.names.delay_for(caller))
         records = await self._in_thread(partial(self._network.services.get, name))
         if not records or self._network.names.is_down_for(caller):
             raise OSError(errno.EHOSTUNREACH, f"lookup {name}: no such host")
@@ -481,7 +478,7 @@ class NetworkPort:
         await trio.lowlevel.checkpoint()
         names = self._network.names
         caller = self._process.host
-        await self._wait(names.delay_of(host, caller))
+        await self._wait_for_name_server(names.delay_of(host, caller))
         self._process.network_operation()
         ip = names.destination_of(host, caller)
         attempt = ConnectionAttempt(self._network, self._process, ip, port, source_port, _REAL_WORLD_SETTINGS)

@@ -33,7 +33,7 @@ _STOP_SECONDS: Final = (0.001, 0.005, 0.02, 0.1)
 #: The call exceeds its time limit, ends the process, or does not run because no thread can be started.
 HARMS: Final = ("timeout", "exit", "no thread")
 
-_running: UserCall | None = None
+_running_call: UserCall | None = None
 
 
 class RunawayCall(BaseException):
@@ -70,10 +70,13 @@ def simulate_harm(harm: str, number: int) -> bool:
         False if nothing happens, because the member is real or the fault ``harmful-calls`` is not active.
     """
     process = CURRENT_PROCESS.get(None)
-    user_code = process and process.world.user_code
+    if process is None:
+        return False
+    user_code = process.world.user_code
     if not isinstance(user_code, SimUserCode) or not user_code.harmful_calls.is_active:
         return False
-    user_code.harm = user_code.harm or (harm, number)
+    if user_code.harm is None:  # only the first request of a call counts
+        user_code.harm = (harm, number)
     return True
 
 
@@ -94,8 +97,12 @@ class SimUserCode:
         self._rng = rng
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
-        """As in ``UserCode``, but ``seconds`` is ignored."""
-        global _running
+        """Run each call that ``job`` yields, and send the call's outcome back to it.
+
+        A slow job stops before about half of its calls, and calls ``close`` before other tasks run. The time
+        limit ``seconds`` is ignored, because a call takes no virtual time.
+        """
+        global _running_call
         is_slow = self._rng.random() < _SLOW_RATE
         outcome = None
         clock = self._process.world.clock
@@ -106,15 +113,17 @@ class SimUserCode:
                     close()
                     await clock.sleep(self._rng.choice(_STOP_SECONDS))
                 call.on_unawaited_error = self._report
-                _running = call
+                _running_call = call
                 outcome = call.run()
-                if _running is None:  # the watchdog has reported it, but the call has caught the interruption
+                # The watchdog clears the variable when it interrupts a call. This call has caught that
+                # interruption and returned, but the run must fail nevertheless.
+                if _running_call is None:
                     raise RunawayCall
-                _running = None
+                _running_call = None
                 if self.harm is not None:
                     outcome = await self._inject_harm(call, close)
         if is_slow:  # a real member polls for the end of a slow job
-            await clock.sleep(_STOP_SECONDS[0])
+            await clock.sleep(min(_STOP_SECONDS))
 
     async def _inject_harm(self, call: UserCall, close: Callable[[], None]) -> Interrupted:
         """Carry out what a call has passed to ``simulate_harm``, and return the call's new outcome."""
@@ -124,7 +133,7 @@ class SimUserCode:
         if harm == "exit":
             self._exit_in(call, number)
         close()
-        await self._process.world.clock.sleep(_STOP_SECONDS[-1])
+        await self._process.world.clock.sleep(max(_STOP_SECONDS))
         return Interrupted(f"has failed: {harm}", has_run=harm == "timeout")
 
     def _report(self, source: str, error: BaseException) -> None:
@@ -152,17 +161,18 @@ def abort_runaway_calls(engine: Engine) -> Iterator[None]:
     reports: list[str] = []
 
     def running() -> tuple[int, UserCall] | None:
-        call = _running
-        return None if call is None else (id(call), call)  # two calls can be equal
+        """Return a value that changes with each call. It has the ID, because two calls can be equal."""
+        call = _running_call
+        return None if call is None else (id(call), call)
 
     def report(progress: tuple[int, UserCall], stack: str) -> None:
-        global _running
+        global _running_call
         _, call = progress
         reports.append(
             f"{call.name} has not returned after {CPU_SECONDS:g} s of CPU time. A real member would "
             f"interrupt and reject it:\n{stack}"
         )
-        _running = None
+        _running_call = None
 
     try:
         with interrupt_stalls(running, CPU_SECONDS, RunawayCall, report, lambda: engine.loop_thread):

@@ -43,8 +43,8 @@ StepRecorder: TypeAlias = Callable[[object, object, object], None]
 
 _RESTART_NS = 30_000_000
 _NOTE_LIFECYCLE = 0x30
-# The low byte of such a note in the digest. That of a start is 0. The higher bits have the number of the
-# process, if the note concerns only one.
+# The kinds of such a note.
+_STARTED = 0
 _KILLED = 1
 _POWER_CUT = 2
 _CHILD_ENDED = 3
@@ -115,7 +115,7 @@ class SimWorld:
         host = self.hosts.get(name)
         if host is None:
             host = SimMachine(self.engine, name, len(self.hosts), self.file_system, self.epoch_ns)
-            host.on_crash_point = self._crash_point
+            host.on_crash_point = self._carry_out_armed_fault
             host.on_io = self._on_io
             host.on_mark = self._on_mark
             self.hosts[name] = host
@@ -219,15 +219,15 @@ class SimWorld:
         if self._nursery is None:
             raise RuntimeError("the simulation is not running")
         # ``world_for`` creates a live process that runs no program. Such a process is simply replaced.
-        if host.process is not None and host.process.alive and name in self.programs:
+        has_program = name in self.programs
+        if has_program and self.running(name):
             raise RuntimeError(f"{name} is already running a program")
         self.programs[name] = program
         host.up = True
         if self.on_lifecycle is not None:
             self.on_lifecycle(name, Lifecycle.START)
         process = self._new_main_process(host)
-        # The low byte of the note is 0 for a start.
-        self.engine.note(_NOTE_LIFECYCLE, host.index, process.number << 8)
+        self._add_to_digest(_STARTED, host, process.number)
         self._nursery.start_soon(self._supervise, process, program, name=f"{name}#{process.number}")
         return process
 
@@ -239,18 +239,26 @@ class SimWorld:
         host = self.host(name)
         assert self._nursery is not None
         process = self._new_process(host, None)
-        # Linux counts PIDs from the start at each boot, so a program can get the PID of its predecessor.
-        if host.has_rebooted and stream(self.seed, "pids", f"{name}/{process.number}").random() < 0.5:
-            host.last_pid = host.pid_at_boot
-        host.has_rebooted = False
-        host.last_pid += 1
-        process.pid = host.last_pid
+        self._assign_pid(process)
         host.children.append(process)
         context = copy_context()
         context.run(CURRENT_PROCESS.set, process)
         context.run(CURRENT_WORLD.set, process.world)
         context.run(partial(self._nursery.start_soon, name=task_name), run, process)
         return process
+
+    def _assign_pid(self, process: Process) -> None:
+        """Give a child process the next PID of its host.
+
+        Linux counts PIDs from the start at each boot, so a program can get the PID of its predecessor. The
+        seed lets that happen after half of the reboots.
+        """
+        host = process.host
+        if host.has_rebooted and stream(self.seed, "pids", f"{host.name}/{process.number}").random() < 0.5:
+            host.last_pid = host.pid_at_boot
+        host.has_rebooted = False
+        host.last_pid += 1
+        process.pid = host.last_pid
 
     def end_process(self, process: Process, fatal_signal: str = "") -> None:
         """End one child process, if it is alive. The kernel closes its connections and releases its locks."""
@@ -260,7 +268,7 @@ class SimWorld:
             process.alive = False
             process.fatal_signal = fatal_signal
             process.host.children.remove(process)
-            self.engine.note(_NOTE_LIFECYCLE, process.host.index, process.number << 8 | _CHILD_ENDED)
+            self._add_to_digest(_CHILD_ENDED, process.host, process.number)
             self._close_resources(process, silent=False)
             process.die()
             process.scope.cancel()
@@ -301,14 +309,14 @@ class SimWorld:
 
         Return False if the host's program was not running.
         """
-        return self._end(self.host(name), cuts_power=False)
+        return self._kill_processes(self.host(name), cuts_power=False)
 
     def crash(self, name: str, mode: str | None = None) -> bool:
         """Cut the host's power. Unsynced writes are lost, kept or torn (``mode``, see ``SimDisk.power_cut``).
 
         Return False if the host was already off.
         """
-        return self._end(self.host(name), cuts_power=True, mode=mode)
+        return self._kill_processes(self.host(name), cuts_power=True, mode=mode)
 
     def restart(self, name: str) -> Process | None:
         """Power on and restart the program. Return None if it is running or the host is out of service."""
@@ -324,7 +332,7 @@ class SimWorld:
     def resume(self, name: str) -> None:
         self.host(name).resume()
 
-    def _end(
+    def _kill_processes(
         self, host: SimMachine, *, cuts_power: bool, mode: str | None = None, died_at: int | None = None
     ) -> bool:
         """Kill a host's processes, and perhaps cut its power. Return False if there was nothing to end.
@@ -353,14 +361,14 @@ class SimWorld:
         for process in processes:
             self._close_resources(process, silent=cuts_power)
         if main is not None and main.ended is not None:
-            host.disk.die_at(main.ended)
+            host.disk.die_at(main.ended)  # rolls back the operations that it made ahead of virtual time
         if cuts_power:
             host.up = False
             host.has_rebooted = True
             host.disk.power_cut(mode)
         else:
             host.disk.interrupt_writes()
-        self.engine.note(_NOTE_LIFECYCLE, host.index, _POWER_CUT if cuts_power else _KILLED)
+        self._add_to_digest(_POWER_CUT if cuts_power else _KILLED, host)
         host.disarm()
         host.clear_deferred()
         for process in processes:
@@ -372,7 +380,7 @@ class SimWorld:
         """End the process that is running now. A supervisor starts its program again."""
         host = self.hosts[process.host.name]
         died_at = max(self.engine.now, host.stalled_until)
-        self._end(host, cuts_power=False, died_at=died_at)
+        self._kill_processes(host, cuts_power=False, died_at=died_at)
         self.engine.at(died_at + _RESTART_NS, lambda name: bool(self.restart(name)), host.name)
 
     def _close_resources(self, process: Process, *, silent: bool) -> None:
@@ -382,7 +390,11 @@ class SimWorld:
         process.resources.clear()
         process.locks.clear()
 
-    def _crash_point(self, host: Host, operation: str) -> None:
+    def _add_to_digest(self, kind: int, host: Host, process_number: int = 0) -> None:
+        """Record the start or the end of one process or, without its number, of all processes of a host."""
+        self.engine.note(_NOTE_LIFECYCLE, host.index, process_number << 8 | kind)
+
+    def _carry_out_armed_fault(self, host: Host, operation: str) -> None:
         """Carry out an armed fault: a pause for "step", nothing for a disk failure, or else a power cut.
 
         Then notify ``on_crash_point``, unless the host was already off. The disk itself raises a disk
@@ -392,7 +404,7 @@ class SimWorld:
             host.pause()
         elif operation not in DISK_FAILURES:
             died_at = max(self.engine.now, host.stalled_until)  # a blocked program runs ahead of virtual time
-            has_crashed = self._end(self.hosts[host.name], cuts_power=True, died_at=died_at)
+            has_crashed = self._kill_processes(self.hosts[host.name], cuts_power=True, died_at=died_at)
             if not has_crashed:
                 return
         if self.on_crash_point is not None:

@@ -75,7 +75,7 @@ OPTIONS = {
 LIMITS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "limits.md"
 _MEMBER_CODE = re.compile(r"tercet\.(core|net)\.(?!client\.)")
 #: A real member runs everything below these functions in a thread.
-_THREADED = (SimCompute.run.__code__, SimBackend._with_changes.__code__)
+_THREADED = (SimCompute.run.__code__, SimBackend._apply_to_copy.__code__)
 #: The checkers call a member's code too, e.g. to recover a copy of its disk. That work is not the member's,
 #: except in coroutines and in these functions, which stand in for its methods.
 _STAND_INS = re.compile(
