@@ -45,11 +45,12 @@ SECOND = 1_000_000_000
 T = TypeVar("T")
 EventFunction: TypeAlias = Callable[[Any], object]
 
-# A token bucket bounds the work of a run: bursts of this many loop iterations, and one more per interval.
+# A run is a livelock if it spends more loop iterations than this limit. Each ``_ITERATION_NS`` of virtual
+# time that pass forgive one iteration, as in a token bucket.
 _ITERATION_LIMIT = 2_000_000
 _ITERATION_NS = 10_000
 _COLLECT_EVERY = 200_000  # events between garbage collections; a count, because real time is nondeterministic
-_PAUSE_EVERY_NS = 1_000_000  # the shortest virtual time between two calls of ``before_advance``
+_BEFORE_ADVANCE_INTERVAL_NS = 1_000_000  # the shortest virtual time between two calls of ``before_advance``
 _FLUSH_WORDS = 16_384
 _IDLE_LIMIT = 25  # consecutive idle iterations that count as a deadlock
 _IDLE_WAIT_SECONDS = 0.011  # real time, in each of them
@@ -102,7 +103,7 @@ class Engine(trio.abc.Clock):
         #: The events of ``poll_after`` that wait for a task to run, with their times.
         self._suspended_polls: list[tuple[int, EventFunction]] = []
         self._sequence = 0  # of the last scheduled event; it orders events of the same time
-        self._words = array.array("Q")  # the records that are not in ``_hash`` yet
+        self._unhashed_words = array.array("Q")  # the records that are not in ``_hash`` yet
         self._hash = hashlib.blake2b(digest_size=16)
         #: Returns one line per task with its location, for deadlock and livelock reports.
         self.describe: Callable[[], list[str]] | None = None
@@ -112,13 +113,13 @@ class Engine(trio.abc.Clock):
         self.launch: Callable[[Callable[[], Any]], Any] = operator.call
         #: Called with the next virtual time, at most once per virtual millisecond. It may block in real time.
         self.before_advance: Callable[[int], None] = lambda when: None
-        self._next_pause = 0
+        self._next_before_advance = 0
         #: The ID of the thread that runs Trio; 0 before the run.
         self.loop_thread = 0
         self._run_loop: object = None  # Trio's runner, while the run lasts
         self._exit_stacks: list[ExitStack] = []  # from ``exit_stack``, outermost first
-        self._iterations = 0  # the tokens taken from the bucket of ``_ITERATION_LIMIT``
-        self._idle_polls = 0  # in a row
+        self._spent_iterations = 0  # those that count toward ``_ITERATION_LIMIT``
+        self._idle_waits = 0  # in a row
         self._finished = False
         self._root: trio.CancelScope | None = None
         self._failure: BaseException | None = None
@@ -143,7 +144,8 @@ class Engine(trio.abc.Clock):
         If nothing but such checks is pending, this one is suspended until a task runs. Otherwise it would
         advance the time forever, and a deadlock would never be reported.
         """
-        if all(argument is _POLL for _, _, _, argument in self._heap):
+        has_only_polls = all(argument is _POLL for _, _, _, argument in self._heap)
+        if has_only_polls:
             self._suspended_polls.append((self.now + delay, function))
         else:
             self.after(delay, function, _POLL)
@@ -167,7 +169,7 @@ class Engine(trio.abc.Clock):
 
     def note(self, kind: int, node: int, value: int) -> None:
         """Record a port operation: its kind (0..255), the node index and a value (truncated to 64 bits)."""
-        words = self._words
+        words = self._unhashed_words
         words.append(kind << 48 | node)
         words.append(value & 0xFFFF_FFFF_FFFF_FFFF)
         if self.log is not None:
@@ -176,12 +178,12 @@ class Engine(trio.abc.Clock):
     @property
     def digest(self) -> str:
         """A digest of all events so far, as 32 hex digits."""
-        self._flush()
+        self._hash_words()
         return self._hash.copy().hexdigest()
 
-    def _flush(self) -> None:
-        self._hash.update(self._words.tobytes())
-        del self._words[:]
+    def _hash_words(self) -> None:
+        self._hash.update(self._unhashed_words.tobytes())
+        del self._unhashed_words[:]
 
     # -- trio.abc.Clock ---------------------------------------------------------------------------
 
@@ -190,9 +192,9 @@ class Engine(trio.abc.Clock):
 
     def current_time(self) -> float:
         """Return the virtual seconds. Trio calls this in each iteration, so it also detects a livelock."""
-        self._iterations += 1
-        if self._iterations > _ITERATION_LIMIT:
-            self._iterations = 0
+        self._spent_iterations += 1
+        if self._spent_iterations > _ITERATION_LIMIT:
+            self._spent_iterations = 0
             self._fail_with_stacks(
                 Livelock,
                 f"{_ITERATION_LIMIT} loop iterations with almost no progress of virtual time, now at "
@@ -212,13 +214,11 @@ class Engine(trio.abc.Clock):
         # The hook has deferred tasks, which must run before time advances.
         if self._scheduler_hook is not None and self._scheduler_hook.ready:
             return 0.0
-        # Tasks may have run since these polls were suspended, so their results may have changed.
-        while self._suspended_polls:
-            when, poll = self._suspended_polls.pop()
-            self.at(when, poll, _POLL)
+        if self._suspended_polls:
+            self._resume_polls()
         deadline_ns = seconds_to_ns(deadline) if deadline > 0 else 0
         heap = self._heap
-        words = self._words
+        words = self._unhashed_words
         log = self.log
         scheduler = self._fast_scheduler
         try:
@@ -226,6 +226,8 @@ class Engine(trio.abc.Clock):
                 when, sequence, function, argument = heappop(heap)
                 if when > self.now:
                     self._advance(when)
+
+                # Add the event to the digest, and do the periodic housekeeping.
                 self.events += 1
                 words.append(when)
                 words.append(sequence)
@@ -234,12 +236,12 @@ class Engine(trio.abc.Clock):
                 if self.events % _COLLECT_EVERY == 0:
                     self.collect()
                 if len(words) > _FLUSH_WORDS:
-                    self._flush()
-                self._iterations += 1
+                    self._hash_words()
+                self._spent_iterations += 1
                 has_woken_task = function(argument) is not False
-                is_livelock = self._iterations > _ITERATION_LIMIT  # ``current_time`` will report it
+                is_livelock = self._spent_iterations > _ITERATION_LIMIT  # ``current_time`` will report it
                 if has_woken_task or is_livelock:
-                    self._idle_polls = 0
+                    self._idle_waits = 0
                     # Returning lets Trio run the woken tasks. The fast scheduler runs them here, which saves
                     # an iteration of Trio's loop.
                     if scheduler is None or is_livelock:
@@ -252,37 +254,43 @@ class Engine(trio.abc.Clock):
             self.fail(error)
             return 0.0
         if deadline == inf:
-            return self._idle()
-        self._jump_to(deadline, deadline_ns)
+            return self._wait_or_report_deadlock()
+        self._advance_to_deadline(deadline, deadline_ns)
         return 0.0
 
-    def _advance(self, when: int) -> None:
-        """Move virtual time forward to ``when``, which refills the bucket of ``_ITERATION_LIMIT``."""
-        if when >= self._next_pause:
-            self._next_pause = when + _PAUSE_EVERY_NS
-            self.before_advance(when)
-        refill = when // _ITERATION_NS - self.now // _ITERATION_NS
-        self.now = when
-        self._iterations = self._iterations - refill if self._iterations > refill else 0
+    def _resume_polls(self) -> None:
+        """Schedule the suspended polls again. Tasks may have run meanwhile, and changed their results."""
+        while self._suspended_polls:
+            when, poll = self._suspended_polls.pop()
+            self.at(when, poll, _POLL)
 
-    def _jump_to(self, deadline: float, deadline_ns: int) -> None:
+    def _advance(self, when: int) -> None:
+        """Move virtual time forward to ``when`` (ns). The elapsed time forgives some spent iterations."""
+        if when >= self._next_before_advance:
+            self._next_before_advance = when + _BEFORE_ADVANCE_INTERVAL_NS
+            self.before_advance(when)
+        forgiven = when // _ITERATION_NS - self.now // _ITERATION_NS
+        self.now = when
+        self._spent_iterations = self._spent_iterations - forgiven if self._spent_iterations > forgiven else 0
+
+    def _advance_to_deadline(self, deadline: float, deadline_ns: int) -> None:
         """Advance to a deadline of Trio that precedes all events, given in seconds and in ns."""
         if deadline_ns > self.now:
             self._advance(deadline_ns)
         while self.now / 1e9 < deadline:  # rounding: Trio compares floats
             self.now += 1
 
-    def _idle(self) -> float:
+    def _wait_or_report_deadlock(self) -> float:
         """Allow ``trio.testing.wait_all_tasks_blocked`` a few short real waits, then report a deadlock.
 
         Return the real seconds for which Trio waits.
         """
-        if not self._finished and self._idle_polls >= _IDLE_LIMIT:
+        if not self._finished and self._idle_waits >= _IDLE_LIMIT:
             self._fail_with_stacks(
                 SimulationStuck, f"deadlock at virtual time {self.now} ns: all tasks are blocked"
             )
             return 0.0
-        self._idle_polls += 1
+        self._idle_waits += 1
         return _IDLE_WAIT_SECONDS
 
     def _fail_with_stacks(self, kind: type[RuntimeError], text: str) -> None:
@@ -292,7 +300,7 @@ class Engine(trio.abc.Clock):
     @property
     def progress(self) -> tuple[int, int]:
         """A value that changes with each event and each iteration of Trio's loop."""
-        return self.events, self._iterations
+        return self.events, self._spent_iterations
 
     @property
     def aborting(self) -> bool:
@@ -354,6 +362,7 @@ class Engine(trio.abc.Clock):
 
     def _interrupt(self) -> None:
         """Schedule ``KeyboardInterrupt`` as the next event. Safe to call from a signal handler."""
+        # The time 0 and the sequence number 0 sort before all other events.
         heappush(self._heap, (0, 0, _end_by_interrupt, None))
 
     async def _main(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> list[T | None]:
@@ -434,8 +443,7 @@ def defer_interrupt(on_interrupt: Callable[[], None]) -> Iterator[None]:
         interrupted = True
         on_interrupt()
 
-    signals = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
-    deferred = [number for number in signals if signal.getsignal(number) is signal.default_int_handler]
+    deferred = _signals_that_interrupt()
     for number in deferred:
         signal.signal(number, interrupt)
     try:
@@ -445,3 +453,11 @@ def defer_interrupt(on_interrupt: Callable[[], None]) -> Iterator[None]:
             signal.signal(number, signal.default_int_handler)
         if interrupted:
             raise KeyboardInterrupt from None
+
+
+def _signals_that_interrupt() -> list[signal.Signals]:
+    """Return the signals that now raise ``KeyboardInterrupt`` in this thread."""
+    if threading.current_thread() is not threading.main_thread():
+        return []
+    signals = (signal.SIGINT, signal.SIGTERM)
+    return [number for number in signals if signal.getsignal(number) is signal.default_int_handler]

@@ -59,6 +59,7 @@ _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
     "process_time_ns", "thread_time", "thread_time_ns", "sleep", "clock_gettime", "clock_gettime_ns",
 )  # fmt: skip
+_RECORDED_ESCAPES_MAX = 100
 _NO_PROCESSES = "subprocesses are not available in a simulation"
 _HINTS = {
     "time.sleep": "it would block every task; use await trio.sleep instead",
@@ -180,8 +181,8 @@ def is_importing() -> bool:
 
 def _patches() -> list[tuple[Any, str, Any]]:
     """Return the owner, the name and the replacement of each forbidden function without an audit event."""
-    rows: list[tuple[Any, str, str]] = [(time, name, f"time.{name}") for name in _CLOCKS]
-    rows += [
+    functions: list[tuple[Any, str, str]] = [(time, name, f"time.{name}") for name in _CLOCKS]
+    functions += [
         (os, "urandom", "os.urandom"),
         (os, "getrandom", "os.urandom"),
         (random, "_urandom", "os.urandom"),
@@ -191,7 +192,7 @@ def _patches() -> list[tuple[Any, str, Any]]:
     ]
     return [
         (owner, name, _replacement(qualified_name, getattr(owner, name)))
-        for owner, name, qualified_name in rows
+        for owner, name, qualified_name in functions
         if getattr(owner, name, None) is not None  # depends on the platform
     ]
 
@@ -214,18 +215,25 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
     caller = sys._getframe(1)
     if event.startswith("sqlite3.connect") and caller.f_globals.get("__name__") == _SQLITE_STAND_IN:
         return
-    # Allow the call if it is made on behalf of a module that may read real files, or if it is Trio's check
-    # for a numeric address.
+    if _may_use_real_system(caller, event, args):
+        return
+    has_printable_argument = bool(args) and isinstance(args[0], str | int)
+    refuse(f"{event}({args[0]!r})" if has_printable_argument else event)
+
+
+def _may_use_real_system(caller: FrameType, event: str, args: tuple[Any, ...]) -> bool:
+    """Return whether a call is made for one of ``REAL_FILE_READERS``, or for Trio's check of an address."""
     frame: FrameType | None = caller
     while frame is not None:
         module = frame.f_globals.get("__name__")
-        if module in REAL_FILE_READERS or (module == "trio._socket" and event == "socket.getaddrinfo"):
-            return
+        is_check_for_numeric_address = module == "trio._socket" and event == "socket.getaddrinfo"
+        if module in REAL_FILE_READERS or is_check_for_numeric_address:
+            return True
+        # The import system is further out, but a module that it executes may only read.
         if frame.f_code.co_name == "<module>" and not _only_reads(event, args):
-            break  # the import system is further out, but the module's own code has made the call
+            return False
         frame = frame.f_back
-    has_printable_argument = bool(args) and isinstance(args[0], str | int)
-    refuse(f"{event}({args[0]!r})" if has_printable_argument else event)
+    return False
 
 
 def _reads_time_zone(path: object, mode: object) -> bool:
@@ -241,15 +249,17 @@ def _reads_line_of_error(path: object, mode: object, flags: object) -> bool:
 
 def _only_reads(event: str, args: tuple[Any, ...]) -> bool:
     if event == "open":
-        return not args[2] & _WRITE_FLAGS
+        flags = args[2]
+        return not flags & _WRITE_FLAGS
     return event in _READING
 
 
 def describe_callers(innermost: FrameType) -> str:
-    """Return the line of the program that made a call, as "module:line", and that of a package in between.
+    """Return the line of the program that made a call, such as "app:12" or "app:12 through requests.api:59".
 
-    The search goes outward from ``innermost``, and skips the modules that only pass calls on. If it finds no
-    line outside the installed packages, the result is the innermost line of such a package, or "?".
+    The search goes outward from ``innermost``, and skips the modules that only pass calls on. The part after
+    "through" is the innermost line of an installed package. It is the whole result if the search reaches
+    Tercet or the end of the stack without finding a line of the program. Without either, the result is "?".
     """
     package_line = None
     frame: FrameType | None = innermost
@@ -271,6 +281,6 @@ def refuse(what: str, hint: str | None = None) -> NoReturn:
     where = describe_callers(sys._getframe())
     hint = hint or _HINTS.get(what.partition("(")[0])
     text = f"{what} called from {where}" + (f": {hint}" if hint else "")
-    if _escapes is not None and len(_escapes) < 100:
+    if _escapes is not None and len(_escapes) < _RECORDED_ESCAPES_MAX:
         _escapes.append(text)
     raise Escape(text)

@@ -43,8 +43,8 @@ class FastScheduler:
         self._idle_waits = runner.waiting_for_idle
         self._entry_queue = runner.entry_queue.queue
         self._idempotent_queue = runner.entry_queue.idempotent_queue
-        self._waits = _trio_traps.WaitTaskRescheduled
-        self._yields = _trio_traps.CancelShieldedCheckpoint
+        self._wait_trap = _trio_traps.WaitTaskRescheduled
+        self._checkpoint_trap = _trio_traps.CancelShieldedCheckpoint
         task = trio.lowlevel.current_task()
         # Read the other internals once, so that a missing one raises now and not in the middle of a run.
         needed = (
@@ -67,13 +67,14 @@ class FastScheduler:
         for _ in range(_ITERATIONS_MAX):
             if not ready:
                 return bool(runner.tasks) and not deadlines._active
-            if (
+            needs_trio = (
                 deadlines._active
                 or self._entry_queue
                 or self._idempotent_queue
                 or self._idle_waits
                 or runner.ki_pending
-            ):
+            )
+            if needs_trio:
                 return False
             # A single task needs no shuffle, and Trio's own loop would draw no random number for it either.
             if len(ready) == 1:
@@ -93,29 +94,29 @@ class FastScheduler:
         task._next_send_fn = None
         task._next_send = None
         self._context.task = task
-        end: outcome.Outcome[object] | None = None
+        final_outcome: outcome.Outcome[object] | None = None
         try:
-            message = task.context.run(send, value)
+            trap = task.context.run(send, value)
         except StopIteration as stop:
-            end = outcome.Value(stop.value)
+            final_outcome = outcome.Value(stop.value)
         except BaseException as error:
             trace = error.__traceback__
-            end = outcome.Error(error.with_traceback(trace and trace.tb_next))  # omit this frame
+            final_outcome = outcome.Error(error.with_traceback(trace and trace.tb_next))  # omit this frame
             del trace
-        if end is not None:
-            self._runner.task_exited(task, end)
+        if final_outcome is not None:
+            self._runner.task_exited(task, final_outcome)
         else:
             task._schedule_points += 1
-            if type(message) is self._waits:
+            if type(trap) is self._wait_trap:
                 task._cancel_points += 1
-                task._abort_func = message.abort_func
+                task._abort_func = trap.abort_func
                 if task._cancel_status.effectively_cancelled:
                     task._attempt_delivery_of_any_pending_cancel()
-            elif message is self._yields:
+            elif trap is self._checkpoint_trap:
                 self._runner.reschedule(task)
             else:
-                wrong = TypeError(f"a Trio task yielded a non-Trio object: {message!r}")
-                self._runner.reschedule(task, wrong)
+                misuse = TypeError(f"a Trio task yielded a non-Trio object: {trap!r}")
+                self._runner.reschedule(task, misuse)
                 task._next_send_fn = task.coro.throw
         del self._context.task
 

@@ -42,17 +42,17 @@ def interrupt_stalls(
     def watch() -> None:
         """Poll ``progress`` until the body has ended, and interrupt the body whenever it has stalled."""
         last_progress: object = None
-        since = 0.0
+        unchanged_since = 0.0
         limit = seconds
         while not body_ended.wait(limit / 10):
             current = progress()
             if current is None or current != last_progress:
                 last_progress = current
-                since = time.process_time()
-            elif time.process_time() - since >= limit:
+                unchanged_since = time.process_time()
+            elif time.process_time() - unchanged_since >= limit:
                 # The next poll starts a new measurement.
                 last_progress = None
-                limit = seconds / 10  # each other task may run into the same loop
+                limit = seconds / 10  # other tasks may enter the same loop, and each would take as long
                 stalled = caller if thread is None else thread()
                 on_stall(current, _stack_of(stalled))
                 raise_in_thread(stalled, error)
