@@ -58,11 +58,15 @@ class ConvergenceChecker:
 
         self._compare_disks(nodes)
         for name, node in nodes.items():
-            if name not in self._disk_differences or node.applies_in_steps:
+            has_disk_been_compared = name in self._disk_differences
+            if not has_disk_been_compared or node.applies_in_steps:
                 return self._describe_unsaved(name).violation(Checker.LIVENESS, "backend commit", name)
+        return self._divergence(nodes)
 
+    def _divergence(self, nodes: dict[str, Node]) -> Violation | None:
+        """Return how members at the same index differ from each other or from their disks, or None."""
         machines = {name: node.machine for name, node in nodes.items()}
-        difference = _difference(machines) or self._metrics_difference()
+        difference = _state_difference(machines) or self._metrics_difference()
         if difference:
             return difference.violation(Checker.DIVERGENCE, "convergence")
         for name in nodes:
@@ -93,7 +97,7 @@ class ConvergenceChecker:
         committer = self._cluster.parts[name].committer
         try:
             with recovered_copy(self._cluster, name, None) as recovered:
-                difference = _difference({name: node.machine, "its disk": recovered.committer.machine})
+                difference = _state_difference({name: node.machine, "its disk": recovered.committer.machine})
                 # The chunks can be compared only while no commit is in progress.
                 if not difference and not committer._busy.locked():
                     return chunk_difference(name, committer, recovered.committer)
@@ -140,7 +144,7 @@ def _index_difference(nodes: dict[str, Node]) -> Discrepancy | None:
     return Discrepancy(f"the applied indexes are {listed}", objects)
 
 
-def _difference(machines: dict[str, Machine]) -> Discrepancy | None:
+def _state_difference(machines: dict[str, Machine]) -> Discrepancy | None:
     """Return how the states or etcd's hashes of their keys differ, or None. ``machines`` is by location."""
     dumps = {location: dump(machine) for location, machine in machines.items()}
     if difference := find_difference(dumps):
@@ -150,8 +154,6 @@ def _difference(machines: dict[str, Machine]) -> Discrepancy | None:
         key_hash = hash_history(machine.store, machine.store.revision)
         rows[location] = {"the hash of the keys": f"{key_hash:08x}"}
     hash_difference = describe_rows(rows)
-    return (
-        Discrepancy(hash_difference, (ObjectId.component(Component.COMPACTION), _STORAGE))
-        if hash_difference
-        else None
-    )
+    if not hash_difference:
+        return None
+    return Discrepancy(hash_difference, (ObjectId.component(Component.COMPACTION), _STORAGE))

@@ -82,7 +82,7 @@ _MARK_OF_MESSAGES: Final = {
     ReadIndexRequest: "read forwarded",
 }
 _MACHINE_WRITES: Final = bytes([Command.MACHINE_WRITES])
-_SEVERAL: Final = 8
+_SMALL_COMMIT_ENTRIES_MAX: Final = 8
 _CANDIDATE: Final = int(Role.CANDIDATE)
 _LEADER: Final = int(Role.LEADER)
 
@@ -116,13 +116,13 @@ class Marks:
                 self._count("committed at start")
         elif effects is not NO_EFFECTS and isinstance(effects, Effects):
             assert before is not None
-            self._count_step(before, effects, state)
-            self._count_writes(before, effects, state)
+            self._count_effects(before, effects, state)
+            self._count_entries_and_votes(before, effects, state)
 
     def _count(self, mark: str) -> None:
         self._on_mark(self._host, mark)
 
-    def _count_step(self, before: RaftState, effects: Effects, state: RaftState) -> None:
+    def _count_effects(self, before: RaftState, effects: Effects, state: RaftState) -> None:
         """Count the marks that the effects of a step show, apart from appended entries and votes."""
         for rejection in effects.rejections:
             self._count(rejection.rule)
@@ -134,13 +134,14 @@ class Marks:
                 self._count(_MARK_OF_MESSAGES[type(message)])
         if effects.entries and effects.entries[0].index <= before.log.last_index:
             self._count("log truncated")
-            if before.persisted_index < effects.entries[0].index - 1:
+            last_kept_index = effects.entries[0].index - 1
+            if before.persisted_index < last_kept_index:
                 self._count("truncated unwritten")
-        # The leader had a valid lease before this step, which commits the first entry of its term.
         if state.commit_index != before.commit_index and leader_lease.valid(before):
-            if not read_index.leader_is_ready(before):
+            had_committed_in_term = read_index.leader_is_ready(before)
+            if not had_committed_in_term:
                 self._count("lease before commit")
-        if len(effects.committed) > _SEVERAL:
+        if len(effects.committed) > _SMALL_COMMIT_ENTRIES_MAX:
             self._count("several entries at once")
         if effects.install is not None:
             self._count("snapshot installed")
@@ -153,12 +154,13 @@ class Marks:
         if effects.soft_state is not None:
             self._count_role(before, state)
 
-    def _count_writes(self, before: RaftState, effects: Effects, state: RaftState) -> None:
+    def _count_entries_and_votes(self, before: RaftState, effects: Effects, state: RaftState) -> None:
         if effects.entries and state.role == _LEADER:
             self._count("entry appended")
             if any(entry.data.startswith(_MACHINE_WRITES) for entry in effects.entries):
                 self._count("machine writes appended")
-        if state.voted_for not in (before.voted_for, state.config.node_id, 0):
+        has_new_vote = state.voted_for != 0 and state.voted_for != before.voted_for
+        if has_new_vote and state.voted_for != state.config.node_id:
             self._count("vote granted")
 
     def _count_configuration(self, before: RaftState, effects: Effects) -> None:

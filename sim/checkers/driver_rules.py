@@ -88,9 +88,8 @@ class DriverChecker:
         self._sim = sim
         self._node_of = node_of
         self._members: dict[str, _Incarnation] = {}
-        self._index_of_requests: dict[
-            bytes, int
-        ] = {}  # of the committed proposals, by member ID and sequence number
+        # The index of each committed proposal, by its member ID and sequence number.
+        self._index_of_requests: dict[bytes, int] = {}
         self._writes: dict[Position, _CommittedWrites] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
@@ -146,15 +145,21 @@ class DriverChecker:
                 self._report(name, "bounded attempts", detail, _MACHINES)
 
     def _attach_once_started(self, name: str, member: _Incarnation) -> None:
-        """Observe the node of a new process and its reads. The core's first steps precede that node."""
+        """Begin to observe the node of a new process, and its reads, if the member has started by now.
+
+        The core takes its first steps before then, while ``node_of`` still returns the previous node.
+        """
         node = self._node_of(name)
         if node is not None and node is not member.previous_node:
             member.node = node
             reads = node._reads
-            reads.enqueue = partial(self._enqueue, name, member, reads.enqueue)  # type: ignore[method-assign]
+            reads.enqueue = partial(self._enqueue_checked_read, name, member, reads.enqueue)  # type: ignore[method-assign]
 
     def _check_node(self, name: str, member: _Incarnation, node: Node) -> None:
-        """Compare the node with the core's previous step, whose effects it has collected by now."""
+        """Check the node's applied index, state machine writes and role against the core's previous step.
+
+        The node learns the effects of a step only after this checker does, so it is one step behind.
+        """
         applied = node.applied_index
         state = member.state
         if not member.applied_index <= applied <= member.released_index:
@@ -171,15 +176,15 @@ class DriverChecker:
             )
         member.applied_index = applied
         if node.machine.custom.last != member.last_writes:
-            self._check_writes(name, member.last_writes, node.machine.custom.last)
+            self._check_chain_of_writes(name, member.last_writes, node.machine.custom.last)
             member.last_writes = node.machine.custom.last
-        seen = (node.role, node.term, node.leader_id)
+        published = (node.role, node.term, node.leader_id)
         actual = (state.role, state.current_term, state.leader_id)
-        if seen != actual:
+        if published != actual:
             self._report(
                 name,
                 "published role",
-                f"services see {seen}, but role, term and leader are {actual}",
+                f"services see {published}, but role, term and leader are {actual}",
                 ObjectId.component(Component.ELECTION),
             )
 
@@ -223,7 +228,7 @@ class DriverChecker:
                 name, "reject only unsent proposals", detail, ObjectId.component(Component.PROPOSALS)
             )
 
-    def _check_writes(self, name: str, before: Position | None, last: Position) -> None:
+    def _check_chain_of_writes(self, name: str, before: Position | None, last: Position) -> None:
         """Check that the writes that a member has applied form a chain, from ``last`` back to ``before``.
 
         Each must also have been appended in the term in which it was computed. ``before`` is None at the
@@ -250,7 +255,7 @@ class DriverChecker:
         detail = f"the writes {position} (term, number) {problem}"
         self._report(name, "writes follow their state", detail, *entries, _MACHINES)
 
-    def _enqueue(
+    def _enqueue_checked_read(
         self,
         name: str,
         member: _Incarnation,
@@ -279,13 +284,14 @@ class DriverChecker:
         """
         assert member.node is not None
         applied = member.node.machine.applied_index
-        # Any later round is enough. If none is applied, this ends as the read index of the earliest of them.
+        # Any later round is enough. If none is applied, the report names the earliest of them, which this
+        # loop visits last.
         needed_index = None
-        for context, index in reversed(member.confirmed_rounds):
+        for context, read_index in reversed(member.confirmed_rounds):
             if context > context_at_arrival:
-                if index <= applied:
+                if read_index <= applied:
                     return
-                needed_index = index
+                needed_index = read_index
         if needed_index is None:
             self._report(
                 name, "read after its round", "it released a read that no later round had confirmed", _READS

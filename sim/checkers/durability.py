@@ -60,9 +60,15 @@ class _Promise(NamedTuple):
         """Return whether the promise would survive a power cut."""
         if not self.vote:
             return disk.holds(self.entry, self.entry_term)
-        term = disk.hard_state.current_term
-        vote = disk.hard_state.voted_for
-        return term > self.term or (term, vote) == (self.term, self.vote)
+        return self.is_vote_kept(disk.hard_state.current_term, disk.hard_state.voted_for)
+
+    def is_vote_kept(self, current_term: int, voted_for: int) -> bool:
+        """Return whether this hard state has the promised vote, or a later term, which supersedes it."""
+        return current_term > self.term or (current_term, voted_for) == (self.term, self.vote)
+
+    def is_entry_kept(self, state: RaftState) -> bool:
+        """Return whether the log of ``state`` has the promised entry, or a snapshot that covers it."""
+        return self.entry <= state.log.base_index or state.log.term_at(self.entry) == self.entry_term
 
 
 class DurabilityChecker:
@@ -83,15 +89,15 @@ class DurabilityChecker:
         self._sim = sim
         self._config_of = config_of
         self._checks_power_cuts = hypothetical
-        self._disks: dict[str, DurableMember] = {}
+        self._durable_states: dict[str, DurableMember] = {}
         self._states: dict[str, RaftState] = {}
-        self._votes: dict[str, _Promise] = {}  # the latest vote, by host
-        self._acknowledged: dict[str, _Promise] = {}  # the latest promise of an entry, by host
+        self._latest_votes: dict[str, _Promise] = {}  # the latest vote, by host
+        self._latest_acknowledgments: dict[str, _Promise] = {}  # the latest promise of an entry, by host
         # the latest entry that is both persisted and known to be committed
-        self._committed: dict[str, _Promise] = {}
+        self._latest_commits: dict[str, _Promise] = {}
         self._incarnations: dict[str, int] = {}  # the current incarnation number, once it has been used
         self._earlier_incarnations: dict[str, int] = {}  # the highest earlier incarnation number
-        self._exempt_hosts: dict[str, None] = {}  # their disks have ignored fsyncs
+        self._hosts_with_lying_disk: dict[str, None] = {}  # at any time in the run
         sim.network.tap = self._tap
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
@@ -104,11 +110,14 @@ class DurabilityChecker:
             if name not in self._incarnations:  # the first read of a process reveals its incarnation
                 incarnation = event.context >> _SEQUENCE_BITS
                 self._at_host_time(name, partial(self._check_incarnation, name, incarnation))
-        elif type(event) is Persisted and event.index and state.log.term_at(event.index) == event.term:
-            description = f"it reported entry {event.index} of term {event.term} as persisted"
-            promise = _Promise(description, state.current_term, entry=event.index, entry_term=event.term)
-            self._on_promise(name, promise)
-            self._note_committed(name, state)
+        elif type(event) is Persisted:
+            # The report is stale if a truncation has replaced the entry in the meantime.
+            is_in_log = event.index > 0 and state.log.term_at(event.index) == event.term
+            if is_in_log:
+                description = f"it reported entry {event.index} of term {event.term} as persisted"
+                promise = _Promise(description, state.current_term, entry=event.index, entry_term=event.term)
+                self._on_promise(name, promise)
+                self._note_committed(name, state)
         if isinstance(effects, Effects) and effects.committed:
             last = effects.committed[-1]
             description = f"it released entry {last.index} of term {last.term} to be applied"
@@ -119,8 +128,8 @@ class DurabilityChecker:
         """Check a member's recovered ``state``. ``before`` is the last state on its host, if it had one."""
         # A new member has replaced the one on this host, and is not bound by its promises.
         if before is not None and before.config.node_id != state.config.node_id:
-            self._forget(name)
-        self._disks.pop(name, None)
+            self._forget_promises(name)
+        self._durable_states.pop(name, None)
         # A process that has served no read has revealed no incarnation, so the one before it still counts.
         last_incarnation = self._incarnations.pop(name, 0)
         self._earlier_incarnations[name] = last_incarnation or self._earlier_incarnations.get(name, 0)
@@ -142,11 +151,11 @@ class DurabilityChecker:
         """Record the last entry that is both persisted and committed. No later leader may replace it."""
         index = min(state.commit_index, state.persisted_index)
         term = state.log.term_at(index)
-        known = self._committed.get(name)
+        known = self._latest_commits.get(name)
         if term > 0 and (known is None or known.entry < index):
             description = f"it committed entry {index} of term {term}"
             promise = _Promise(description, state.current_term, entry=index, entry_term=term)
-            self._at_host_time(name, partial(self._committed.__setitem__, name, promise))
+            self._at_host_time(name, partial(self._latest_commits.__setitem__, name, promise))
 
     def _check_incarnation(self, name: str, number: int) -> None:
         """Check that the incarnation number is new and durable. A reused one would match stale responses."""
@@ -162,39 +171,34 @@ class DurabilityChecker:
         elif number > durable_number and self._checks_power_cuts:
             self._report(name, "fresh incarnation", detail, is_hypothetical=True)
 
-    def _forget(self, name: str) -> None:
+    def _forget_promises(self, name: str) -> None:
         """Discard a host's promises because a new member runs on it."""
         for by_host in (
-            self._votes,
-            self._acknowledged,
-            self._committed,
+            self._latest_votes,
+            self._latest_acknowledgments,
+            self._latest_commits,
             self._incarnations,
             self._earlier_incarnations,
-            self._exempt_hosts,
+            self._hosts_with_lying_disk,
         ):
             by_host.pop(name, None)
 
     def _check_recovered(self, name: str, state: RaftState) -> None:
         """Check that a restarted member has recovered its vote and acknowledged entries."""
-        vote = self._votes.get(name)
-        acknowledged = self._acknowledged.get(name)
-        log = state.log
-        if self.violation or name in self._exempt_hosts:
+        if self.violation or name in self._hosts_with_lying_disk:
             return
-        # A restart in a later term supersedes the vote.
-        if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
-            if state.current_term <= vote.term:
-                recovered = f"with a vote for {state.voted_for} in term {state.current_term}"
-                self._report(name, vote.rule, f"{vote.description}, but restarted {recovered}", vote.subject)
-        # The leader of a later term may have replaced the entry, and a snapshot may cover it.
-        if acknowledged and acknowledged.term == state.current_term and acknowledged.entry > log.base_index:
-            if log.term_at(acknowledged.entry) != acknowledged.entry_term:
-                self._report(
-                    name,
-                    acknowledged.rule,
-                    f"{acknowledged.description}, but restarted with last index {log.last_index}",
-                    acknowledged.subject,
-                )
+        vote = self._latest_votes.get(name)
+        if vote is not None and not vote.is_vote_kept(state.current_term, state.voted_for):
+            recovered = f"with a vote for {state.voted_for} in term {state.current_term}"
+            self._report(name, vote.rule, f"{vote.description}, but restarted {recovered}", vote.subject)
+
+        acknowledged = self._latest_acknowledgments.get(name)
+        # The leader of a later term may have replaced the entry.
+        if acknowledged is None or acknowledged.term != state.current_term:
+            return
+        if not acknowledged.is_entry_kept(state):
+            detail = f"{acknowledged.description}, but restarted with last index {state.log.last_index}"
+            self._report(name, acknowledged.rule, detail, acknowledged.subject)
 
     def _tap(self, process: Process, port: int) -> Callable[[bytes], None] | None:
         """Return a tap for a member's connection to a peer port, or None for any other connection."""
@@ -241,7 +245,8 @@ class DurabilityChecker:
         due = host.stalled_until
 
         def act_if_alive(_: object) -> bool:
-            if process is not None and (process.ended is None or process.ended >= due):
+            has_lived_until_due = process is not None and (process.ended is None or process.ended >= due)
+            if has_lived_until_due:
                 act()
             return False
 
@@ -249,27 +254,27 @@ class DurabilityChecker:
 
     def _check_promise(self, name: str, promise: _Promise) -> None:
         """Record a promise for the next restart, and check that a power cut would keep it now."""
-        latest_by_host = self._votes if promise.vote else self._acknowledged
+        latest_by_host = self._latest_votes if promise.vote else self._latest_acknowledgments
         latest_by_host[name] = promise
         # A disk that ignores fsyncs breaks promises through no fault of the member.
         if self._sim.hosts[name].disk.lying:
-            self._exempt_hosts[name] = None
-        if self.violation or name in self._exempt_hosts or not self._checks_power_cuts:
+            self._hosts_with_lying_disk[name] = None
+        if self.violation or name in self._hosts_with_lying_disk or not self._checks_power_cuts:
             return
-        # The first promise of a process creates the view of its disk. Later ones refresh it only if
-        # necessary.
-        disk = self._disks.get(name)
+        # The first promise of a process creates the view of its disk. A later promise needs a refresh of that
+        # view only if the view does not support it yet.
+        disk = self._durable_states.get(name)
         if disk is None:
             sim_disk = self._sim.hosts[name].disk
-            disk = self._disks[name] = DurableMember(sim_disk, self._config_of(name))
-            sim_disk.on_namespace_change = partial(self._recheck, name)
+            disk = self._durable_states[name] = DurableMember(sim_disk, self._config_of(name))
+            sim_disk.on_namespace_change = partial(self._on_directory_change, name)
         elif promise.is_kept_by(disk):
             return  # durable data stays durable
         self._check_disk(name, disk, promise)
 
-    def _recheck(self, name: str) -> None:
+    def _on_directory_change(self, name: str) -> None:
         """Recheck after a durable directory change, because a crash may occur between any two of them."""
-        disk = self._disks.get(name)
+        disk = self._durable_states.get(name)
         if disk is not None and self.is_checked(name):
             self._check_disk(name, disk, *self._permanent_promises(name))
             self.on_directory_change(name)
@@ -280,10 +285,7 @@ class DurabilityChecker:
         vote = state.voted_for
         log = state.log
         for promise in self._permanent_promises(name):
-            if promise.vote:
-                is_kept = term > promise.term or (term, vote) == (promise.term, promise.vote)
-            else:
-                is_kept = promise.entry <= log.base_index or log.term_at(promise.entry) == promise.entry_term
+            is_kept = promise.is_vote_kept(term, vote) if promise.vote else promise.is_entry_kept(state)
             if not is_kept:
                 recovered = (
                     f"term {term}, a vote for {vote}, and entries up to {log.last_index} after {cause}"
@@ -295,12 +297,12 @@ class DurabilityChecker:
         """Return whether to check this member: its disk has not been tampered with and nothing has failed."""
         host = self._sim.hosts[name]
         if host.disk.lying:
-            self._exempt_hosts[name] = None
-        return not self.violation and name not in self._exempt_hosts and host.in_service
+            self._hosts_with_lying_disk[name] = None
+        return not self.violation and name not in self._hosts_with_lying_disk and host.in_service
 
     def _permanent_promises(self, name: str) -> list[_Promise]:
         """Return the promises that no later event can supersede."""
-        return [by_host[name] for by_host in (self._votes, self._committed) if name in by_host]
+        return [by_host[name] for by_host in (self._latest_votes, self._latest_commits) if name in by_host]
 
     def _check_disk(self, name: str, disk: DurableMember, *promises: _Promise) -> None:
         """Check the promises against the state that a power cut would leave now."""
@@ -338,8 +340,10 @@ class _MessageTap:
         """Decode the next bytes, without the preamble. After a protocol error, ignore all further ones."""
         skipped = min(self._preamble_left, len(data))
         self._preamble_left -= skipped
+        if self._decoder is None:
+            return
         try:
-            frames = self._decoder.feed(data[skipped:]) if self._decoder is not None else []
+            frames = self._decoder.feed(data[skipped:])
         except PeerProtocolError:  # the receiver reports protocol errors
             self._decoder = None
             return

@@ -51,24 +51,35 @@ class DurableMember:
         Raises:
             Corruption: The WAL or backend is unreadable, or they do not match, so startup would fail too.
         """
+        self._read_backend()
+        self._read_wal()
+        self._is_obsolete = is_obsolete(self._log, self._meta)
+
+    def _read_backend(self) -> None:
+        """Decode the backend's metadata again, if another commit has become durable."""
         inode = self._disk.durable_file(self._backend)
         if isinstance(inode, BackendInode) and inode.durable_state is not self._rows:
             self._rows = inode.durable_state
             bucket = self._rows.get(META_BUCKET)
             row = None if bucket is None else bucket.rows.get(META_KEY)
             self._meta = _EMPTY if row is None else decode_meta(row)
+
+    def _read_wal(self) -> None:
+        """Merge the new durable records. Start over if a segment that was read before has been deleted."""
         segments = self._disk.durable_directory(self._directory, ".wal")
-        if [inode for _, inode in segments[: len(self._segments)]] != self._segments:
-            self._reset()  # the oldest segments were deleted; the rest must suffice
+        oldest_inodes = [inode for _, inode in segments[: len(self._segments)]]
+        if oldest_inodes != self._segments:
+            self._reset()  # the remaining segments must suffice for recovery
+
         last_read = max(0, len(self._segments) - 1)  # it may have grown
         for name, inode in segments[last_read:]:
             self._read_segment(name, inode)
-        self._is_obsolete = is_obsolete(self._log, self._meta)
 
     def _read_segment(self, name: str, inode: Inode) -> None:
         """Merge the durable records of a segment: all of a new one, or the new ones of the last one."""
         data = inode.durable_bytes()
-        if not self._segments or self._segments[-1] is not inode:
+        is_new_segment = not self._segments or self._segments[-1] is not inode
+        if is_new_segment:
             header = decode_header(name, data)
             self._segments.append(inode)
             self._log.highest.append(0)

@@ -89,7 +89,11 @@ class EvaluationChecker:
         return tuple(ObjectId.machine(machine) for machine, _, _ in self.calls.get(position, ()))
 
     def finish(self) -> None:
-        """Report a result that depends on an entry which the replay has passed without an effect."""
+        """Report a result that a member has sent although the writes behind it never took effect.
+
+        The replay has removed all writes that took effect from ``results_sent``. Those after its last
+        writes are not reported, because the run may have ended before they were applied.
+        """
         for position, (name, seconds) in self.results_sent.items():
             if position < self._replay.machine.custom.last:
                 detail = f"it sent a result that depends on the writes {position}, which never took effect"
@@ -120,7 +124,7 @@ class _Observer:
         self._is_alive = is_alive
         self._evaluator: Evaluator | None = None
         self._batch: Batch | None = None  # whose writes are not in an entry yet
-        self._last_seen: dict[Progress, Position] = {}  # the last entry whose writes each request has seen
+        self._last_writes_seen: dict[Progress, Position] = {}  # by request
         self._entries_since_copy = 0  # of the rows
 
     def _report(self, rule: str, discrepancy: Discrepancy) -> None:
@@ -139,7 +143,7 @@ class _Observer:
         """Note that the requests of a batch see the writes of all earlier entries."""
         assert self._evaluator is not None
         self._batch = batch
-        self._last_seen |= dict.fromkeys(batch.requests, self._evaluator.last)
+        self._last_writes_seen |= dict.fromkeys(batch.requests, self._evaluator.last)
         return original(batch)
 
     def take_entry(self, original: Callable[..., Writes], *arguments: int) -> Writes:
@@ -156,16 +160,11 @@ class _Observer:
         if not (evaluator and batch and self._is_alive()):
             return writes
         started = batch.requests[: batch.started]
-        self._last_seen |= dict.fromkeys(started, writes.position)
+        self._last_writes_seen |= dict.fromkeys(started, writes.position)
         checker.calls[writes.position] = [
             call for progress in started for call in _successful_calls(progress)
         ]
-        self._entries_since_copy += 1
-        # A copy costs time in proportion to the rows, so more rows mean that more entries are skipped.
-        row_count = sum(map(len, evaluator._rows.values()))
-        if row_count <= self._entries_since_copy * _ROWS_PER_ENTRY:
-            self._entries_since_copy = 0
-            checker.pending_rows[writes.position] = self._name, checker.sim.now, _dump_rows(evaluator._rows)
+        self._sample_rows(evaluator, writes.position)
         _term, number = writes.position
         # After a change of schemas, the derived state is outdated by design, until the evaluator is replaced.
         if number % _DERIVED_EVERY == 0 and not evaluator.lifecycle.has_changed_schemas:
@@ -173,6 +172,18 @@ class _Observer:
         if checker.hypothetical and evaluator._sessions is not None:
             self._check_retries(evaluator._sessions)
         return writes
+
+    def _sample_rows(self, evaluator: Evaluator, position: Position) -> None:
+        """Copy the leader's rows after some entries, for the replay to compare.
+
+        A copy costs time in proportion to the rows, so more rows mean that more entries are skipped.
+        """
+        self._entries_since_copy += 1
+        row_count = sum(map(len, evaluator._rows.values()))
+        if row_count <= self._entries_since_copy * _ROWS_PER_ENTRY:
+            self._entries_since_copy = 0
+            checker = self._checker
+            checker.pending_rows[position] = self._name, checker.sim.now, _dump_rows(evaluator._rows)
 
     def _check_retries(self, sessions: Sessions) -> None:
         """Check the outcomes that the most recently used sessions would get for their last commands.
@@ -208,7 +219,7 @@ class _Observer:
 
     def finish(self, original: Callable[..., None], request: Progress, outcome: object) -> None:
         """Check that a response leaves only after the writes that its request has seen are applied."""
-        seen = self._last_seen.pop(request, None)
+        seen = self._last_writes_seen.pop(request, None)
         if seen is not None and isinstance(outcome, Response) and self._is_alive():
             applied = self._node.machine.custom.last
             if self._has_unproposed_writes(request):
@@ -239,7 +250,8 @@ class _Observer:
             except StopIteration:
                 return
             # The dumps are expensive, and are unnecessary if the call reads the applied groups themselves.
-            if any(rows and rows is not applied.get(name) for name, rows in call.scope.rows.items()):
+            reads_copy = any(rows and rows is not applied.get(name) for name, rows in call.scope.rows.items())
+            if reads_copy:
                 dumps = {"its input": _dump_rows(call.scope.rows), self._name: _dump_rows(applied)}
                 if difference := find_difference(dumps, *_ROWS):
                     context = f"{call.name} reads rows that are not applied: "

@@ -112,7 +112,7 @@ class Invariants:
         self._commit_terms: list[int] = []  # the committing node's term, aligned with ``committed``
         self._committers: list[int] = []  # that node's ID
         # (index, term) -> (previous term, data, the first node that had the entry)
-        self._entries: dict[tuple[int, int], tuple[int, bytes, int]] = {}
+        self._first_seen_entries: dict[tuple[int, int], tuple[int, bytes, int]] = {}
         self._states: dict[int, RaftState] = {}
         self._reads: dict[int, tuple[int, int]] = {}  # context -> (requester, minimum read index)
         self._configurations: dict[int, SnapshotMeta] = {}  # by the index of their entry
@@ -128,7 +128,7 @@ class Invariants:
     def restarted(self, node_id: int, state: RaftState) -> None:
         """Check the state that a node starts with against the rest of the cluster."""
         log = state.log
-        self._check_entries(node_id, state, log.entries(log.base_index + 1, log.last_index))
+        self._check_log_matching(node_id, state, log.entries(log.base_index + 1, log.last_index))
         self._states[node_id] = state
         if state.commit_index:
             self._check_commit(node_id, 0, state)
@@ -150,16 +150,17 @@ class Invariants:
         is_same_term = before.current_term == after.current_term
         if after.log is not before.log:
             if effects.entries:
-                _check_durable(node_id, before, after, effects.entries[0].index)
+                _check_new_entries_not_durable(node_id, before, after, effects.entries[0].index)
             if was_leader and is_leader and is_same_term:
                 self._check_append_only(node_id, before, after, effects)
             if not _is_unannounced_leader(after):
-                self._check_entries(node_id, after, effects.entries)
+                self._check_log_matching(node_id, after, effects.entries)
+        # The election and the entries of a sole voter count only once its term is durable, so the checks
+        # that were skipped until then run in the step that makes it durable.
         if is_leader and before.persisted_index != after.persisted_index:
-            # The election and the entries of a sole voter count only once its term is durable.
             if _is_unannounced_leader(before) and not _is_unannounced_leader(after):
                 deferred = after.log.entries(before.persisted_index + 1, after.log.last_index)
-                self._check_entries(node_id, after, deferred)
+                self._check_log_matching(node_id, after, deferred)
                 self._check_elected(node_id, after)
         is_elected = is_leader and not (was_leader and is_same_term)
         if is_elected and not _is_unannounced_leader(after):
@@ -171,7 +172,7 @@ class Invariants:
         if after.commit_index > after.log.last_index:
             raise _beyond_log(self.name(node_id), after)
         if after.leadership is not None and after.leadership is not before.leadership:
-            self._check_matches(before, after)
+            self._check_changed_match_indexes(before, after)
         if effects.configuration is not None:
             self._check_configuration(node_id, effects.configuration)
 
@@ -216,14 +217,15 @@ class Invariants:
 
     def _check_append_only(self, node_id: int, before: RaftState, after: RaftState, effects: Effects) -> None:
         last = before.log.last_index
-        if (effects.entries and effects.entries[0].index != last + 1) or after.log.last_index < last:
+        has_overwritten = bool(effects.entries) and effects.entries[0].index != last + 1
+        if has_overwritten or after.log.last_index < last:
             raise RuleViolation(
                 "leader append-only",
                 f"{self.name(node_id)} changed its log before {last + 1}",
                 [ObjectId.entry(last)],
             )
 
-    def _check_entries(self, node_id: int, after: RaftState, entries: tuple[Entry, ...]) -> None:
+    def _check_log_matching(self, node_id: int, after: RaftState, entries: tuple[Entry, ...]) -> None:
         """Check log matching: each of these consecutive entries equals the first with its index and term."""
         if not entries:
             return
@@ -231,7 +233,7 @@ class Invariants:
         if previous_term == 0 and entries[0].index > 1:
             return  # the term of the log's base is unknown
         for entry in entries:
-            first_seen = self._entries.setdefault(
+            first_seen = self._first_seen_entries.setdefault(
                 (entry.index, entry.term), (previous_term, entry.data, node_id)
             )
             first_previous_term, first_data, first_node_id = first_seen
@@ -284,7 +286,7 @@ class Invariants:
         # A snapshot covers some of the newly committed entries, so only its last index and term can be
         # checked.
         if log.base_index > old_commit:
-            self._check_base(node_id, after)
+            self._check_snapshot(node_id, after)
         for entry in log.entries(max(old_commit, log.base_index) + 1, commit):
             if entry.index > len(committed):
                 committed.append(entry)
@@ -300,7 +302,7 @@ class Invariants:
                     [ObjectId.entry(entry.index)],
                 )
 
-    def _check_base(self, node_id: int, state: RaftState) -> None:
+    def _check_snapshot(self, node_id: int, state: RaftState) -> None:
         """Check that a snapshot covers only committed entries and has the right term."""
         base = state.log.base_index
         term = state.log.base_term
@@ -316,8 +318,11 @@ class Invariants:
             )
             raise RuleViolation("snapshot", description, [ObjectId.entry(base), _SNAPSHOTS])
 
-    def _check_matches(self, before: RaftState, after: RaftState) -> None:
-        """Check the match indexes that a leader's step has changed, or all if the number of members has."""
+    def _check_changed_match_indexes(self, before: RaftState, after: RaftState) -> None:
+        """Check each match index that a leader's step has changed.
+
+        After an election, or if the step has added or removed members, check all match indexes.
+        """
         assert after.leadership is not None
         progress = after.leadership.progress
         old_progress: tuple[Progress, ...] = () if before.leadership is None else before.leadership.progress
@@ -325,14 +330,17 @@ class Invariants:
             return
         if len(old_progress) != len(progress):
             for peer in progress:
-                self._check_match(after, peer)
+                self._check_match_index(after, peer)
             return
         for old, peer in zip(old_progress, progress, strict=True):
             if old.match_index != peer.match_index or old.node_id != peer.node_id:
-                self._check_match(after, peer)
+                self._check_match_index(after, peer)
 
-    def _check_match(self, leader: RaftState, peer: Progress) -> None:
-        """Check that a member has the leader's entry at its match index, durably if it is the leader."""
+    def _check_match_index(self, leader: RaftState, peer: Progress) -> None:
+        """Check that a follower has the leader's entry at its match index.
+
+        The leader's match index for itself must not exceed what it has persisted.
+        """
         match = peer.match_index
         member = self._states.get(peer.node_id)
         if member is leader:
@@ -369,7 +377,7 @@ class Invariants:
             raise RuleViolation("configuration", description, [ObjectId.entry(meta.index), _MEMBERSHIP])
 
 
-def _check_durable(node_id: int, before: RaftState, after: RaftState, first: int) -> None:
+def _check_new_entries_not_durable(node_id: int, before: RaftState, after: RaftState, first: int) -> None:
     """Check that queuing entries from ``first`` for writing does not mark any entry as durable."""
     if after.persisted_index > min(before.persisted_index, first - 1):
         description = f"node {node_id} treats its log as durable up to {after.persisted_index}"
@@ -384,7 +392,8 @@ def check_commit_quorum(node_id: int, leader: RaftState) -> None:
     configuration = leader.configuration
     holders = [peer.node_id for peer in leader.leadership.progress if peer.match_index >= commit]
     for group in (configuration.voters, configuration.outgoing):
-        if group and 2 * sum([voter in holders for voter in group]) <= len(group):
+        holding_voters = sum([voter in holders for voter in group])
+        if group and 2 * holding_voters <= len(group):
             description = (
                 f"leader {node_id} committed {commit}, stored only on {holders} of voters {list(group)}"
             )

@@ -60,14 +60,14 @@ class _Leader:
         self._report = report
         self._member = expirer._member
         self._now = expirer._clock.monotonic
-        self._leases: dict[int, _Bounds] = {}
+        self._bounds_by_id: dict[int, _Bounds] = {}
         # A restarted member may already lead, and then its TTLs have started at an unknown time.
         self._term = self._term_as_leader()
         self._scanned_at = -inf
         self._observed_at = self._now()
-        self._disturbed_at = self._observed_at  # when it last stalled or began to lead
+        self._stalled_or_elected_at = self._observed_at
         self._expiry_pending_at = self._observed_at  # when it last had an expiry in flight
-        self._waiting_since: list[float] = []  # arrival times of the renewals that wait for the log
+        self._waiting_renewal_arrivals: list[float] = []  # of the renewals that wait for the log
         vars(expirer).update(
             renew_batch=partial(self._renew_batch, expirer.renew_batch),
             renew=partial(self._renew, expirer.renew),
@@ -85,17 +85,18 @@ class _Leader:
         # A new leader sets new deadlines, so the bounds of an earlier term no longer apply.
         if term != self._term:
             self._term = term
-            self._leases = {}
-            self._disturbed_at = now
+            self._bounds_by_id = {}
+            self._stalled_or_elected_at = now
             self._scanned_at = self._observed_at  # no TTL of this term has started before then
         # A gap between two steps counts as a stall, and so does a renewal that waits for the log.
-        stalled_since = min([self._observed_at, *self._waiting_since])
+        stalled_since = min([self._observed_at, *self._waiting_renewal_arrivals])
         if now - stalled_since > _STALL_SECONDS:
-            self._disturbed_at = now
+            self._stalled_or_elected_at = now
         if now - self._observed_at > _PAUSE_SECONDS:
-            self._extend(now)
+            self._extend_after_pause(now)
         self._observed_at = now
-        if term and (scan or now - self._scanned_at >= _SCAN_SECONDS):
+        is_leader = term != 0
+        if is_leader and (scan or now - self._scanned_at >= _SCAN_SECONDS):
             self._scan(now)
 
     def _term_as_leader(self) -> int:
@@ -103,34 +104,42 @@ class _Leader:
         member = self._member
         return member.term if member.is_leader and member.machine.applied_term >= member.term else 0
 
-    def _extend(self, now: float) -> None:
+    def _extend_after_pause(self, now: float) -> None:
         """After a pause of the leader, forbid the expiry of the leases whose holders could not renew."""
         # The leader adds a whole grace period. The checker requires half of it, and only once per renewal.
         until = now + self.expirer._grace / 2
-        for bounds in self._leases.values():
-            if self._observed_at < bounds.earliest < until and not bounds.is_extended:
+        for bounds in self._bounds_by_id.values():
+            was_valid_before_pause = bounds.earliest > self._observed_at
+            if was_valid_before_pause and bounds.earliest < until and not bounds.is_extended:
                 bounds.earliest = until
                 bounds.is_extended = True
                 bounds.reason = f"the leader had just been paused for {now - self._observed_at:.3f} s"
 
     def _scan(self, now: float) -> None:
-        """Track the leases that exist now, and report each one whose expiry is overdue."""
-        previous_leases = self._leases
-        self._leases = {}
+        self._track_leases(now)
+        self._report_overdue_leases(now)
+
+    def _track_leases(self, now: float) -> None:
+        """Create bounds for new leases, forget the leases that have ended, and notice expiries in flight."""
+        previous_leases = self._bounds_by_id
+        self._bounds_by_id = {}
         for lease in self._member.machine.lessor:
             bounds = previous_leases.get(lease.id)
             if bounds is None or bounds.lease is not lease:
                 # The lease is new, so its TTL has started between the last scan and now.
                 earliest = self._scanned_at + (lease.remaining or lease.ttl)
                 bounds = _Bounds(lease, earliest=earliest, restarted_at=now)
-            self._leases[lease.id] = bounds
-            # The expiries in flight are limited, so the others may have to wait. A proposal ends by its
-            # deadline (``pending_work``), and one that has failed must be repeated at the next sweep.
+            self._bounds_by_id[lease.id] = bounds
+            # The leader limits its expiries in flight, so other leases may have to wait for this one. That
+            # wait is bounded, because ``pending_work`` checks that every proposal ends by its deadline.
             if bounds.expiry is not None and not bounds.expiry.is_set():
                 self._expiry_pending_at = now
         self._scanned_at = now
-        for bounds in self._leases.values():
-            latest_ttl_start = max(bounds.restarted_at, self._disturbed_at + self.expirer._grace)
+
+    def _report_overdue_leases(self, now: float) -> None:
+        """Report each lease whose expiry the leader should have proposed, even on the latest deadline."""
+        for bounds in self._bounds_by_id.values():
+            latest_ttl_start = max(bounds.restarted_at, self._stalled_or_elected_at + self.expirer._grace)
             deadline = max(latest_ttl_start + bounds.lease.ttl, self._expiry_pending_at)
             if now > deadline + _LATE_SECONDS and not bounds.renewals_in_flight:
                 detail = (
@@ -141,21 +150,22 @@ class _Leader:
     async def _renew(self, renew: Callable[[int], Awaitable[int]], lease_id: int) -> Any:
         """Stand in for ``LeaseExpirer.renew``, whose wait counts as a stall of the leader."""
         began = self._now()
-        self._waiting_since.append(began)
+        self._waiting_renewal_arrivals.append(began)
         try:
             return await self._renew_batch(lambda _: renew(lease_id), [lease_id])
         finally:
             self.observe()
-            self._waiting_since.remove(began)
+            self._waiting_renewal_arrivals.remove(began)
 
     async def _renew_batch(self, renew: Callable[[Any], Awaitable[Any]], lease_ids: Sequence[int]) -> Any:
         """Stand in for ``LeaseExpirer.renew_batch``. A renewal that arrives on time must keep its lease."""
         self.observe(scan=True)
         now = self._now()
-        renewed = [self._leases[lease_id] for lease_id in lease_ids if lease_id in self._leases]
+        renewed = [self._bounds_by_id[lease_id] for lease_id in lease_ids if lease_id in self._bounds_by_id]
         for bounds in renewed:
             bounds.renewals_in_flight += 1
-            if now < bounds.earliest:
+            is_on_time = now < bounds.earliest
+            if is_on_time:
                 bounds.earliest = now + bounds.lease.ttl
                 bounds.is_extended = False
                 bounds.reason = "a renewal had arrived on time"
@@ -171,7 +181,7 @@ class _Leader:
         """Stand in for ``LeaseExpirer._propose_expiry``, and report an expiry that comes too early."""
         self.observe(scan=True)
         expiry = propose(lease_id)
-        bounds = self._leases.get(lease_id)
+        bounds = self._bounds_by_id.get(lease_id)
         if bounds is not None:
             bounds.expiry = expiry
             self._expiry_pending_at = self._now()

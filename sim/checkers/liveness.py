@@ -52,11 +52,11 @@ class _Timers:
         #: The ticks since the start.
         self.ticks = 0
         #: The last tick at which the election timer had a reason to restart.
-        self.timer_restarted = 0
+        self.election_timer_began = 0
         #: The number of campaigns at the last tick.
         self.campaigns = 0
         #: The term and the configuration of the leader at the last tick, or None if it was not the leader.
-        self.led_under: tuple[int, object] | None = None
+        self.term_and_configuration: tuple[int, object] | None = None
         #: The target of the current leadership transfer or 0, and the tick before the transfer began.
         self.transfer_target = 0
         self.transfer_began = 0
@@ -80,7 +80,7 @@ class _Timers:
             self.last_response[message.sender] = self.ticks
             self.stalled_ticks[message.sender] = 0
         elif kind in _FROM_LEADER:
-            self.timer_restarted = self.ticks
+            self.election_timer_began = self.ticks
 
     def on_effects(self, effects: Effects) -> None:
         """Record the messages that a step has sent."""
@@ -93,7 +93,7 @@ class _Timers:
         for message in effects.send_after_persist:
             # A candidate restarts its timer when it wins the PreVote phase and requests votes.
             if type(message) is VoteRequest or (type(message) is VoteReply and message.vote_granted):
-                self.timer_restarted = self.ticks
+                self.election_timer_began = self.ticks
 
 
 class LivenessChecker:
@@ -123,7 +123,7 @@ class LivenessChecker:
             timers.transfer_began = timers.ticks
         # A leader has no election timer. Its timeout begins when it steps down.
         if state.leadership is not None:
-            timers.timer_restarted = timers.ticks
+            timers.election_timer_began = timers.ticks
         if type(event) is Tick:
             timers.ticks += 1
             if state.leadership is None:
@@ -133,11 +133,12 @@ class LivenessChecker:
 
     def _check_election(self, name: str, timers: _Timers, state: RaftState) -> None:
         """Check that a voter without a leader campaigns within two election timeouts."""
-        timers.led_under = None
-        if state.campaigns != timers.campaigns or not _may_campaign(state):
+        timers.term_and_configuration = None
+        has_campaigned = state.campaigns != timers.campaigns
+        if has_campaigned or not _may_campaign(state):
             timers.campaigns = state.campaigns
-            timers.timer_restarted = timers.ticks
-        waited = timers.ticks - timers.timer_restarted
+            timers.election_timer_began = timers.ticks
+        waited = timers.ticks - timers.election_timer_began
         # The randomized timeout of the core is at most two election timeouts.
         if waited > 2 * state.config.election_ticks + 1:
             detail = f"voter received no message from a leader for {waited} ticks and did not campaign"
@@ -146,9 +147,10 @@ class LivenessChecker:
     def _check_leader(self, name: str, timers: _Timers, state: RaftState, leadership: Leadership) -> None:
         """Check that a leader ends a transfer, steps down without a quorum, and replicates, each in time."""
         timeout = state.config.election_ticks
-        led_under = (state.current_term, state.configuration)
-        if led_under != timers.led_under:  # each member of a new quorum gets the full timeout to respond
-            timers.led_under = led_under
+        term_and_configuration = (state.current_term, state.configuration)
+        if term_and_configuration != timers.term_and_configuration:
+            # In a new term or configuration, each member gets the full timeout to respond.
+            timers.term_and_configuration = term_and_configuration
             timers.last_response = dict.fromkeys(state.configuration.members, timers.ticks)
             timers.stalled_ticks.clear()
         blocked_ticks = timers.ticks - timers.transfer_began

@@ -93,6 +93,14 @@ class _Wait(NamedTuple):
     entry: int = 0  # the first one that waits; 0 if it is other work
 
 
+class _WaitAge(NamedTuple):
+    """For how long a ``_Wait`` has stayed at one position."""
+
+    position: object
+    ticks: int  # that count toward its deadline
+    began_ns: int
+
+
 class PendingWorkChecker:
     """A ``cluster.StepListener``; ``violation`` is the first violation, or None."""
 
@@ -130,7 +138,8 @@ class PendingWorkChecker:
         if name in self._starting:
             self._find_components(name)
         member = self._members.get(name)
-        # Only the first of several ticks in one iteration finds the effects of earlier steps executed.
+        # One loop iteration can have several ticks. Only the first is checked, because the node executes the
+        # effects of its steps at the end of the iteration.
         if member is None or not member.is_running or member.ticked_at == self._sim.engine.now:
             return
         member.ticked_at = self._sim.engine.now
@@ -227,8 +236,8 @@ class _Member:
         self._owners: dict[Task, object] = {}
         # The call slots of the inbound peer connections, by a task that ends with the connection.
         self._peer_calls: dict[Task, list[_Calls]] = {}
-        # By ``_Wait.what``: the position of each wait, the ticks that it has lasted, and its start in ns.
-        self._waited: dict[str, tuple[object, int, int]] = {}
+        # By ``_Wait.what``.
+        self._wait_ages: dict[str, _WaitAge] = {}
 
     @property
     def is_running(self) -> bool:
@@ -331,25 +340,27 @@ class _Member:
         A wait that is no longer reported is forgotten. For one that needs the disk, only the ticks with an
         idle disk count.
         """
-        previous_waits = self._waited
-        self._waited = {}
+        previous_ages = self._wait_ages
+        self._wait_ages = {}
         overdue = []
         for wait in chain(self._storage_waits(), self._request_waits(), self._snapshot_waits()):
-            position, ticks, began = previous_waits.get(wait.what, (None, 0, self.ticked_at))
-            if position != wait.position:
+            age = previous_ages.get(wait.what)
+            if age is not None and age.position == wait.position:
+                ticks = age.ticks
+                began_ns = age.began_ns
+            else:  # the wait is new, or the work has made progress
                 ticks = 0
-                began = self.ticked_at
+                began_ns = self.ticked_at
             if is_disk_idle or not wait.needs_disk:
                 ticks += 1
-            self._waited[wait.what] = (wait.position, ticks, began)
+            self._wait_ages[wait.what] = _WaitAge(wait.position, ticks, began_ns)
             if ticks > _DEADLINE_TICKS and ticks * self._node._tick_seconds > wait.seconds:
                 overdue.append(wait)
         return overdue
 
     def waiting_since(self, wait: _Wait) -> float:
         """Return the virtual time of the first tick that has found an overdue wait, in seconds."""
-        _, _, began = self._waited[wait.what]
-        return began / 1e9
+        return self._wait_ages[wait.what].began_ns / 1e9
 
     def _storage_waits(self) -> Iterator[_Wait]:
         """Yield the current waits for a snapshot installation, the WAL, the state machine and the backend."""
@@ -407,10 +418,11 @@ class _Member:
             yield _Wait(
                 "a renewal waits for the log", Component.LEASES, expirer._blocking[0], renewal_seconds
             )
-        for sequence, (_, deadline, _, _) in node._pending._proposals.items():
+        oldest_sequence = next(iter(node._pending._proposals), None)
+        if oldest_sequence is not None:
+            _, deadline, _, _ = node._pending._proposals[oldest_sequence]
             if deadline < node._now:
-                yield _Wait("a proposal is past its deadline", Component.PROPOSALS, sequence)
-            break  # only the oldest
+                yield _Wait("a proposal is past its deadline", Component.PROPOSALS, oldest_sequence)
         yield from self._read_waits()
         if self._server.flusher.dirty:  # the limits on responses apply only to flushed connections
             yield _Wait(
@@ -487,6 +499,13 @@ class _Member:
 
         A counter is skipped while a task holds a part of its work, because that part is in no queue.
         """
+        yield from self._request_counters()
+        yield from self._forwarding_counters()
+        yield from self._leader_counters()
+        yield from self._outgoing_counters()
+
+    def _request_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Like ``queue_counters``, for proposals, uploads, responses and reads."""
         pending = self._node._pending
         sizes = [size for _, _, size, _ in pending._proposals.values()]
         yield "PendingProposals.total_bytes", pending.total_bytes, sum(sizes)
@@ -498,6 +517,9 @@ class _Member:
         yield "ResponseMemory.counted", self._responses.counted, sum(account.counted for account in accounts)
         jobs = chain.from_iterable(self._reads._queues.values())
         yield "ReadScheduler._queued_bytes", self._reads._queued_bytes.total, sum(job[-1] for job in jobs)
+
+    def _forwarding_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Like ``queue_counters``, for the calls and lease renewals on their way to the leader."""
         router = self._router
         if not router._forwards and not self._leader._queued_bytes:
             sizes = [call[0].size for call in router._queue]
@@ -505,8 +527,12 @@ class _Member:
         renewal_queue = self._renewals
         if not renewal_queue._calls.total():
             singles = len(renewal_queue._singles) + renewal_queue._single_calls.total()
-            held = sum(len(part[1]) for part in renewal_queue._queue) + singles
+            held = sum(len(positions) for _, positions in renewal_queue._queue) + singles
             yield "Renewals._pending", renewal_queue._pending.total, held
+
+    def _leader_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Like ``queue_counters``, for the state machine calls and lease expiries of a leader."""
+        pending = self._node._pending
         leader = self._leader
         if leader._waker.task is not None and not pending:  # no call is being evaluated or replicated
             waiting = [call for call in (*leader._queue, *leader._held, *leader._suspects) if call.done]
@@ -519,6 +545,9 @@ class _Member:
             yield "Leader._in_flight", leader._in_flight, 0
         if not pending:
             yield "len(LeaseExpirer._expiring)", len(self._expirer._expiring), 0
+
+    def _outgoing_counters(self) -> Iterator[tuple[str, int, int]]:
+        """Like ``queue_counters``, for the watchers of the v2 API and the messages to peers."""
         watchers = self._components[Watchers]
         yield "Watchers.count", watchers.count, sum(map(len, watchers._by_path.values()))
         for peer in self._components[transport.Peers].peers.values():
@@ -575,7 +604,11 @@ class _Member:
                 limiter.active,
                 tasks_by_owner_id[id(limiter)],
             )
-        server = components[PeerServer]
+        yield from self._peer_call_counters(tasks_by_owner_id)
+
+    def _peer_call_counters(self, tasks_by_owner_id: Counter[int]) -> Iterator[tuple[str, int, int]]:
+        """Like ``task_counters``, for the running calls of each inbound peer connection."""
+        server = self._components[PeerServer]
         self._peer_calls = {
             task: self._peer_calls.get(task) or peer_calls_of(task)
             for task, owner in self._owners.items()

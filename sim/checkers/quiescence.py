@@ -175,13 +175,11 @@ class QuiescenceChecker:
         self._unfinished = {}
         for host in self._cluster.names:
             values = dict(self._inspect(host))
-            # With small knobs, a compaction removes 100 records a second, and a commit cleans one of
-            # thousands of chunks. Each step is progress, also for the work that waits for the last one.
-            dirty_item = _Item(_NO_WORK, host, _DIRTY_CHUNKS)
-            dirty_count = cast("int", values.get(dirty_item, 0))
-            is_cleaning = dirty_item in earlier and dirty_count < cast("int", earlier[dirty_item].value)
+            is_cleaning = _has_fewer_dirty_chunks(host, earlier, values)
             is_compacting = self._has_compaction_advanced(host)
             for item, value in values.items():
+                # With small knobs, a compaction removes 100 records a second, and a commit cleans one of
+                # thousands of chunks. Each such step restarts the wait of the work that needs the last one.
                 has_advanced = (is_cleaning or is_compacting) and item.name in _AWAITS_COMPACTION
                 since = earlier[item].since if item in earlier and not has_advanced else now
                 self._unfinished[item] = _Unfinished(since, value)
@@ -230,7 +228,7 @@ class QuiescenceChecker:
             states = [node.state for name, node in self._cluster.nodes.items() if self._member(name)]
             first_missing = min(state.applied_index for state in states) + 1
             return (ObjectId.entry(first_missing), ObjectId.component(Component.REPLICATION))
-        components = [component for component, item in _holders(member) if item in items]
+        components = [component for component, item in _items_with_components(member) if item in items]
         if not components:
             components = [Component.SERVER]
         return (*islice(_oldest_objects(member), _OBJECTS_MAX), *map(ObjectId.component, components))
@@ -255,7 +253,7 @@ class QuiescenceChecker:
         if member is None:
             yield _Item("availability", host, "the member"), "not running"
             return
-        for name, value in self._replication(host, member[Node].state):
+        for name, value in self._replication_lag(host, member[Node].state):
             yield _Item(_CAUGHT_UP, host, name), value
         for source in (_counters, _connections, _overdue, _tasks, self._host_resources):
             for name, amount in source(member):
@@ -272,7 +270,7 @@ class QuiescenceChecker:
             self._components[name] = Components(process)
         return self._components[name]
 
-    def _replication(self, name: str, state: RaftState) -> Iterator[tuple[str, object]]:
+    def _replication_lag(self, name: str, state: RaftState) -> Iterator[tuple[str, object]]:
         """Yield the name and the value of each part of a member's Raft state that lags behind the leader."""
         leader_name = self._cluster.leader()
         if leader_name is None:
@@ -290,7 +288,7 @@ class QuiescenceChecker:
         if state.configuration != leader.configuration or state.configuration.outgoing:
             yield "the configuration", state.configuration
         if name == leader_name:
-            yield from _leadership(state)
+            yield from _work_of_leader(state)
 
     def _host_resources(self, member: Components) -> Iterator[tuple[str, object]]:
         """Yield the sockets and files that a member should have released. A count of 0 means none."""
@@ -303,12 +301,22 @@ class QuiescenceChecker:
             yield f"the temporary file {posixpath.basename(path)}", "not deleted"
 
 
-def _leadership(state: RaftState) -> Iterator[tuple[str, object]]:
+def _has_fewer_dirty_chunks(
+    host: str, earlier: dict[_Item, _Unfinished], values: dict[_Item, object]
+) -> bool:
+    """Return whether a member has fewer dirty chunks in ``values`` than at the ``earlier`` poll."""
+    item = _Item(_NO_WORK, host, _DIRTY_CHUNKS)
+    if item not in earlier:
+        return False
+    return cast("int", values.get(item, 0)) < cast("int", earlier[item].value)
+
+
+def _work_of_leader(state: RaftState) -> Iterator[tuple[str, object]]:
     """Yield the name and the value of each piece of work that a leader has for its followers or clients."""
     leadership = state.leadership
     assert leadership is not None
     for field in ("transfer_target", "uncommitted_bytes", "reads"):
-        if amount := _amount(getattr(leadership, field)):
+        if amount := _amount_of_work(getattr(leadership, field)):
             yield f"Leadership.{field}", amount
     if leadership.pending_conf_index > state.applied_index:
         yield "Leadership.pending_conf_index", leadership.pending_conf_index
@@ -323,7 +331,7 @@ def _leadership(state: RaftState) -> Iterator[tuple[str, object]]:
             yield f"the window of {peer.node_id}", f"{peer.inflight} with the sizes {peer.inflight_bytes}"
 
 
-def _amount(value: object) -> object:
+def _amount_of_work(value: object) -> object:
     """Return how much work an attribute holds. The result is false if there is none."""
     if isinstance(value, int | float):
         return value
@@ -346,7 +354,7 @@ def _counters(member: Components) -> Iterator[tuple[str, object]]:
     for kind, components in member.by_class.items():
         for attribute in PENDING_WORK.get(kind.__name__, "").split():
             for component in components:
-                yield f"{kind.__name__}.{attribute}", _amount(attrgetter(attribute)(component))
+                yield f"{kind.__name__}.{attribute}", _amount_of_work(attrgetter(attribute)(component))
     views = member[Committer]._retention._tracked
     yield "the number of views that are open for followers", sum(view.until == float("inf") for view in views)
 
@@ -418,7 +426,7 @@ def _overdue_v2_keys(member: Components) -> list[str]:
     return [key for key in member[Node].machine.v2.tree.expirations if (deadlines.get(key) or now) <= now]
 
 
-def _holders(member: Components) -> Iterator[tuple[Component, str]]:
+def _items_with_components(member: Components) -> Iterator[tuple[Component, str]]:
     """Yield the component and the name of each item, apart from those of the server in general."""
     for kind in member.by_class:
         for attribute in PENDING_WORK.get(kind.__name__, "").split():

@@ -39,12 +39,14 @@ __all__ = ["ProbeStep", "RuleChecker", "probe"]
 T = TypeVar("T")
 
 _PROBES_MAX: Final = 50  # per run
-_OPENING_PROBES: Final = 10  # the k-th of them comes k steps after the previous one
+_OPENING_PROBES: Final = 10
 _TERMS_PER_SITUATION: Final = 4  # so that the situations of every election leave probes for the rare ones
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
 _OTHER_CONFIG_RATE: Final = 0.15  # of the probes
 _IDLE_HEARTBEATS: Final = 4  # one to note a stall, one to probe, one to request a snapshot, and one spare
 _PROMISES_MS: Final = (0, 300, 1_000, 1_000, 10_000)  # that the followers in a probe make
+#: A guard can exceed the promise behind it by this much: ``guard_at_start`` rounds up, and adds one tick.
+_GUARD_MARGIN_TICKS: Final = 2
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
 
 
@@ -108,8 +110,8 @@ class RuleChecker:
         self._rng = stream(seed, "probes")
         self._states: dict[str, RaftState] = {}
         self._probes_max = _PROBES_MAX if probes else 0
-        self._probes = 0
-        self._steps = 0  # since the last probe
+        self._probe_count = 0
+        self._steps_since_probe = 0
         self._probed_terms: dict[_Situation, set[int]] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
@@ -122,27 +124,28 @@ class RuleChecker:
             self._check_restart(name, before, state)
             return
         assert isinstance(effects, Effects)
-        self._steps += 1
+        self._steps_since_probe += 1
         try:
-            _check(before, event, effects, state, "it broke this rule")
+            _check_and_describe(before, event, effects, state, "it broke this rule")
         except RuleViolation as violation:
             self.violation = _on_member(violation, name)
             return
-        if self._probes < self._probes_max and self._is_probe_due(state):
+        if self._probe_count < self._probes_max and self._is_probe_due(state):
             self._probe(name, state)
 
     def _is_probe_due(self, state: RaftState) -> bool:
         """Return whether an opening probe is due, or the member is in a situation that is new in its term."""
-        if self._probes < _OPENING_PROBES:
-            return self._steps > self._probes
+        if self._probe_count < _OPENING_PROBES:
+            # The gaps between the opening probes grow: the k-th comes k steps after the previous one.
+            return self._steps_since_probe > self._probe_count
         terms = self._probed_terms.get(_situation_of(state), ())
         return state.current_term not in terms and len(terms) < _TERMS_PER_SITUATION
 
     def _probe(self, name: str, state: RaftState) -> None:
         """Run one probe from a member's state. If it breaks a rule, keep its steps in ``failed_probe``."""
         self._probed_terms.setdefault(_situation_of(state), set()).add(state.current_term)
-        self._probes += 1
-        self._steps = 0
+        self._probe_count += 1
+        self._steps_since_probe = 0
         steps: list[ProbeStep] = []
         try:
             probe(state, self._rng, steps.append)
@@ -154,7 +157,7 @@ class RuleChecker:
 
     def _check_restart(self, name: str, before: RaftState, after: RaftState) -> None:
         """Check that a member keeps its promise not to vote, as if no time had passed while it was down."""
-        remaining_ms = (before.lease_guard - 2) * before.config.tick_ms  # without the margins for rounding
+        remaining_ms = (before.lease_guard - _GUARD_MARGIN_TICKS) * before.config.tick_ms
         guard_ms = after.lease_guard * after.config.tick_ms
         if before.config.node_id == after.config.node_id and guard_ms < remaining_ms:
             detail = f"it has promised not to vote for {remaining_ms} ms, but restarts with {guard_ms} ms"
@@ -184,7 +187,7 @@ def probe(
             except Corruption:  # the invented message contradicts the log
                 break
             on_step(ProbeStep(state, event, effects, after))
-            _check(state, event, effects, after, "in a probe, it would break this rule")
+            _check_and_describe(state, event, effects, after, "in a probe, it would break this rule")
             state = after
     _check_idle_leader(state, on_step)
 
@@ -197,30 +200,45 @@ def _check_idle_leader(state: RaftState, on_step: Callable[[ProbeStep], None]) -
     node_id = state.config.node_id
     # The followers that lack entries. Each is removed once the leader sends it entries or a snapshot.
     neglected = {
-        peer.node_id: peer
+        peer.node_id
         for peer in state.leadership.progress
         if peer.node_id != node_id
         and peer.match_index < state.log.last_index
         and peer.state != ProgressState.SNAPSHOT  # the driver reports the end of the transfer
     }
     for _ in range(_IDLE_HEARTBEATS * state.config.heartbeat_ticks):
-        events: list[Event] = [types.Tick()]
-        while events:
-            event = events.pop()
-            after, effects = step(state, event)
-            on_step(ProbeStep(state, event, effects, after))
-            state = after
-            for message in effects.send:
-                if type(message) is types.HeartbeatRequest:
-                    reply = types.HeartbeatReply(sender=message.to, to=node_id, term=message.term)
-                    events.append(Receive(reply))
-                elif type(message) in (types.AppendRequest, types.SnapshotRequest):
-                    neglected.pop(message.to, None)
+        state, contacted = _tick_and_answer_heartbeats(state, on_step)
+        neglected -= contacted
         # A leader that has stepped down has no more duties.
         if not neglected or state.leadership is None:
             return
     text = "an idle leader resumes replication to a follower that responds to heartbeats"
     raise RuleViolation("replication (5.3)", f"{text}; in a probe, it would not for {min(neglected)}")
+
+
+def _tick_and_answer_heartbeats(
+    state: RaftState, on_step: Callable[[ProbeStep], None]
+) -> tuple[RaftState, set[int]]:
+    """Give a leader one tick, and a response to each heartbeat that it sends.
+
+    Returns:
+        Its new state, and the followers to which it has sent entries or a snapshot.
+    """
+    node_id = state.config.node_id
+    contacted: set[int] = set()
+    events: list[Event] = [types.Tick()]
+    while events:
+        event = events.pop()
+        after, effects = step(state, event)
+        on_step(ProbeStep(state, event, effects, after))
+        state = after
+        for message in effects.send:
+            if type(message) is types.HeartbeatRequest:
+                reply = types.HeartbeatReply(sender=message.to, to=node_id, term=message.term)
+                events.append(Receive(reply))
+            elif type(message) in (types.AppendRequest, types.SnapshotRequest):
+                contacted.add(message.to)
+    return state, contacted
 
 
 def _other_config(config: Config, rng: random.Random) -> Config:
@@ -235,7 +253,9 @@ def _other_config(config: Config, rng: random.Random) -> Config:
     )
 
 
-def _check(before: RaftState, event: object, effects: Effects, after: RaftState, verdict: str) -> None:
+def _check_and_describe(
+    before: RaftState, event: object, effects: Effects, after: RaftState, verdict: str
+) -> None:
     """Call ``check_step``, and add the step's objects, input and results to a violation."""
     try:
         check_step(before, event, effects, after)
@@ -287,7 +307,7 @@ class _Moves:
         move = _weighted_choice(self._rng, weights)
         return list(move())
 
-    def _message(self, kind: Callable[..., types.Message], **fields: Any) -> Receive:
+    def _receive(self, kind: Callable[..., types.Message], **fields: Any) -> Receive:
         """Return the receipt of a message. By default, a follower gets it from its leader."""
         sender = self._peer
         if self._state.role == Role.FOLLOWER and self._state.leader_id:
@@ -298,7 +318,7 @@ class _Moves:
     def _rarely(self) -> bool:
         return self._rng.random() < 0.15
 
-    def _rarely_one(self) -> int:
+    def _rare_off_by_one(self) -> int:
         """Return 0, or rarely 1, which makes a number slightly wrong."""
         return int(self._rarely())
 
@@ -311,16 +331,16 @@ class _Moves:
 
     def _usual_term_at(self, index: int) -> int:
         """Return the term of the node's entry at ``index``, or rarely the term before it."""
-        return max(0, self._log.term_at(index) - self._rarely_one())
+        return max(0, self._log.term_at(index) - self._rare_off_by_one())
 
     def _commit_fields(self) -> dict[str, int]:
         """Return the commit index and its term for a vote message. The sender's log may differ there."""
         if self._rng.random() < 0.5:
             return {}
         index = self._boundary_index()
-        return {"commit_index": index, "commit_term": self._usual_term_at(index) + self._rarely_one()}
+        return {"commit_index": index, "commit_term": self._usual_term_at(index) + self._rare_off_by_one()}
 
-    def _some_peers(self) -> list[int]:
+    def _random_peers(self) -> list[int]:
         return [peer for peer in self._peers if self._rng.random() < 0.6]
 
     def _ticks(self) -> Iterator[Event]:
@@ -335,7 +355,7 @@ class _Moves:
         state = self._state
         index = self._boundary_index()
         if state.installing is not None and self._rng.random() < 0.5:
-            yield types.SnapshotInstalled(state.installing.meta.index - self._rarely_one())
+            yield types.SnapshotInstalled(state.installing.meta.index - self._rare_off_by_one())
         yield types.Persisted(index, self._usual_term_at(index), self._term)
         if not self._rarely():
             yield types.Applied(state.released_index)
@@ -359,16 +379,16 @@ class _Moves:
         last = self._log.last_index
         match self._rng.randrange(5):
             case 0:
-                yield self._message(types.TimeoutNow, to=unknown_id)
+                yield self._receive(types.TimeoutNow, to=unknown_id)
             case 1:
-                yield self._message(types.AppendReply, sender=unknown_id, success=True, match_index=last)
+                yield self._receive(types.AppendReply, sender=unknown_id, success=True, match_index=last)
             case 2:
-                yield self._message(types.HeartbeatReply, sender=unknown_id)
+                yield self._receive(types.HeartbeatReply, sender=unknown_id)
             case 3:
                 change = self._rng.choice((b"?", types.encode_conf_change(self._conf_change())))
-                yield self._message(types.ProposeRequest, entries=(), conf_changes=(change,))
+                yield self._receive(types.ProposeRequest, entries=(), conf_changes=(change,))
             case _:
-                lost = self._message(types.HeartbeatRequest, leader_commit=self._boundary_index(), lost=True)
+                lost = self._receive(types.HeartbeatRequest, leader_commit=self._boundary_index(), lost=True)
                 yield from (lost, lost)
 
     def _vote_requests(self) -> Iterator[Event]:
@@ -379,8 +399,8 @@ class _Moves:
         rng = self._rng
         pre_vote = rng.random() < 0.3
         forced_rate = 0.5 if self._state.role == Role.FOLLOWER else 0.2
-        for sender in self._some_peers()[:2]:
-            yield self._message(
+        for sender in self._random_peers()[:2]:
+            yield self._receive(
                 types.VoteRequest,
                 sender=sender,
                 term=self._term + rng.randrange(2),
@@ -393,14 +413,14 @@ class _Moves:
 
     def _vote_replies(self) -> Iterator[Event]:
         """Yield the replies of some voters. Most are granted, and belong to the candidate's phase."""
-        for sender in self._some_peers():
+        for sender in self._random_peers():
             pre_vote = self._state.role == Role.PRE_CANDIDATE
             if self._rarely():
                 pre_vote = not pre_vote
             granted = not self._rarely()
             term = self._term + 1 if pre_vote and granted else self._term  # a pre-vote is for the next term
             commit = {} if granted else self._commit_fields()
-            yield self._message(
+            yield self._receive(
                 types.VoteReply, sender=sender, term=term, pre_vote=pre_vote, vote_granted=granted, **commit
             )
 
@@ -414,7 +434,7 @@ class _Moves:
         elif self._rarely():
             change = types.encode_conf_change(self._conf_change())
             entries = (Entry(self._term, previous + 1, change, int(types.EntryKind.CONF_CHANGE)),)
-        yield self._message(
+        yield self._receive(
             types.AppendRequest,
             prev_log_index=previous,
             prev_log_term=self._usual_term_at(previous),
@@ -427,23 +447,23 @@ class _Moves:
         index = self._boundary_index()
         drawn = self._rng.random()
         if drawn < 0.4:
-            yield self._message(types.TimeoutNow)
+            yield self._receive(types.TimeoutNow)
         elif drawn < 0.8:
-            yield self._message(
+            yield self._receive(
                 types.HeartbeatRequest, leader_commit=index, commit_term=self._usual_term_at(index)
             )
         else:
             meta = meta_of(self._state.configuration, index + self._rng.randrange(2), self._term)
-            yield self._message(types.SnapshotRequest, meta=meta)
+            yield self._receive(types.SnapshotRequest, meta=meta)
 
     def _acknowledgments(self) -> Iterator[Event]:
         """Yield some followers' responses to AppendEntries. A few reject it, or have another session."""
         assert self._state.leadership is not None
         index = self._boundary_index()
-        senders = self._some_peers()
+        senders = self._random_peers()
         for peer in self._state.leadership.progress:
             if peer.node_id in senders:
-                yield self._message(
+                yield self._receive(
                     types.AppendReply,
                     sender=peer.node_id,
                     success=not self._rarely(),
@@ -451,7 +471,7 @@ class _Moves:
                     prev_log_index=peer.next_index - 1,
                     hint_index=index,
                     hint_term=self._usual_term_at(index),
-                    session=peer.session + self._rarely_one(),
+                    session=peer.session + self._rare_off_by_one(),
                 )
 
     def _confirmations(self) -> Iterator[Event]:
@@ -459,11 +479,11 @@ class _Moves:
         assert self._state.leadership is not None
         context = max(0, self._state.leadership.read_round + self._rng.choice((0, 0, 0, -1, 1)))
         sessions = {peer.node_id: peer.session for peer in self._state.leadership.progress}
-        for sender in self._some_peers():
+        for sender in self._random_peers():
             index = self._boundary_index()
             lacks = index if self._rarely() else 0
             session = sessions.get(sender, 0)
-            yield self._message(
+            yield self._receive(
                 types.HeartbeatReply,
                 sender=sender,
                 context=context,
@@ -476,18 +496,24 @@ class _Moves:
     def _requests(self) -> Iterator[Event]:
         """Yield a read, a proposal or a leadership transfer, from the node's own client or from a peer."""
         context = self._rng.getrandbits(32)
-        reads = (types.ReadIndex(context), self._message(types.ReadIndexRequest, context=context))
-        writes = (types.Propose((b"new",)), types.ProposeConfChange(self._conf_change()))
+        change = self._conf_change()
         target = self._state.config.node_id if self._rarely() else self._peer
-        transfers = (types.TransferLeader(target), self._message(types.TransferRequest, target=target))
-        yield self._rng.choices((*reads, *writes, *transfers), (8, 6, 6, 10, 1, 1))[0]
+        weighted_events: list[tuple[Event, int]] = [
+            (types.ReadIndex(context), 8),
+            (self._receive(types.ReadIndexRequest, context=context), 6),
+            (types.Propose((b"new",)), 6),
+            (types.ProposeConfChange(change), 10),
+            (types.TransferLeader(target), 1),
+            (self._receive(types.TransferRequest, target=target), 1),
+        ]
+        events, weights = zip(*weighted_events, strict=True)
+        yield self._rng.choices(events, weights)[0]
 
     def _conf_change(self) -> types.ConfChange:
-        """Return a change of up to 3 members. One of several voters needs a joint configuration."""
+        """Return a change of up to 3 members, so that some changes need a joint configuration."""
         rng = self._rng
         members = self._state.configuration.members
-        changes = (
-            Change(rng.choice(list(ChangeKind)), member)
-            for member in rng.sample((*members, *_NEW_MEMBERS), rng.choice((0, 1, 1, 2, 2, 3)))
-        )
-        return types.ConfChange(tuple(changes), rng.choice(list(types.TransitionKind)))
+        count = rng.choice((0, 1, 1, 2, 2, 3))
+        changed_members = rng.sample((*members, *_NEW_MEMBERS), count)
+        changes = tuple(Change(rng.choice(list(ChangeKind)), member) for member in changed_members)
+        return types.ConfChange(changes, rng.choice(list(types.TransitionKind)))

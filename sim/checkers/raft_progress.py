@@ -57,8 +57,11 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
     new = after.leadership
     if old is None or new is None:
         return  # the other rules apply to a node that stays the leader
-    is_changed = effects.entries or after.commit_index != before.commit_index
-    if after.config.max_uncommitted_bytes and (is_changed or new.uncommitted_bytes != old.uncommitted_bytes):
+
+    has_appended_or_committed = effects.entries or after.commit_index != before.commit_index
+    if after.config.max_uncommitted_bytes and (
+        has_appended_or_committed or new.uncommitted_bytes != old.uncommitted_bytes
+    ):
         _check_uncommitted_bytes(before, effects, after, new.uncommitted_bytes - old.uncommitted_bytes)
     # ``_check_followers`` compares the followers pairwise, so both states must have the same members.
     if effects.configuration is None and (new.progress is not old.progress or effects.entries):
@@ -72,8 +75,11 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
         _check_transfer(old, effects, after, new)
     elif after.configuration.auto_leave:
         has_applied = kind is Applied and after.applied_index > before.applied_index
-        # The leader may leave once it has applied the joint change and no transfer blocks proposals.
-        if (has_applied or old.transfer_target) and new.pending_conf_index <= after.applied_index:
+        has_transfer_ended = old.transfer_target != 0
+        # The leader may leave once it has applied the joint change and no transfer blocks proposals. A leader
+        # that had proposed to leave would have a pending change.
+        has_pending_change = new.pending_conf_index > after.applied_index
+        if (has_applied or has_transfer_ended) and not has_pending_change:
             raise RuleViolation("membership (6)", "a leader leaves a joint configuration as soon as it may")
     if new.pending_conf_index not in (old.pending_conf_index, after.log.last_change):
         raise RuleViolation("membership (6)", "only a change in the log blocks further changes")
@@ -112,7 +118,10 @@ def _check_followers(
     """Check each follower's window, and that the leader sends to it exactly when flow control allows."""
     config = after.config
     for earlier, peer in zip(old.progress, new.progress, strict=True):
-        if peer.inflight and (peer.state != _REPLICATE or peer.inflight[0] <= peer.match_index):
+        has_stale_request = peer.inflight and (
+            peer.state != _REPLICATE or peer.inflight[0] <= peer.match_index
+        )
+        if has_stale_request:
             text = f"the window of {peer.node_id} holds only unacknowledged requests, not {peer.inflight}"
             raise RuleViolation(_FLOW_CONTROL, text)
         if config.max_inflight_bytes and len(peer.inflight_bytes) != len(peer.inflight):
@@ -125,10 +134,12 @@ def _check_followers(
                 raise RuleViolation(_FLOW_CONTROL, text)
             continue
         # Heartbeats repeat only a probe that counts as sent. Any other would wait for the next proposal.
-        if _is_probe_unsent(peer) and not _is_probe_unsent(earlier) and _may_send(before):
+        has_new_unsent_probe = _is_probe_unsent(peer) and not _is_probe_unsent(earlier)
+        if has_new_unsent_probe and _may_send(before):
             text = f"a leader that starts to probe {peer.node_id} sends a request, or awaits a heartbeat"
             raise RuleViolation(_FLOW_CONTROL, text)
-        if peer.next_index > after.log.last_index or peer.state != _REPLICATE:
+        has_unsent_entries = peer.state == _REPLICATE and peer.next_index <= after.log.last_index
+        if not has_unsent_entries:
             continue
         # The step must send if it has appended entries, or has learned that the follower can take more.
         has_cause = effects.entries or peer.match_index > earlier.match_index or earlier.is_paused

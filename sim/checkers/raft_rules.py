@@ -32,6 +32,7 @@ from tercet.core.raft.types import (
     Receive,
     Role,
     SnapshotInstalled,
+    SnapshotMeta,
     SnapshotRequest,
     Tick,
     TimeoutNow,
@@ -71,7 +72,9 @@ class _ServedRead(NamedTuple):
 
 def check_step(before: RaftState, event: object, effects: Effects, after: RaftState) -> None:
     """Raise ``RuleViolation`` if the step from ``before`` to ``after`` breaks a rule."""
-    message = event.message if type(event) is Receive and event.message.to == before.config.node_id else None
+    message = None
+    if type(event) is Receive and event.message.to == before.config.node_id:  # a misdirected one is no input
+        message = event.message
     step = _Step(before, event, effects, after, message, effects.send + effects.send_after_persist)
     if type(message) is VoteRequest or type(message) is VoteReply:
         _check_commit_from_vote(step, message)
@@ -95,7 +98,8 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
         _check_leadership(step, before.leadership, after.leadership)
         _check_lease(step, before.leadership, after.leadership)
     _check_reads(step)
-    if (reported := effects.configuration) is not None:
+    reported = effects.configuration
+    if reported is not None:
         _require(
             meta_of(after.configuration, reported.index, reported.term) == reported,
             "membership (thesis 4.1)",
@@ -113,7 +117,7 @@ def _has_committed_own_term(state: RaftState) -> bool:
     return state.log.term_at(state.commit_index) == state.current_term
 
 
-def _acknowledged(step: _Step) -> list[int]:
+def _acknowledged_indexes(step: _Step) -> list[int]:
     """Return the match index of each successful AppendEntries response that the step sends."""
     return [reply.match_index for reply in step.sent if type(reply) is AppendReply and reply.success]
 
@@ -161,7 +165,8 @@ def _check_term(step: _Step) -> None:
     if message is None or message.term <= before.current_term or type(message) in (VoteRequest, TimeoutNow):
         return
     # A granted pre-vote carries the term that this node has proposed, not that of its sender.
-    if not (type(message) is VoteReply and message.pre_vote and message.vote_granted):
+    is_granted_pre_vote = type(message) is VoteReply and message.pre_vote and message.vote_granted
+    if not is_granted_pre_vote:
         follows = (after.current_term, after.role) == (message.term, Role.FOLLOWER)
         _require(follows, "term (5.1)", "a node becomes a follower when it sees a higher term")
 
@@ -185,9 +190,12 @@ def _check_durability(step: _Step) -> None:
         is_installed = type(event) is SnapshotInstalled and event.index == before.installing.meta.index
         if not is_installed:
             waits = after.installing is before.installing and after.log is before.log
-            _require(waits and not _acknowledged(step), "snapshot (7)", "an installation completes first")
+            _require(
+                waits and not _acknowledged_indexes(step), "snapshot (7)", "an installation completes first"
+            )
     elif after.persisted_index > before.persisted_index:
-        # A truncation in a later term than that of the write makes the report stale.
+        # The report must name the entry that the log has now. It is also stale if the log was truncated in a
+        # later term (``conflict_term``) than the one in which the write began (``issued_in_term``).
         written = (
             type(event) is Persisted
             and (event.index, event.term) == (after.persisted_index, after.log.term_at(event.index))
@@ -201,10 +209,8 @@ def _check_vote(step: _Step, request: VoteRequest) -> None:
     before = step.before
     after = step.after
     granted = any(type(reply) is VoteReply and reply.vote_granted for reply in step.sent)
-    is_up_to_date = (request.last_log_term, request.last_log_index) >= (
-        before.log.last_term,
-        before.log.last_index,
-    )
+    candidates_last_entry = (request.last_log_term, request.last_log_index)
+    is_up_to_date = candidates_last_entry >= (before.log.last_term, before.log.last_index)
     _require(
         is_up_to_date or not granted,
         "vote (5.4.1)",
@@ -217,18 +223,22 @@ def _check_vote(step: _Step, request: VoteRequest) -> None:
     elif granted:
         _require(vote == (request.term, request.sender), "vote (5.2)", "a granted vote is recorded")
     # Only in a new term is the outcome certain, because the node cannot have voted in it yet.
-    if request.term > before.current_term:
-        config = before.config
-        has_live_leader = (
-            config.check_quorum and before.leader_id and before.election_elapsed < config.election_ticks
+    if request.term <= before.current_term:
+        return
+    if _protects_leader(before) and not request.forced:
+        ignored = not granted and after.current_term == before.current_term
+        _require(ignored, "vote (thesis 4.2.3)", "a node with a live leader rejects candidates")
+    else:
+        _require(
+            granted == is_up_to_date, "vote (5.2)", "an up-to-date candidate of a new term gets the vote"
         )
-        if (has_live_leader or before.lease_guard) and not request.forced:
-            ignored = not granted and after.current_term == before.current_term
-            _require(ignored, "vote (thesis 4.2.3)", "a node with a live leader rejects candidates")
-        else:
-            _require(
-                granted == is_up_to_date, "vote (5.2)", "an up-to-date candidate of a new term gets the vote"
-            )
+
+
+def _protects_leader(state: RaftState) -> bool:
+    """Return whether a node must reject candidates: its leader is live, or it has promised not to vote."""
+    config = state.config
+    has_live_leader = state.leader_id != 0 and state.election_elapsed < config.election_ticks
+    return (config.check_quorum and has_live_leader) or state.lease_guard > 0
 
 
 def _check_follower(step: _Step) -> None:
@@ -250,16 +260,28 @@ def _check_follower(step: _Step) -> None:
     elif type(request) is AppendRequest and before.installing is None:
         _check_append(step, request)
     elif effects.install is not None:
-        meta = effects.install
-        needed = meta.index > before.commit_index and before.log.term_at(meta.index) != meta.term
-        _require(needed, "snapshot (7)", "a snapshot replaces only a log that lacks its last entry")
-        _require(
-            not _acknowledged(step), "snapshot (7)", "a snapshot is acknowledged only once it is durable"
-        )
-    # Without an installation, an acknowledgment up to the commit index is always safe. A higher one claims
-    # that the log already has the snapshot's last entry.
-    elif type(request) is SnapshotRequest and max(_acknowledged(step), default=0) > before.commit_index:
-        matches = before.log.term_at(request.meta.index) == request.meta.term
+        _check_installed_snapshot(step, effects.install)
+    elif type(request) is SnapshotRequest:
+        _check_skipped_snapshot(step, request.meta)
+
+
+def _check_installed_snapshot(step: _Step, meta: SnapshotMeta) -> None:
+    """Check that a follower needs the snapshot that it begins to install, and does not acknowledge it yet."""
+    before = step.before
+    rule = "snapshot (7)"
+    is_needed = meta.index > before.commit_index and before.log.term_at(meta.index) != meta.term
+    _require(is_needed, rule, "a snapshot replaces only a log that lacks its last entry")
+    _require(not _acknowledged_indexes(step), rule, "a snapshot is acknowledged only once it is durable")
+
+
+def _check_skipped_snapshot(step: _Step, meta: SnapshotMeta) -> None:
+    """Check the acknowledgment of a follower that does not install a snapshot.
+
+    An acknowledgment up to its commit index is always safe, because the leader has all committed entries. A
+    higher one claims that the follower's log already has the snapshot's last entry.
+    """
+    if max(_acknowledged_indexes(step), default=0) > step.before.commit_index:
+        matches = step.before.log.term_at(meta.index) == meta.term
         _require(matches, "snapshot (7)", "a follower skips a snapshot only if its log has the last entry")
 
 
@@ -270,19 +292,27 @@ def _check_append(step: _Step, request: AppendRequest) -> None:
     rule = "append (5.3)"
     if before.log.term_at(request.prev_log_index) != request.prev_log_term:
         unchanged = after.log is before.log and after.commit_index == before.commit_index
-        # A follower that has compacted the predecessor cannot compare it, and acknowledges its commit index
-        # instead. That is safe, because the leader has all committed entries.
-        rejected = unchanged and max(_acknowledged(step), default=0) <= before.commit_index
-        _require(rejected, rule, "a follower rejects entries whose predecessor it lacks")
+        # The response need not be a rejection. A follower that has compacted the predecessor cannot compare
+        # it, and reports a match up to its own commit index instead. That is safe, because the leader has all
+        # committed entries too.
+        claims_only_committed = max(_acknowledged_indexes(step), default=0) <= before.commit_index
+        text = "a follower rejects entries whose predecessor it lacks"
+        _require(unchanged and claims_only_committed, rule, text)
         return
-    end = request.prev_log_index + len(request.entries)
-    _require(_acknowledged(step) == [end], rule, "a follower acknowledges exactly the request's entries")
+    last_new_index = request.prev_log_index + len(request.entries)
+    _require(
+        _acknowledged_indexes(step) == [last_new_index],
+        rule,
+        "a follower acknowledges exactly the request's entries",
+    )
     stored = all(after.log.term_at(entry.index) == entry.term for entry in request.entries)
     _require(stored, rule, "a follower stores the request's entries")
+
+    # The request's entries from the first one that the follower did not have.
     missing = tuple(dropwhile(lambda entry: before.log.term_at(entry.index) == entry.term, request.entries))
     _require(missing or after.log is before.log, rule, "a follower truncates its log only at a conflict")
     _require(step.effects.entries == missing, "durability (figure 2)", "a follower persists its new entries")
-    commit = max(before.commit_index, min(request.leader_commit, end))
+    commit = max(before.commit_index, min(request.leader_commit, last_new_index))
     _require(
         after.commit_index == commit, "commit (5.3)", "a follower commits min(leaderCommit, last new entry)"
     )
@@ -291,19 +321,19 @@ def _check_append(step: _Step, request: AppendRequest) -> None:
 def _check_election(step: _Step) -> None:
     """Check the step of a node that was not the leader: when it campaigns, and when it wins."""
     before, event, _, after, message, _ = step
-    has_begun = after.campaigns != before.campaigns
+    has_begun_campaign = after.campaigns != before.campaigns
     is_forced = type(message) is TimeoutNow
     has_timed_out = type(event) is Tick and before.election_elapsed + 1 >= before.election_timeout
-    is_due = is_forced or (has_timed_out and not after.lease_guard)
-    if has_begun or is_due:
+    is_campaign_due = is_forced or (has_timed_out and not after.lease_guard)
+    if has_begun_campaign or is_campaign_due:
         text = "a voter campaigns exactly when its timeout and its promise end with no change unapplied"
-        _require(has_begun == (is_due and _may_campaign(before)), "election (5.2)", text)
+        _require(has_begun_campaign == (is_campaign_due and _may_campaign(before)), "election (5.2)", text)
     if after.role == Role.FOLLOWER:
         return
 
     # The votes that the candidate may count: its own, the earlier ones of this campaign, and this reply.
     votes = {before.config.node_id}
-    if not has_begun:
+    if not has_begun_campaign:
         votes.update(before.granted)
     if type(message) is VoteReply and _is_vote_for_campaign(message, before):
         votes.add(message.sender)
@@ -390,7 +420,9 @@ def _check_leadership(step: _Step, old: Leadership, new: Leadership) -> None:
     if after.log.last_change > step.before.log.last_index:
         pending = after.log.changes(after.applied_index + 1, after.log.last_index)
         _require(len(pending) == 1, rule, "at most one configuration change is pending")
-        ready = _has_committed_own_term(after) or type(event) in (Applied, Tick)  # these leave a joint one
+        # On these two events, the only change that a leader appends is to leave a joint configuration.
+        is_automatic_leave = type(event) in (Applied, Tick)
+        ready = _has_committed_own_term(after) or is_automatic_leave
         _require(ready, rule, "a leader changes the configuration only after a commit in its term")
     if effects.configuration is not None:
         voters = (*after.configuration.voters, *after.configuration.outgoing)
@@ -466,7 +498,8 @@ def _check_reads(step: _Step) -> None:
     _require(new.read_round >= old.read_round, _READ_RULE, "a round number is never reused")
     if new.reads is not old.reads:
         for waiting in new.reads:
-            if waiting.round and waiting not in old.reads:
+            has_just_joined_round = waiting.round != 0 and waiting not in old.reads
+            if has_just_joined_round:
                 text = "a read joins only a round that has not begun"
                 _require(waiting.round > old.read_round, _READ_RULE, text)
                 _check_read_index(after, waiting.read_index, before.commit_index)

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.core.raft.state import RaftState
+from tercet.core.raft.state import Leadership, RaftState
 from tercet.core.raft.types import AppendReply, AppendRequest, Effects, Entry, Receive
 
 from ..objects import Component, ObjectId
@@ -36,7 +36,7 @@ _ATTRIBUTES: Final = {
     "persisted_index": "durable index",
     "commit_index": "commit index",
 }
-_ADDRESS_FIELDS: Final = ("sender", "to", "term")
+_OMITTED_FIELDS: Final = ("sender", "to", "term", "context", "session")
 
 
 def component_of_rule(rule: str) -> Component:
@@ -80,14 +80,7 @@ def _results(before: RaftState, effects: Effects, after: RaftState) -> Iterator[
     if before.leadership is None and after.leadership is not None:
         yield "becomes leader"
     if before.leadership is not None and after.leadership is not None:
-        matches = {peer.node_id: peer.match_index for peer in before.leadership.progress}
-        for peer in after.leadership.progress:
-            if peer.match_index != matches.get(peer.node_id, 0):
-                yield f"match index of {peer.node_id} {matches.get(peer.node_id, 0)} -> {peer.match_index}"
-        old_lease = before.leadership.lease
-        new_lease = after.leadership.lease
-        if old_lease is not None and new_lease is not None and old_lease.end != new_lease.end:
-            yield f"lease end {old_lease.end} -> {new_lease.end}, in tick {new_lease.now}"
+        yield from _leadership_changes(before.leadership, after.leadership)
     if effects.reads:
         yield f"serves a read at index {effects.reads[0].read_index}"
     if effects.committed:
@@ -97,6 +90,17 @@ def _results(before: RaftState, effects: Effects, after: RaftState) -> Iterator[
         yield f"sends {_describe_fields(message)} to {message.to}"
     for message in effects.send_after_persist[:1]:
         yield f"after fsync sends {_describe_fields(message)} to {message.to}"
+
+
+def _leadership_changes(old: Leadership, new: Leadership) -> Iterator[str]:
+    """Yield a phrase for each match index that a leader's step has changed, and for the end of its lease."""
+    old_matches = {peer.node_id: peer.match_index for peer in old.progress}
+    for peer in new.progress:
+        old_match = old_matches.get(peer.node_id, 0)
+        if peer.match_index != old_match:
+            yield f"match index of {peer.node_id} {old_match} -> {peer.match_index}"
+    if old.lease is not None and new.lease is not None and old.lease.end != new.lease.end:
+        yield f"lease end {old.lease.end} -> {new.lease.end}, in tick {new.lease.now}"
 
 
 def _preconditions(state: RaftState, component: Component) -> Iterator[str]:
@@ -127,12 +131,16 @@ def _preconditions(state: RaftState, component: Component) -> Iterator[str]:
 
 
 def _describe_fields(value: object) -> str:
-    """Return a message or an event with the numbers and entries that it has, apart from its address."""
+    """Return a message or an event as text, such as "AppendReply(success, match_index 7)".
+
+    The text has the range of its entries, its flags that are set, and its numbers other than 0.
+    """
     fields = []
-    for name in value.__struct_fields__ if isinstance(value, msgspec.Struct) else ():
+    names = value.__struct_fields__ if isinstance(value, msgspec.Struct) else ()
+    for name in names:
         field = getattr(value, name)
         if isinstance(field, tuple) and field and isinstance(field[0], Entry):
             fields.append(f"entries {field[0].index} to {field[-1].index}")
-        elif isinstance(field, int) and field and name not in (*_ADDRESS_FIELDS, "context", "session"):
+        elif isinstance(field, int) and field and name not in _OMITTED_FIELDS:
             fields.append(name if field is True else f"{name} {field}")
     return f"{type(value).__name__}({', '.join(fields)})" if fields else type(value).__name__

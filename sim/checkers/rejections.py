@@ -48,7 +48,7 @@ class RejectionChecker:
         self._sim = sim
         self._replay = replay
         self._evaluation = evaluation
-        self._possible: Counter[Hashable] = Counter()  # the calls that were not rejected, by content
+        self._unrejected_calls: Counter[Hashable] = Counter()  # by content
         self._rejected: dict[Hashable, tuple[str, str]] = {}  # the client and a description
         self._lock_names: set[bytes] = set()  # members write these keys with requests of their own
         replay.on_applied.append(self._on_replayed)
@@ -63,32 +63,29 @@ class RejectionChecker:
         async def observed_call(client: RpcClient, path: str, request: Any, *args: Any, **named: Any) -> Any:
             """Identify a write by the content that its entry will have, and observe its outcome."""
             method = path.rpartition("/")[2]
-            content: Hashable = None
-            if method in _COMMANDS:
-                content = _COMMANDS[method], request.SerializeToString()
-            elif path == CALL and not request.inline_failure:  # otherwise an attempt of a ``CommandSender``
-                content = request.machine, request.method, request.arguments
-            elif method in ("Lock", "Campaign"):
+            if method in ("Lock", "Campaign"):
                 self._lock_names.add(request.name)
-            with self._calling(method, content):
+            content = _content_of(path, method, request)
+            with self._counting_call(method, content):
                 return await call(client, path, request, *args, **named)
 
         async def observed_send(
             sender: CommandSender, command: Any, text: str, *args: Any, **named: Any
         ) -> Any:
-            with self._calling("Call", (*command, text)):
+            with self._counting_call("Call", (*command, text)):
                 outcome = await send(sender, command, text, *args, **named)
             if not isinstance(outcome, str):  # a failure, which the sender returns instead of raising it
                 error = rpc_error(outcome.code, outcome.message)
                 if isinstance(error, Rejected):
-                    self._reject("Call", (*command, text), error)
+                    self._record_rejection("Call", (*command, text), error)
             return outcome
 
         async def observed_query(
             sender: CommandSender, method: Any, text: str, *args: Any, **named: Any
         ) -> Any:
-            # The leader evaluates its retry in an entry, which is no effect of an equal call by name.
-            self._possible[(*method, text)] += 1
+            # The leader may evaluate the retry of a query in an entry. Count the query, so that this entry is
+            # not taken for the effect of an equal call that was rejected.
+            self._unrejected_calls[(*method, text)] += 1
             return await query(sender, method, text, *args, **named)
 
         with (
@@ -99,20 +96,20 @@ class RejectionChecker:
             yield
 
     @contextmanager
-    def _calling(self, method: str, content: Hashable) -> Iterator[None]:
+    def _counting_call(self, method: str, content: Hashable) -> Iterator[None]:
         """Count a call as one that may take effect, unless the body raises ``Rejected``."""
-        self._possible[content] += 1
+        self._unrejected_calls[content] += 1
         try:
             yield
         except Rejected as error:
-            self._reject(method, content, error)
+            self._record_rejection(method, content, error)
             raise
 
-    def _reject(self, method: str, content: Hashable, error: Rejected) -> None:
-        """Undo the count of ``_calling``, and keep the rejection for a report. Ignore a killed client."""
+    def _record_rejection(self, method: str, content: Hashable, error: Rejected) -> None:
+        """Stop counting a call as unrejected, and keep its error for a report. Ignore a killed client."""
         process = CURRENT_PROCESS.get(None)
         if process is not None and process.alive:
-            self._possible[content] -= 1
+            self._unrejected_calls[content] -= 1
             text = f"{method} {content!r:.200} raised {error!r} at {self._sim.now:.3f} s"
             self._rejected[content] = process.host.name, text
 
@@ -127,17 +124,19 @@ class RejectionChecker:
         # The entry has only rows. The evaluation checker knows the calls from which they were computed.
         if kind == Command.MACHINE_WRITES:
             for content in self._evaluation.calls.get(self._replay.machine.custom.last, ()):
-                self._check(content, entry, result)
+                self._report_if_rejected(content, entry, result)
             return
         if kind in (Command.TXN, Command.DELETE_RANGE):
-            # One without changes has had no effect, and a member may have sent an equal one for a lock.
-            if not result.events or result.events[0].record.key.startswith(tuple(self._lock_names)):
+            if not result.events:  # it has had no effect
                 return
-        self._check((kind, payload), entry, result)
+            # A member writes the keys of a lock itself, with requests that can equal those of a client.
+            if result.events[0].record.key.startswith(tuple(self._lock_names)):
+                return
+        self._report_if_rejected((kind, payload), entry, result)
 
-    def _check(self, content: Hashable, entry: Entry, result: ApplyResult) -> None:
+    def _report_if_rejected(self, content: Hashable, entry: Entry, result: ApplyResult) -> None:
         """Report the effect of a call if all calls with this content were rejected."""
-        if content in self._rejected and not self._possible[content] and not self.violation:
+        if content in self._rejected and not self._unrejected_calls[content] and not self.violation:
             client, text = self._rejected[content]
             detail = f"{text}, but took effect in entry {entry.index}"
             objects = [ObjectId.key(event.record.key) for event in result.events[:1]]
@@ -146,3 +145,13 @@ class RejectionChecker:
             objects += (ObjectId.entry(entry.index), ObjectId.component(Component.CLIENT))
             discrepancy = Discrepancy(detail, tuple(objects))
             self.violation = discrepancy.violation(Checker.DRIVER, "definite rejection", client)
+
+
+def _content_of(path: str, method: str, request: Any) -> Hashable:
+    """Return the value by which the replay recognizes a call, or None for a call that is not checked."""
+    if method in _COMMANDS:
+        return _COMMANDS[method], request.SerializeToString()
+    # A request with ``inline_failure`` is one attempt of a ``CommandSender``, whose whole call is observed.
+    if path == CALL and not request.inline_failure:
+        return request.machine, request.method, request.arguments
+    return None

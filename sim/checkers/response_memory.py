@@ -85,8 +85,10 @@ def _watch_excesses(protocol: ServerConnection) -> Iterator[tuple[str, Discrepan
     if _sum_without_largest(sizes) > response_memory.CONNECTION_BYTES:
         detail = f"the watches of one connection hold {sum(sizes)} bytes of unread responses"
         yield "bounded memory per connection", _excess(detail, sizes, response_memory.CONNECTION_BYTES)
+    # Queued responses can be decoded only if no part of them has been sent. That is certain only for a client
+    # that has announced a window of 0.
     if protocol._initial_send_window != 0:
-        return  # a part of the first response may have been sent, so the rest cannot be decoded
+        return
     for stream in watches:
         size = _largest_batch(stream)
         if size > watcher.CHUNK_BYTES:
@@ -120,7 +122,9 @@ def _largest_batch(stream: Stream) -> int:
         events = rpc.WatchResponse.FromString(data[_PREFIX_BYTES:end]).events
         data = data[end:]
         later_events = [event for event in events if event.kv.mod_revision != events[0].kv.mod_revision]
-        # After a compaction, a revision takes less memory than was reserved for it, and others fill the rest.
-        if all(event.HasField("prev_kv") or event.kv.version == 1 for event in events):
+        # Skip a response that lacks a previous value because of a compaction. Such a revision takes less
+        # memory than was reserved for it, and later revisions fill the rest.
+        has_all_previous_values = all(event.HasField("prev_kv") or event.kv.version == 1 for event in events)
+        if has_all_previous_values:
             largest = max(largest, sum(event.ByteSize() for event in later_events))
     return largest

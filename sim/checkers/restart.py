@@ -181,12 +181,13 @@ class RestartChecker:
         committer, is_alive = self._members[name]
         state = self._cluster().states.get(name)
         # The earlier syncs of a host that is ahead of virtual time are not durable yet.
-        if state is None or not is_alive() or self._sim.hosts[name].stalled_until > self._sim.engine.now:
+        is_ahead_of_time = self._sim.hosts[name].stalled_until > self._sim.engine.now
+        if state is None or not is_alive() or is_ahead_of_time:
             return
         rate = _INSTALLING_RATE if state.installing else RATES[occasion]
         if self._rng.random() >= rate:
             return
-        recovered = self._recover(name, state, committer.meta.index, f"a power cut during {occasion}")
+        recovered = self._check_recovery(name, state, committer.meta.index, f"a power cut during {occasion}")
         # The chunks can be compared only while no commit is in progress, which is certain right after one.
         if recovered is not None and occasion == "a backend commit" and not self.violation:
             if difference := chunk_difference(name, committer, recovered):
@@ -196,9 +197,9 @@ class RestartChecker:
         if not self.violation and self._rng.random() < _DAMAGE_RATE:
             damage = self._rng.choice(list(DAMAGE))
             # Without its backend, a member whose log is complete correctly starts from index 0.
-            self._recover(name, state, saved_index=0, cause=damage, damage=damage)
+            self._check_recovery(name, state, saved_index=0, cause=damage, damage=damage)
 
-    def _recover(
+    def _check_recovery(
         self, name: str, state: RaftState, saved_index: int, cause: str, damage: str = ""
     ) -> Committer | None:
         """Check one recovery. Return its closed committer, or None if the member would not start.
@@ -227,12 +228,14 @@ class RestartChecker:
                 self.violation = violation(Checker.DURABILITY, "recoverable disk", Discrepancy(detail, ()))
             return None
         self._durability.check_recovered_copy(name, recovered.state, cause)
-        if difference := self._difference(state, saved_index, recovered.state):
+        if difference := self._raft_state_difference(state, saved_index, recovered.state):
             context = f"after {cause}, it would recover "
             self.violation = violation(Checker.DIVERGENCE, _EQUAL, difference.with_context(context))
         return recovered.committer
 
-    def _difference(self, live: RaftState, saved_index: int, recovered: RaftState) -> Discrepancy | None:
+    def _raft_state_difference(
+        self, live: RaftState, saved_index: int, recovered: RaftState
+    ) -> Discrepancy | None:
         """Return what is wrong with a recovered Raft state, or None."""
         if recovered.applied_index < saved_index:
             detail = f"the applied index {recovered.applied_index}, but it has saved {saved_index}"
@@ -242,13 +245,20 @@ class RestartChecker:
             detail = f"{recovered.configuration} at entry {recovered.applied_index}, but it had {expected}"
             return Discrepancy(detail, (ObjectId.component(Component.MEMBERSHIP),))
         if live.installing:
-            return None  # the disk may have either log
-        for index in range(max(live.log.base_index, recovered.log.base_index) + 1, live.persisted_index + 1):
-            if index > recovered.log.last_index or recovered.log.entry(index) != live.log.entry(index):
-                detail = f"a log without its durable entry {index} of term {live.log.term_at(index)}"
-                return Discrepancy(detail, (ObjectId.entry(index),))
-        # Without a write in flight, the disk must have no further entries, such as truncated ones.
-        if live.persisted_index == live.log.last_index < recovered.log.last_index:
-            detail = f"entries up to {recovered.log.last_index}, but its log ends at {live.log.last_index}"
-            return Discrepancy(detail, (ObjectId.entry(live.log.last_index + 1),))
-        return None
+            return None  # the disk may have the log from before or after the installation
+        return _log_difference(live, recovered)
+
+
+def _log_difference(live: RaftState, recovered: RaftState) -> Discrepancy | None:
+    """Return how a recovered log lacks a durable entry of the member or has an extra one, or None."""
+    first_common_index = max(live.log.base_index, recovered.log.base_index) + 1
+    for index in range(first_common_index, live.persisted_index + 1):
+        if index > recovered.log.last_index or recovered.log.entry(index) != live.log.entry(index):
+            detail = f"a log without its durable entry {index} of term {live.log.term_at(index)}"
+            return Discrepancy(detail, (ObjectId.entry(index),))
+    # Without a write in flight, the disk must have no further entries, such as truncated ones.
+    has_write_in_flight = live.persisted_index != live.log.last_index
+    if not has_write_in_flight and recovered.log.last_index > live.log.last_index:
+        detail = f"entries up to {recovered.log.last_index}, but its log ends at {live.log.last_index}"
+        return Discrepancy(detail, (ObjectId.entry(live.log.last_index + 1),))
+    return None

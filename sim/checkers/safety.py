@@ -51,23 +51,23 @@ class SafetyChecker:
         self._probes_reads = hypothetical
         self._may_be_restored = may_be_restored  # until the first member has started
         self.rounds: list[tuple[int, int]] = []  # confirmed reads: (requested, confirmed) in virtual ns
-        self._requested: dict[int, int] = {}  # by read context
+        self._read_requested_at: dict[int, int] = {}  # by read context
         self.violation: Violation | None = None
         self._invariants = Invariants()
         self._sim = sim
         self._deferred: list[_Step] = []
-        self._last: dict[str, RaftState] = {}
+        self._last_states: dict[str, RaftState] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Check a step now or, if its member is blocked, once virtual time has reached it."""
         # A read can be requested or confirmed in a step that leaves the state unchanged, so this comes first.
         if type(event) is ReadIndex or (isinstance(effects, Effects) and effects.reads):
             self._check_reads(name, event, effects, state)
-        if event is not None and self._last.get(name) is state:
+        if event is not None and self._last_states.get(name) is state:
             return  # most steps change nothing
-        self._last[name] = state
+        self._last_states[name] = state
         if self._deferred:
-            self._catch_up(self._sim.engine.now)
+            self._check_deferred_steps(self._sim.engine.now)
         host = self._sim.hosts[name]
         if host.stalled_until > self._sim.engine.now and host.process is not None:
             self._deferred.append(_Step(host.stalled_until, host.process, name, event, effects, state))
@@ -80,28 +80,28 @@ class SafetyChecker:
         if type(event) is ReadIndex:
             context = _unique_context(event.context, node_id)
             self._invariants.read_requested(node_id, context)
-            self._requested[context] = self._sim.engine.now
+            self._read_requested_at[context] = self._sim.engine.now
         if not isinstance(effects, Effects):
             return
         for read in effects.reads:
             context = _unique_context(read.context, node_id)
-            self.rounds.append((self._requested.get(context, 0), self._sim.engine.now))
+            self.rounds.append((self._read_requested_at.get(context, 0), self._sim.engine.now))
             self._check(name, self._invariants.read_confirmed, node_id, context, read.read_index)
 
     def finish(self) -> Violation | None:
         """Check the remaining steps and return the run's first violation."""
-        self._catch_up(self._sim.engine.now)
+        self._check_deferred_steps(self._sim.engine.now)
         return self.violation
 
-    def _catch_up(self, now: int) -> None:
+    def _check_deferred_steps(self, now: int) -> None:
         """Check the deferred steps that are due by ``now``. Drop those whose process has died before them."""
         waiting = self._deferred
         self._deferred = []
         for step in sorted(waiting, key=lambda step: step.due):
-            ended = step.process.ended
-            if ended is None and step.due > now:
+            killed_at = step.process.ended
+            if killed_at is None and step.due > now:
                 self._deferred.append(step)
-            elif ended is None or step.due <= ended:
+            elif killed_at is None or step.due <= killed_at:
                 self._observe(step.name, step.event, step.effects, step.state)
 
     def _observe(self, name: str, event: object, effects: object, state: RaftState) -> None:

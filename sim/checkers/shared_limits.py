@@ -54,7 +54,10 @@ class _Compactions:
             self._times.append((store.compacted, self._node._world.clock.monotonic()))
 
     def seconds_since(self, revision: int) -> float:
-        """Return for how long ``revision`` has been compacted: infinity if it was from the start, or 0."""
+        """Return the seconds since the compaction that has removed ``revision``, or 0 if none has.
+
+        The result is infinity if the member has started, or installed a snapshot, without that revision.
+        """
         self._observe()
         now = self._node._world.clock.monotonic()
         for compacted, compacted_at in self._times:
@@ -117,7 +120,9 @@ class SharedLimitsChecker:
         process = CURRENT_PROCESS.get(None)
         compactions = None if process is None else self._compactions.get(process.host.name)
         oldest = watcher.oldest_unsent
-        if compactions is None or oldest is None or oldest < watcher._compacted:  # it began compacted
+        if compactions is None or oldest is None:
+            return
+        if oldest < watcher._compacted:  # it asked for a revision that was already compacted at its creation
             return
         limits = stream._service.limits
         # A member may stop retaining the history for a watcher once either limit has passed.

@@ -70,20 +70,21 @@ class StateChecker:
     def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
         """Observe a member that has just started."""
         member = self._members[name] = _Member(name, node, services, is_alive)
-        node.on_installed.insert(0, partial(self._before_listeners, member))
+        node.on_installed.insert(0, partial(self._prepare_for_snapshot, member))
         node.on_installed.append(partial(self._on_installed, member))
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """After a member has applied entries, compare its state if that is due, or a changed auth store."""
+        """Copy a member's whole state every ``_INTERVAL`` entries, and its auth store after each change."""
         if type(event) is not Applied:
             return
         member = self._members.get(name)
         if member is None or not member.is_alive() or member.node.applies_in_steps or state.installing:
             return
         if event.index >= member.next_index:
-            self._compare(member, _SAME_STATE)
+            self._expect_state(member, _SAME_STATE)
         elif member.node.machine.auth.revision != member.auth_revision:
-            self._compare_auth(member, _SAME_STATE)  # the next change would clear a stale cache
+            # This cannot wait, because the next change of the auth store would clear a stale cache.
+            self._expect_auth(member, _SAME_STATE)
 
     def _reporter(self, member: _Member, rule: str) -> Reporter:
         """Return a function that dates a discrepancy now, although the replay finds it after the run."""
@@ -98,10 +99,10 @@ class StateChecker:
     def _report(self, member: _Member, rule: str, detail: str, *objects: ObjectId) -> None:
         self.violation = self.violation or self._reporter(member, rule)(Discrepancy(detail, objects))
 
-    def _compare(self, member: _Member, rule: str) -> None:
+    def _expect_state(self, member: _Member, rule: str) -> None:
         """Copy a member's whole state now, for the replay to compare at the same index."""
         machine = member.node.machine
-        self._compare_auth(member, rule)
+        self._expect_auth(member, rule)
         if self._sim.hosts[member.name].disk.error_rate:
             return  # reading the values would draw errors that are meant for the member
         member.next_index = (machine.applied_index // _INTERVAL + 1) * _INTERVAL
@@ -110,7 +111,7 @@ class StateChecker:
         except Corruption as error:
             self._report(member, rule, str(error), ObjectId.component(Component.STORAGE))
 
-    def _compare_auth(self, member: _Member, rule: str) -> None:
+    def _expect_auth(self, member: _Member, rule: str) -> None:
         """Copy a member's auth store and tokens now, for the replay to compare at the same index."""
         machine = member.node.machine
         replay = self._replay
@@ -128,28 +129,28 @@ class StateChecker:
 
         replay.expect(machine.applied_index, difference, self._reporter(member, rule))
 
-    def _before_listeners(self, member: _Member, revision: int) -> None:
+    def _prepare_for_snapshot(self, member: _Member, revision: int) -> None:
         """Record the watchers' positions at ``revision``, before any service learns of a new snapshot.
 
-        Also add a stand-in waiter and token, by which ``_on_installed`` sees whether the services have
-        reacted.
+        Also add a waiter and a token of the checker's own. ``_on_installed`` checks that the services have
+        woken that waiter and forgotten that token.
         """
         # Few installations coincide with a waiting Lock call, so the checker stands in for one.
         member.services._key_waiters._waiting[_CHECKER_WAITER] = trio.Event()
         _add_stand_in_token(member)
         member.positions = {
-            watcher: _position(watcher, revision) for watcher in member.services.watch.hub._watchers
+            watcher: _next_revision_of(watcher, revision) for watcher in member.services.watch.hub._watchers
         }
 
     def _on_installed(self, member: _Member, _: int) -> None:
         """Check the state after a snapshot, that it has woken all waiters, and that no watcher has moved."""
         services = member.services
-        # Remove what ``_before_listeners`` has added, even if nothing is checked.
+        # Remove what ``_prepare_for_snapshot`` has added, even if nothing is checked.
         checker_waiter = services._key_waiters._waiting.pop(_CHECKER_WAITER)
         has_kept_token = _remove_stand_in_token(member)
         if not member.is_alive():
             return
-        self._compare(member, _SNAPSHOT)
+        self._expect_state(member, _SNAPSHOT)
         if not checker_waiter.is_set():
             detail = "the snapshot does not wake the Lock and Election calls that wait for a key"
             self._report(member, _SNAPSHOT, detail)
@@ -160,14 +161,14 @@ class StateChecker:
             detail = "the snapshot does not wake the streams that wait for a change of permissions"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
         for watcher, before in member.positions.items():
-            after = _position(watcher, member.node.machine.revision)
+            after = _next_revision_of(watcher, member.node.machine.revision)
             if after != before:
                 detail = f"a watch of {watcher.start!r} continues at revision {after} instead of {before}"
                 watch = watch_of(watcher)
                 self._report(member, _SNAPSHOT, detail, watch, ObjectId.component(Component.WATCHES))
 
 
-def _position(watcher: Watcher, revision: int) -> int:
+def _next_revision_of(watcher: Watcher, revision: int) -> int:
     """Return the next revision that a watcher can deliver, if the store is at ``revision``."""
     if watcher.pending:
         return watcher._pending[0].record.mod_revision
@@ -198,6 +199,7 @@ def _tokens_of(member: _Member) -> SimpleTokens:
     provider = member.services._authenticator._tokens
     tokens = SimpleTokens(0.0)
     if isinstance(provider, SimpleProvider):
+        # A request first applies the token events that the auth store has queued, so the copy does too.
         known = [TokenEvent(user, *key) for key, (user, _) in provider._tokens._tokens.items()]
         tokens.apply_events([*known, *member.node.machine.auth._token_events], 0.0)
     return tokens

@@ -53,8 +53,9 @@ def find_difference(dumps: Mapping[str, object], *root: str) -> Discrepancy | No
     differences = list(islice(_differences(root, list(dumps.values())), _CANDIDATES_MAX))
     if not differences:
         return None
-    # The first difference in a source is more telling than one in an index or a total.
-    path, values = min(differences, key=lambda difference: _part_at(difference[0]).is_derived)
+    # Prefer the first difference in a source, because an index or a total differs whenever its source does.
+    in_sources = ((path, values) for path, values in differences if not _part_at(path).is_derived)
+    path, values = next(in_sources, differences[0])
     part = _part_at(path)
     rows = {
         where: {} if value is _ABSENT else {part.name: _describe_value(value)}
@@ -70,12 +71,16 @@ def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
         states: For each location, the description of each row by the row's name.
     """
     differences = []
-    for row in dict.fromkeys(row for rows in states.values() for row in rows):
-        locations: dict[str, list[str]] = {}
+    row_names = dict.fromkeys(row for rows in states.values() for row in rows)
+    for row in row_names:
+        locations_by_value: dict[str, list[str]] = {}
         for where, rows in states.items():
-            locations.setdefault(rows.get(row, "absent"), []).append(where)
-        if len(locations) > 1:
-            values = (f"{_short(value)} on {' and '.join(names)}" for value, names in locations.items())
+            locations_by_value.setdefault(rows.get(row, "absent"), []).append(where)
+        if len(locations_by_value) > 1:
+            values = [
+                f"{_short(value)} on {' and '.join(locations)}"
+                for value, locations in locations_by_value.items()
+            ]
             differences.append(f"{row} is {', but '.join(values)}")
     shown = differences[:_ROWS_SHOWN]
     if len(differences) > _ROWS_SHOWN:
@@ -92,7 +97,8 @@ def _differences(path: _Path, values: list[Any]) -> Iterator[tuple[_Path, list[o
     if not all(isinstance(value, dict) for value in values):
         yield path, values
         return
-    for key in dict.fromkeys(key for value in values for key in value):
+    all_keys = dict.fromkeys(key for value in values for key in value)
+    for key in all_keys:
         yield from _differences((*path, key), [value.get(key, _ABSENT) for value in values])
 
 

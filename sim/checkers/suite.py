@@ -82,13 +82,14 @@ class Checkers:
         self._evaluation = EvaluationChecker(sim, self._replay, hypothetical=hypothetical)
         self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
         self._driver = DriverChecker(sim, node)
-        self._holders = LeaseHolderChecker(sim)
+        self._lease_holders = LeaseHolderChecker(sim)
         self._shared_limits = SharedLimitsChecker(sim)
         self._pending_work = PendingWorkChecker(sim)
-        self._applied = 0  # the highest index that any member has applied
-        self._replayed: list[Violation | None] = []  # the results of ``finish``
+        self._highest_applied_index = 0  # of any member
+        self._is_finished = False
+        self._replay_violations: list[Violation | None] = []  # the results of ``finish``
         # The checkers that are called after every step, besides ``_safety``.
-        self._checkers = (
+        self._step_checkers = (
             durability,
             self._state,
             self._restart,
@@ -109,7 +110,7 @@ class Checkers:
         self.listeners: tuple[StepListener, ...] = (
             self._safety,
             self._replay,
-            *self._checkers,
+            *self._step_checkers,
             self._on_step,
         )
 
@@ -118,7 +119,7 @@ class Checkers:
         """Observe all clients and members. The run must be inside this context manager."""
         with (
             self._rejections.observing(),
-            self._holders.observing(),
+            self._lease_holders.observing(),
             self._shared_limits.observing(),
             self._driver.observing(),
         ):
@@ -130,9 +131,8 @@ class Checkers:
         services = self._cluster().services[name]
         process = CURRENT_PROCESS.get()
 
-        # The observers also stop after ``finish``, which fills ``_replayed``.
         def is_alive() -> bool:
-            return process is not None and process.alive and not self._replayed
+            return process is not None and process.alive and not self._is_finished
 
         self._state.attach(name, parts.node, services, is_alive)
         self._evaluation.attach(name, parts.node, services, is_alive)
@@ -144,19 +144,21 @@ class Checkers:
 
     def finish(self) -> None:
         """Replay the log, and compare it with what was observed. Only the first call has an effect."""
-        if not self._replayed:
-            difference = self._replay.run(self._applied)
-            self._evaluation.finish()
-            self._replayed = [difference]
-            # Another client may have repeated a rejected write, byte for byte.
-            if not self._cluster().has_other_clients:
-                self._replayed.append(self._rejections.violation)
+        if self._is_finished:
+            return
+        difference = self._replay.run(self._highest_applied_index)
+        self._evaluation.finish()
+        self._is_finished = True
+        self._replay_violations.append(difference)
+        # Another client may have repeated a rejected write, byte for byte.
+        if not self._cluster().has_other_clients:
+            self._replay_violations.append(self._rejections.violation)
 
     def _on_step(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Track the highest applied index, and give the current time to a new violation that has none."""
-        if state.applied_index > self._applied:
-            self._applied = state.applied_index
-        for checker in self._checkers:
+        if state.applied_index > self._highest_applied_index:
+            self._highest_applied_index = state.applied_index
+        for checker in self._step_checkers:
             if checker.violation and checker.violation.seconds is None:
                 checker.violation = replace(checker.violation, seconds=self._sim.now)
 
@@ -170,8 +172,14 @@ class Checkers:
         """Whether a checker has found a violation so far."""
         if self._frozen:
             return False
-        checkers = (self._safety, self._evaluation, self._holders, self._shared_limits, *self._checkers)
-        return any(self._replayed) or any(checker.violation for checker in checkers)
+        checkers = (
+            self._safety,
+            self._evaluation,
+            self._lease_holders,
+            self._shared_limits,
+            *self._step_checkers,
+        )
+        return any(self._replay_violations) or any(checker.violation for checker in checkers)
 
     def freeze(self) -> bool:
         """Finish the checks, and return whether all have passed. If so, ignore later divergence.
@@ -191,7 +199,7 @@ class Checkers:
         """Return the first violation of each checker. Call this after ``finish``."""
         results = [self._safety.finish()]
         if not self._frozen:
-            results += [checker.violation for checker in self._checkers]
-        results += self._replayed
-        results += [self._evaluation.violation, self._holders.violation, self._shared_limits.violation]
+            results += [checker.violation for checker in self._step_checkers]
+        results += self._replay_violations
+        results += [self._evaluation.violation, self._lease_holders.violation, self._shared_limits.violation]
         return [violation for violation in results if violation]
