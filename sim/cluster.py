@@ -266,44 +266,44 @@ class Cluster:
         return open_client(world, endpoints or self.endpoints, request_timeout=request_timeout)
 
     def _program(self, name: str) -> Program:
-        """Return a member's program. A joining member retries until it can fetch the membership."""
-        common = self.config(name)
+        """Return a member's program, with its current configuration. ``shut_down`` can cancel it."""
+        base_config = self.config(name)
 
         async def program(world: World) -> None:
             with trio.CancelScope() as self._shutdowns[name]:
-                await run(world, self._varied(world, common))
-
-        async def run(world: World, config: MemberConfig) -> None:
-            """Run the member until it is removed, and install the signing key first if it needs one."""
-            if config.auth_token == SIGNED_TOKENS:
-                world.disk.make_dirs(_KEY_FILE.rpartition("/")[0])
-                world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")
-            while True:
-                try:
-                    current_config = replace(
-                        config, **self._peer_url_fields(name)
-                    )  # peer URLs may have changed
-                    return await run_member(world, current_config, task_status=_Started(self, name))
-                except MemberRemoved:
-                    return  # a real process exits with status 0
-                # The other members may be unreachable for a while, so a joining member retries.
-                except BootstrapError:
-                    if config.initial_cluster_state == "new":
-                        raise
-                await world.clock.sleep(_JOIN_SECONDS)
+                await self._run_member(name, world, self._with_random_settings(world, base_config))
 
         return program
 
-    def _varied(self, world: World, config: MemberConfig) -> MemberConfig:
-        """Return the configuration for one start of a member, and log its own settings."""
+    async def _run_member(self, name: str, world: World, config: MemberConfig) -> None:
+        """Run a member until it is removed. A joining member retries until it can fetch the membership."""
+        if config.auth_token == SIGNED_TOKENS:
+            world.disk.make_dirs(_KEY_FILE.rpartition("/")[0])
+            world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")
+
+        while True:
+            try:
+                # Peer URLs may have changed since ``config`` was made.
+                current_config = replace(config, **self._peer_url_fields(name))
+                return await run_member(world, current_config, task_status=_Started(self, name))
+            except MemberRemoved:
+                return  # a real process exits with status 0
+            except BootstrapError:
+                # The other members may be unreachable for a while, so a joining member retries.
+                if config.initial_cluster_state == "new":
+                    raise
+            await world.clock.sleep(_JOIN_SECONDS)
+
+    def _with_random_settings(self, world: World, config: MemberConfig) -> MemberConfig:
+        """Return ``config`` with the settings that ``vary`` draws for this start, and log those settings."""
         if self.vary is None:
             return config
         name = config.name
         self._starts[name] += 1
-        drawn = self.vary(config, stream(self.sim.seed, "settings", f"{name}/{self._starts[name]}"))
-        settings = {
-            field: value for field, value in drawn.items() if field not in self.options_of.get(name, {})
-        }
+        rng = stream(self.sim.seed, "settings", f"{name}/{self._starts[name]}")
+        drawn = self.vary(config, rng)
+        overridden = self.options_of.get(name, {})
+        settings = {field: value for field, value in drawn.items() if field not in overridden}
         world.probe.log("info", "starting with its own settings", **settings)
         return replace(config, **settings)
 

@@ -13,10 +13,11 @@ def list_faults_callback(context: click.Context, _: click.Parameter, value: str)
     """Click callback for a faults option: if the value is "?", list the faults by family and exit."""
     if value != "?":
         return value
-    for family in dict.fromkeys(kind.family for kind in KINDS.values() if Trait.TESTBED not in kind.traits):
+    listed = {name: kind for name, kind in KINDS.items() if Trait.TESTBED not in kind.traits}
+    for family in dict.fromkeys(kind.family for kind in listed.values()):
         click.echo(f"{family}:")
-        for name, kind in KINDS.items():
-            if kind.family == family and Trait.TESTBED not in kind.traits:
+        for name, kind in listed.items():
+            if kind.family == family:
                 click.echo(f"  {name:<20} {kind.summary}")
     click.echo(
         "\nSeparate names with commas. A family selects all its kinds; all selects every kind "

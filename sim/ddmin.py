@@ -25,17 +25,19 @@ def ddmin(items: Iterable[T], attempt: Callable[[list[T], list[T]], Iterable[T] 
             with: the remaining ones, or a subsequence of them that is known to fail as well.
     """
     current = list(items)
-    size = max(len(current) // 2, 1)
+    chunk_size = max(len(current) // 2, 1)
     while True:
         start = 0
-        changed = False
+        has_shrunk = False
         while start < len(current):
-            smaller = attempt(current[:start] + current[start + size :], current[start : start + size])
+            removed = current[start : start + chunk_size]
+            remaining = current[:start] + current[start + chunk_size :]
+            smaller = attempt(remaining, removed)
             if smaller is None:
-                start += size
+                start += chunk_size
             else:
                 current = list(smaller)
-                changed = True
-        if size == 1 and not changed:
+                has_shrunk = True
+        if chunk_size == 1 and not has_shrunk:
             return current
-        size = max(size // 2, 1)
+        chunk_size = max(chunk_size // 2, 1)

@@ -328,7 +328,7 @@ def _operating_system(sim: SimWorld) -> AbstractContextManager[None]:
     return patches.installed(run_kernel)
 
 
-def _voters(cluster: Cluster) -> int:
+def _voter_count(cluster: Cluster) -> int:
     return len(cluster.nodes[cluster.names[0]].machine.members.voters())
 
 
@@ -336,7 +336,7 @@ def _logs(cluster: Cluster) -> dict[str, list[LogLine]]:
     return {name: list(cluster.sim.host(name).lines) for name in cluster.names}
 
 
-def _points(sim: SimWorld) -> dict[str, int]:
+def _coverage_hits(sim: SimWorld) -> dict[str, int]:
     """Return the hits of each failpoint and coverage mark, summed over all hosts."""
     hits: Counter[str] = Counter()
     for host in sim.hosts.values():
@@ -428,7 +428,7 @@ class _Run:
             operations=self.experiment.operations,
             events=self.sim.engine.events,
             faults_fired=dict(sorted(self.nemesis.fired.items())),
-            points=dict(sorted(_points(self.sim).items())),
+            points=dict(sorted(_coverage_hits(self.sim).items())),
             violations=self.simulation.violations(),
             began=self.simulation.began,
             recovered=self._recovered,
@@ -445,6 +445,7 @@ class _Run:
         """Run the phases, and cancel them at ``until`` or, with ``has_failed``, soon after a failure."""
 
         def stop_if_failed(client_has_failed: Callable[[], bool]) -> bool:
+            """Cancel the run, or poll again later. As an event, return whether that has woken a task."""
             self.simulation.report_crashes()
             if self.simulation.has_failed or client_has_failed():
                 scope.cancel()
@@ -502,7 +503,7 @@ class _Run:
 
         Both contradict the members' past on purpose, so the checkers must finish first.
         """
-        has_alarm_drill = self._drills.checks_alarm and _voters(self.cluster) >= 3
+        has_alarm_drill = self._drills.checks_alarm and _voter_count(self.cluster) >= 3
         if not self._drills.runbook and not has_alarm_drill:
             return
         has_passed = self.checkers.freeze()
@@ -555,7 +556,7 @@ class _Run:
             await self.sim.sleep(_POLL_SECONDS)
         for context in self._contexts:
             if self.sim.kill(context.host):
-                self._timed_out(
+                self._report_timeout(
                     "client completion",
                     f"it did not finish within {_FINISH_SECONDS:g} s",
                     context.host,
@@ -565,20 +566,20 @@ class _Run:
 
     # -- liveness and convergence -----------------------------------------------------------------
 
-    def _timed_out(self, what: str, detail: str, host: str, *objects: ObjectId) -> None:
+    def _report_timeout(self, what: str, detail: str, host: str, *objects: ObjectId) -> None:
         self.simulation.report(Violation(Checker.LIVENESS, what, detail, host, objects=objects))
 
     async def _check_availability(self) -> bool:
         """Check that every member serves a linearizable read and a write, and return whether all do."""
         probe = _AvailabilityProbe(self.cluster)
         self.sim.start("probe", probe.program)
-        has_succeeded = await self._wait(lambda: probe.has_succeeded)
-        # The probe needs a whole round without a failure. At the timeout, it is enough that every member has
-        # served it in the current round.
+        has_succeeded = await self._wait_after_healing(lambda: probe.has_succeeded)
+        # The probe ends only after a round without any failure. If the timeout comes first, the cluster still
+        # counts as available if every member has served the probe in its current round.
         is_available = has_succeeded or not probe.errors
         if not is_available:
             members = ", ".join(f"{name} ({error})" for name, error in sorted(probe.errors.items()))
-            self._timed_out(
+            self._report_timeout(
                 "availability",
                 f"{_HEAL_SECONDS:g} s after healing, unavailable: {members}",
                 min(probe.errors),
@@ -589,7 +590,7 @@ class _Run:
         self.sim.kill("probe")
         return is_available
 
-    async def _wait(self, condition: Callable[[], bool]) -> bool:
+    async def _wait_after_healing(self, condition: Callable[[], bool]) -> bool:
         """Wait until ``condition()`` holds or the healing timeout expires, and return whether it holds.
 
         Clients are paused during a long wait, because their failing requests cost more CPU than a whole run.
@@ -610,9 +611,9 @@ class _Run:
 
     async def _wait_for_operator(self) -> bool:
         """Wait for the operator to finish or revert its changes, and return whether it has in time."""
-        settled = await self._wait(lambda: not self.operator.busy)
+        settled = await self._wait_after_healing(lambda: not self.operator.busy)
         if busy := self.operator.busy:
-            self._timed_out(
+            self._report_timeout(
                 "operator completion",
                 f"not finished {_HEAL_SECONDS:g} s after healing",
                 busy[0],

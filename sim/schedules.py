@@ -117,9 +117,10 @@ def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -
         return unknown_name_message("fault", fault.kind, KINDS)
     if fault.at < 0 or fault.duration < 0:
         return "it needs at >= 0 and duration >= 0"
-    if fault.at > round(seconds * 1000, 3):
+    end_ms = round(seconds * 1000, 3)  # without the error of the float
+    if fault.at > end_ms:
         return f"it starts at {fault.at / 1000:g} s, but the run ends at {seconds:g} s"
-    if fault.event and fault.at + fault.lag > round(seconds * 1000, 3):
+    if fault.event and fault.at + fault.lag > end_ms:
         earliest = (fault.at + fault.lag) / 1000
         return f"with its lag, it starts at {earliest:g} s or later, but the run ends at {seconds:g} s"
     return _trigger_problem(fault) or _target_problem(fault) or _host_problem(fault, hosts)
@@ -128,9 +129,9 @@ def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -
 def _trigger_problem(fault: Fault) -> str:
     """Return why a fault's trigger is invalid, or "". A fault without one must not set its fields."""
     if not fault.event:
-        # This copy has the defaults in all fields of a trigger.
-        timed = Fault(fault.at, fault.kind, fault.duration, fault.targets, fault.amount)
-        if fault != timed or SELF in fault.targets or OTHER in fault.targets:
+        without_trigger = Fault(fault.at, fault.kind, fault.duration, fault.targets, fault.amount)
+        has_target_of_trigger = SELF in fault.targets or OTHER in fault.targets
+        if fault != without_trigger or has_target_of_trigger:
             return f'it needs an event for host, peer, count, lag, is_before, "{SELF}" or "{OTHER}"'
         return ""
     if fault.event not in _EVENTS.values():
@@ -139,15 +140,22 @@ def _trigger_problem(fault: Fault) -> str:
         return f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}"
     if fault.peer and fault.event not in ("send", "receive"):
         return "only a send or a receive has a peer"
-    pauses_sender = (
-        fault.event == "send" and fault.kind == "pause" and fault.targets in ((fault.host,), (SELF,))
-    )
-    if fault.is_before and (fault.lag or not (fault.event in ("write", "sync") or pauses_sender)):
+    if fault.is_before and not _can_precede_its_event(fault):
         return (
             "a fault can start only right before a write or a sync, or pause the sender right before a send,"
             " without a lag"
         )
     return ""
+
+
+def _can_precede_its_event(fault: Fault) -> bool:
+    """Return whether the simulator can start a fault right before the event that triggers it."""
+    if fault.lag:
+        return False
+    if fault.event == "send":
+        targets_sender = fault.targets in ((fault.host,), (SELF,))
+        return fault.kind == "pause" and targets_sender
+    return fault.event in ("write", "sync")
 
 
 def _target_problem(fault: Fault) -> str:
@@ -164,12 +172,14 @@ def _host_problem(fault: Fault, hosts: Collection[str] | None) -> str:
     """Return why a target or a host of the trigger does not exist in a run with ``hosts``, or ""."""
     if hosts is None:
         return ""
-    if fault.event and not fault.host and LEADER not in hosts:
+    has_members = LEADER in hosts
+    if fault.event and not fault.host and not has_members:
         return "its trigger needs a host, because the run has no members"
     if LEADER in (fault.host, fault.peer):
         return f'a trigger cannot count the events of "{LEADER}"; omit the host to count those of all members'
     targets = [name for name in fault.targets if name not in (SELF, OTHER)]
-    for name in (*targets, *filter(None, (fault.host, fault.peer))):
+    trigger_hosts = [name for name in (fault.host, fault.peer) if name]
+    for name in (*targets, *trigger_hosts):
         if name not in hosts:
             return unknown_name_message("host", name, hosts)
     return ""

@@ -135,9 +135,9 @@ class Shrinker(Generic[P, R]):
         self._unknown = unknown
         self._size = size
         self._runs = 0
-        self._limit = runs
+        self._runs_max = runs
         self._deadline = time.monotonic() + seconds
-        self._rejected: set[bytes] = set()
+        self._rejected_plans: set[bytes] = set()
         self._smallest_plan = plan
         self._smallest_reproduction = self.reproduction
         self._adopts_larger_runs = True
@@ -146,17 +146,18 @@ class Shrinker(Generic[P, R]):
         """Repeat ``one_round`` until it changes nothing or the budget is spent. Return the smallest."""
         is_complete = False
         with suppress(_BudgetSpent):
-            self._repeat(one_round)
+            self._repeat_until_unchanged(one_round)
             if self.plan != self._smallest_plan:
-                # The larger run has led to nothing better. The smallest one has yet to get the later passes.
+                # The passes have continued from a plan with a larger run, which has led to nothing better.
+                # Return to the smallest plan, which some passes have not seen yet, and stay with it.
                 self.plan = self._smallest_plan
                 self.reproduction = self._smallest_reproduction
                 self._adopts_larger_runs = False
-                self._repeat(one_round)
+                self._repeat_until_unchanged(one_round)
             is_complete = True
         return Shrunk(self._smallest_plan, self._runs, is_complete, self._smallest_reproduction)
 
-    def _repeat(self, one_round: Callable[[], None]) -> None:
+    def _repeat_until_unchanged(self, one_round: Callable[[], None]) -> None:
         before = None
         while before != self.plan:
             before = self.plan
@@ -170,23 +171,27 @@ class Shrinker(Generic[P, R]):
         """
         candidate = self.normalize(candidate)
         key = msgspec.json.encode(candidate)
-        if key in self._rejected or candidate == self.plan:
+        if key in self._rejected_plans or candidate == self.plan:
             return False
-        if self._runs >= self._limit or time.monotonic() >= self._deadline:
+        if self._runs >= self._runs_max or time.monotonic() >= self._deadline:
             raise _BudgetSpent
         self.progress(self._runs, self._smallest_reproduction)
         self._runs += 1
         failure = self._fails(candidate)
         reproduction = self._unknown if isinstance(failure, bool) else failure
         if not failure or not self._may_adopt(candidate, reproduction, accept):
-            self._rejected.add(key)
+            self._rejected_plans.add(key)
             return False
         self.plan = candidate
         self.reproduction = reproduction
         return True
 
     def _may_adopt(self, candidate: P, reproduction: R, accept: Callable[[R], bool]) -> bool:
-        """Keep a failure if it is the smallest so far, and return whether the passes go on from it."""
+        """Record a failure if it is the smallest so far, and return whether the passes continue from it.
+
+        They always continue from a new smallest failure. They continue from a larger one only if ``accept``
+        agrees, and only until ``run`` has returned to the smallest plan.
+        """
         size = self._size(candidate, reproduction)
         smallest_size = self._size(self._smallest_plan, self._smallest_reproduction)
         # ``accept`` rejects changes without a benefit, which must not win a tie.
@@ -218,7 +223,7 @@ class Shrinker(Generic[P, R]):
         def attempt(rest: list[Fault], _: list[Fault]) -> list[Fault] | None:
             return rest if self.attempt(replaced(self.plan, schedule=tuple(rest))) else None
 
-        attempt([], [])
+        attempt([], [])  # ``ddmin`` would reach the empty schedule only after several runs
         ddmin(faults_of(self.plan), attempt)
 
 
@@ -247,7 +252,9 @@ def with_fault_replaced(plan: P, old: Fault, new: Fault) -> P:
 
 def fault_complexity(plan: HasSchedule) -> int:
     """Return a measure that falls whenever a fault gets a simpler kind or loses its trigger."""
-    return sum(_kind_complexity(fault.kind) + bool(fault.event) for fault in faults_of(plan))
+    faults = faults_of(plan)
+    triggered = [fault for fault in faults if fault.event]
+    return sum(_kind_complexity(fault.kind) for fault in faults) + len(triggered)
 
 
 def _kind_complexity(kind: str) -> int:
@@ -319,7 +326,10 @@ def simpler_kinds(
 
 
 def _targets_for(kind: str, fault: Fault, hosts: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return the possible targets of a fault of this kind that does a part of what ``fault`` does."""
+    """Return the targets with which a fault of ``kind`` does a part of what ``fault`` does.
+
+    For example, "kill" can hit each host of "power-cut-all", and "cut-link" each link of an isolated host.
+    """
     affected: Sequence[str] = fault.targets
     if not affected or fault.kind == "bridge":  # the target of a bridge is the only host that keeps its links
         affected = [name for name in hosts if name not in fault.targets]
@@ -330,37 +340,45 @@ def _targets_for(kind: str, fault: Fault, hosts: Sequence[str]) -> list[tuple[st
     links: list[tuple[str, ...]] = [(name, peer) for name in affected for peer in peers if peer != name]
     # A deaf host loses what its peers send to it, so it is the destination of each link.
     if fault.kind == "deaf":
-        return [link[::-1] for link in links]
+        return [(peer, name) for name, peer in links]
     return links
 
 
 def simpler_faults(plan: P) -> Iterator[P]:
     """Make one fault weaker or shorter, or round its start time."""
     for fault in faults_of(plan):
-        for weaker in _weaker(fault):
+        is_preemption = fault.kind not in KINDS
+        variants = _weaker_preemptions(fault) if is_preemption else _weaker_faults(fault)
+        for weaker in variants:
             yield with_fault_replaced(plan, fault, weaker)
 
 
-def _weaker(fault: Fault) -> Iterator[Fault]:
+def _weaker_preemptions(fault: Fault) -> Iterator[Fault]:
+    """Yield a preemption without any delay and, for a stall, one that lasts half as long."""
+    if fault.amount or fault.duration:
+        yield replaced(fault, kind="preempt", amount=0, duration=0)
+
+    is_stall = fault.kind != "preempt"
+    half_ms = fault.amount // 1000 // 2  # the amount is in µs, but a stall lasts whole ms
+    if is_stall and half_ms > 0:
+        yield replaced(fault, amount=half_ms * 1000)
+
+
+def _weaker_faults(fault: Fault) -> Iterator[Fault]:
     """Yield variants of a fault with a shorter duration, an amount closer to 0, or a rounder start time."""
-    if fault.kind not in KINDS:  # a preemption
-        if fault.amount or fault.duration:
-            yield replaced(fault, kind="preempt", amount=0, duration=0)
-        # The amount is in µs. Halve it, and round it down to whole ms.
-        if fault.kind != "preempt" and fault.amount >= 2000:  # a stall, which lasts whole ms
-            yield replaced(fault, amount=fault.amount // 2000 * 1000)
-        return
     kind = KINDS[fault.kind]
     shortest = kind.durations[0]
     for duration in (shortest, fault.duration // 2):
         if shortest <= duration < fault.duration:
             yield replaced(fault, duration=duration)
+
     low, high = kind.amounts
     weakest = max(low, min(high, 0))  # the valid amount that is closest to 0
-    for amount in (weakest, (fault.amount + weakest) // 2):
+    halfway = (fault.amount + weakest) // 2
+    for amount in (weakest, halfway):
         if abs(amount) < abs(fault.amount):
             yield replaced(fault, amount=amount)
-    for unit in (1000, 100):
-        if fault.at % unit:
-            yield replaced(fault, at=fault.at // unit * unit)
-            break
+
+    # Round down to a whole second. The start times are in ms.
+    if fault.at % 1000:
+        yield replaced(fault, at=fault.at // 1000 * 1000)

@@ -246,8 +246,10 @@ class Simulation:
 
     def _with_names(self, violation: Violation) -> Violation:
         """Replace the decimal and hexadecimal IDs of current members with their names."""
-        members = self.cluster.member_ids().items()
-        names = {text: name for member, name in members for text in (str(member), f"{member:x}")}
+        names = {}
+        for member_id, name in self.cluster.member_ids().items():
+            names[str(member_id)] = name
+            names[f"{member_id:x}"] = name
 
         def with_names(text: str) -> str:
             return _MEMBER_ID.sub(lambda number: names.get(number[0], number[0]), text)
@@ -262,21 +264,22 @@ class _MemberEvents:
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
         #: The latest term in which each host that has started was the leader; 0 if there is none.
-        self._led: dict[str, int] = {}
+        self._last_led_terms: dict[str, int] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Add an event if the step is a restart, installs a snapshot, or is a leader's first in its term."""
         timeline = self._timeline
         if event is None:
-            has_run = name in self._led
-            self._led[name] = 0
+            has_run = name in self._last_led_terms
+            self._last_led_terms[name] = 0
             if has_run:
                 entries = state.log.last_index - state.log.base_index
                 timeline.add(RestartEvent(at=timeline.now(), host=name, entries=entries))
         elif type(event) is SnapshotInstalled:
             timeline.add(SnapshotEvent(at=timeline.now(), host=name, index=state.log.base_index))
-        if state.role == Role.LEADER and self._led.get(name) != state.current_term:
-            self._led[name] = state.current_term
+        is_new_leader = state.role == Role.LEADER and self._last_led_terms.get(name) != state.current_term
+        if is_new_leader:
+            self._last_led_terms[name] = state.current_term
             timeline.add(ElectionEvent(at=timeline.now(), host=name, term=state.current_term))
 
 
@@ -292,7 +295,10 @@ def _crash(host: str, seconds: float, error: BaseException) -> Violation:
 
 
 def _component_that_raised(error: BaseException) -> Component:
-    """Return the component of the innermost frame that has one. General code only passes errors on."""
+    """Return the component of the innermost frame of a traceback that belongs to a specific component.
+
+    ``SERVER`` is the default for all other modules, so it is the result only if no frame has another one.
+    """
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     components = map(component_of_module, reversed(modules))
     return next((component for component in components if component != Component.SERVER), Component.SERVER)

@@ -382,9 +382,12 @@ class PreemptionEvent(FaultEvent, kw_only=True):
 
     @property
     def label(self) -> str:
-        stall = f" for {self.amount} µs" if self.amount else ""
         if self.fault != "preempt":
             stall = f" for {self.amount / 1e6:.3f} s"
+        elif self.amount:
+            stall = f" for {self.amount} µs"
+        else:
+            stall = ""
         caller = "" if self.line is None or str(self.line) == self.location else f", called from {self.line}"
         return f"{self.fault} {self.thread} on {self.targets[0]}{stall} in {self.location}{caller}"
 
@@ -671,9 +674,9 @@ class Timeline:
         #: The time of ``clock`` that events count as 0.
         self._origin = 0.0
         #: The crash of each host that has not started again.
-        self._down: dict[str, CrashEvent] = {}
-        #: The crashes before this position already follow their faults.
-        self._explained = 0
+        self._open_crashes: dict[str, CrashEvent] = {}
+        #: The length of ``events`` after the last fault was added. Earlier crashes belong to earlier faults.
+        self._end_of_last_fault = 0
 
     def now(self) -> float:
         """Return the current time of the timeline, in seconds."""
@@ -682,7 +685,7 @@ class Timeline:
     def restart_clock(self) -> None:
         """Discard the events so far, and count the time from now."""
         self.events.clear()
-        self._explained = 0
+        self._end_of_last_fault = 0
         self._origin = self._clock()
         self._to_trace("origin", "the test starts")
 
@@ -714,13 +717,13 @@ class Timeline:
         # An injector has added its crashes and lost writes before this call. Move back over those of the same
         # instant, but not over those of an earlier fault.
         position = len(self.events)
-        while position > self._explained:
+        while position > self._end_of_last_fault:
             previous = self.events[position - 1]
             if previous.at < event.at or not isinstance(previous, CrashEvent | LostWriteEvent):
                 break
             position -= 1
         self.events.insert(position, event)
-        self._explained = len(self.events)
+        self._end_of_last_fault = len(self.events)
         self._to_trace("fault", " ".join((event.fault, *event.targets)))
 
     def end_fault(self, event: FaultEvent) -> None:
@@ -732,12 +735,12 @@ class Timeline:
 
     def on_lifecycle(self, host: str, change: Lifecycle) -> None:
         """Record a change that ``SimWorld.on_lifecycle`` reports."""
-        earlier = self._down.pop(host, None)
+        earlier = self._open_crashes.pop(host, None)
         if earlier is not None:
             earlier.end = self.now()
         if change is not Lifecycle.START:
             crash = CrashEvent(at=self.now(), host=host, is_power_cut=change is Lifecycle.POWER_CUT)
-            self._down[host] = self.add(crash)
+            self._open_crashes[host] = self.add(crash)
 
     @contextmanager
     def attached_to(self, engine: Engine) -> Iterator[None]:
@@ -756,10 +759,11 @@ def current_timeline() -> Timeline | None:
 
 
 def fold_repeated_calls(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
-    """Replace equal reads or failures in a row by the first, with their count. Changes are never folded.
+    """Replace the equal calls of a thread that polls with the first one, which gets their count.
 
-    A thread that polls for a lock or a file repeats a failing call, which is folded across other events too,
-    but not across a crash of its host.
+    Successful reads are folded only if no other event lies between them. Failed calls, such as the attempts
+    to take a lock, are also folded across the events of other threads, but not across a crash of their host.
+    Calls that change something are never folded.
     """
     folded: list[TimelineEvent] = []
     last_calls: dict[tuple[str, str], ProgramCallEvent] = {}

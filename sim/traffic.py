@@ -51,6 +51,11 @@ class _Transfer(NamedTuple):
     author: Author | None  # only for what a client sends
 
 
+def _first_reaching(transfers: list[_Transfer], byte_count: int) -> int:
+    """Return the index of the transfer that brought the total to at least ``byte_count``, or the length."""
+    return bisect_left(transfers, byte_count, key=lambda transfer: transfer.end)
+
+
 class RecordedEnding(NamedTuple):
     """How and when one end of a connection was closed."""
 
@@ -94,15 +99,15 @@ class RecordedEnd:
 
     def sent_at(self, position: int) -> Moment:
         """Return when it had sent ``position`` bytes, which is at most the length of ``stream``."""
-        return self._sends[bisect_left(self._sends, (position,))].moment
+        return self._sends[_first_reaching(self._sends, position)].moment
 
     def author_of(self, position: int) -> Author:
         """Return the code that sent the byte at ``position``."""
-        return self._sends[bisect_left(self._sends, (position + 1,))].author or Author(self.process.name)
+        return self._sends[_first_reaching(self._sends, position + 1)].author or Author(self.process.name)
 
     def read_at(self, position: int) -> Moment | None:
         """Return when it had read ``position`` bytes of the peer's stream, or None if it never had."""
-        index = bisect_left(self._reads, (position,))
+        index = _first_reaching(self._reads, position)
         return self._reads[index].moment if index < len(self._reads) else None
 
     def on_send(self, data: bytes) -> None:
@@ -159,7 +164,9 @@ class RecordedConnection:
         """
         self.size += count + _BYTES_PER_CALL
         self.traffic.size += count + _BYTES_PER_CALL
-        if self.protocol is None and (len(self.client.stream) >= GREETING_BYTES or self.server.stream):
+        # A server that has begun to send does not wait for more of the client's greeting.
+        is_greeting_complete = len(self.client.stream) >= GREETING_BYTES or bool(self.server.stream)
+        if self.protocol is None and is_greeting_complete:
             self.protocol = recognize(bytes(self.client.stream[:GREETING_BYTES]))
             if self.protocol is None and not self.traffic.keeps_unknown:
                 self.traffic.discard(self)
