@@ -246,11 +246,14 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
     damage: Corruption | None = None
     for data in files:
         try:
-            file_index, store = read_store(data)
+            candidate_index, candidate = read_store(data)
         except Corruption as problem:  # truncated by a crash; fall back to the previous one, like etcd
             damage = problem
             continue
-        if file_index <= applied:
+        # A follower saves the file of a received snapshot before its database, so a file may be too new.
+        if candidate_index <= applied:
+            file_index = candidate_index
+            store = candidate
             break
     for index in range(file_index + 1, applied + 1):
         entry = log.entries.get(index)

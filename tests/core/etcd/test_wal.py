@@ -237,3 +237,17 @@ def test_truncated_snap_file_falls_back_to_previous() -> None:
     assert store is not None and store.index == 1
     with pytest.raises(Corruption):
         v2_store_at(none, 1, [whole[:-9]])
+
+
+def test_snap_file_beyond_the_applied_index_is_ignored() -> None:
+    """A follower saves a received snapshot's file before its database, and may be killed in between."""
+    members = [MemberView(number, f"n{number}", (f"http://n{number}:1",), ()) for number in (7, 8, 9)]
+    file_at_index_3 = store_file(members)
+    first_entry = stored.RaftEntry(type=1, term=1, index=1)  # adds a member
+
+    whole_log = EtcdLog(entries={1: first_entry}, snapshots={})
+    store = v2_store_at(whole_log, 1, [file_at_index_3])
+    assert store is not None and store.index == 1
+
+    truncated_log = EtcdLog(entries={}, snapshots={})
+    assert v2_store_at(truncated_log, 1, [file_at_index_3]) is None
