@@ -55,7 +55,7 @@ def gateway(
     """
     try:
         listen_address = read_url(listen_addr)
-        given = [read_url(endpoint) for endpoint in endpoints]
+        given_members = [read_url(endpoint) for endpoint in endpoints]
     except ValueError as problem:
         raise click.ClickException(str(problem)) from None
     raise_open_files_limit()
@@ -64,7 +64,7 @@ def gateway(
 
     async def main() -> None:
         """Find the members, and proxy connections to them until SIGTERM or SIGINT."""
-        members = given
+        members = given_members
         if discovery_srv:
             members = await discover_members(world, discovery_srv, discovery_srv_name, tls)
         proxy = TcpProxy(
@@ -88,24 +88,30 @@ def gateway(
         sys.exit(1)
 
 
-async def discover_members(world: World, domain: str, name: str, tls: ClientTls | None) -> list[Address]:
+async def discover_members(world: World, domain: str, srv_name: str, tls: ClientTls | None) -> list[Address]:
     """Return the members found through DNS; with ``tls``, only those with a certificate for the domain.
 
     Raises:
         ValueError: no member was found.
     """
-    suffix = f"-{name}" if name else ""
-    members = []
-    for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client")):
-        try:
-            records = await world.net.lookup_services(f"_{service}{suffix}._tcp.{domain}")
-        except OSError:
-            continue
-        members += [Address(scheme == "https", host, port) for host, port in records]
+    members = await _look_up_members(world, domain, srv_name)
     if tls is not None:
         members = [address for address in members if await _verify_endpoint(world, address, tls)]
     if not members:
         raise ValueError(f"no endpoints discovered in {domain}")
+    return members
+
+
+async def _look_up_members(world: World, domain: str, srv_name: str) -> list[Address]:
+    """Return the addresses in the domain's SRV records for clients, those with TLS first."""
+    suffix = f"-{srv_name}" if srv_name else ""
+    members = []
+    for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client")):
+        try:
+            records = await world.net.lookup_services(f"_{service}{suffix}._tcp.{domain}")
+        except OSError:  # a domain may have only one of the two services
+            continue
+        members += [Address(secure=scheme == "https", host=host, port=port) for host, port in records]
     return members
 
 

@@ -54,15 +54,15 @@ class TcpProxy:
         self._endpoints = [_Endpoint(address) for address in endpoints]
         self._retry_seconds = retry_seconds
         self._limiter = ConnectionLimiter(world, "client", max_clients)
-        self._cursor = 0
+        self._round_robin_position = 0
 
     async def run(self, listener: Listener) -> None:
         """Serve until canceled, then close the listener."""
-        shown = [endpoint.address.authority for endpoint in self._endpoints]
+        addresses = [endpoint.address.authority for endpoint in self._endpoints]
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._retry_inactive)
-                self._world.probe.log("info", "ready to proxy client requests", endpoints=shown)
+                self._world.probe.log("info", "ready to proxy client requests", endpoints=addresses)
                 await self._limiter.accept_loop(listener, self._serve)
         finally:
             listener.close()
@@ -89,12 +89,7 @@ class TcpProxy:
             try:
                 connection = await self._dial(endpoint)
             except OSError as problem:
-                if endpoint.active:
-                    endpoint.active = False
-                    self._world.probe.log(
-                        "warn", "deactivated endpoint", address=endpoint.address.authority,
-                        interval=self._retry_seconds, error=str(problem),
-                    )  # fmt: skip
+                self._deactivate(endpoint, problem)
             else:
                 self._activate(endpoint)
                 return connection
@@ -104,8 +99,8 @@ class TcpProxy:
         """Return the next untried endpoint in round-robin order; an inactive one only as a last resort."""
         last_resort = None
         for _ in self._endpoints:
-            endpoint = self._endpoints[self._cursor % len(self._endpoints)]
-            self._cursor += 1
+            endpoint = self._endpoints[self._round_robin_position % len(self._endpoints)]
+            self._round_robin_position += 1
             if endpoint in tried:
                 continue
             if endpoint.active:
@@ -117,6 +112,14 @@ class TcpProxy:
         if not endpoint.active:
             endpoint.active = True
             self._world.probe.log("info", "activated", address=endpoint.address.authority)
+
+    def _deactivate(self, endpoint: _Endpoint, problem: OSError) -> None:
+        if endpoint.active:
+            endpoint.active = False
+            self._world.probe.log(
+                "warn", "deactivated endpoint", address=endpoint.address.authority,
+                interval=self._retry_seconds, error=str(problem),
+            )  # fmt: skip
 
     async def _dial(self, endpoint: _Endpoint) -> Connection:
         address = endpoint.address
@@ -144,11 +147,11 @@ class TcpProxy:
                     self._activate(endpoint)
 
 
-async def _copy(source: Connection, target: Connection, both: trio.CancelScope) -> None:
+async def _copy(source: Connection, target: Connection, both_directions: trio.CancelScope) -> None:
     """Copy one direction and propagate its EOF. On an error, cancel both directions."""
     try:
         while data := await source.receive(CHUNK_BYTES):
             await target.send_all(data)
         target.close_sending()
     except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-        both.cancel()
+        both_directions.cancel()

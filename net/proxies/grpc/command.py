@@ -17,8 +17,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.portable import raise_open_files_limit
 from tercet.net.startup.recovery_hints import explain
 
-from ...client.rpc.connection import DEFAULT_KEEPALIVE
-from ...common.address import read_url
+from ...client.rpc.connection import DEFAULT_KEEPALIVE, KeepaliveParams
+from ...common.address import Address, read_url
 from ...common.exception_groups import only_leaf
 from ...config import MemberConfig
 from ...real.world import real_world
@@ -88,116 +88,136 @@ _OPTIONS: list[click.Parameter] = [
 
 @click.command(cls=ProxyCommand, params=_OPTIONS, no_args_is_help=True)
 @click.argument("action", type=click.Choice(["start"]))
-def grpc_proxy(action: str, **given: Any) -> None:
+def grpc_proxy(action: str, **flags: Any) -> None:
     """Forward gRPC calls to a cluster.
 
     Flags may come before or after "start".
     """
     raise_open_files_limit()
-    world = real_world("grpc-proxy", environment=os.environ, log_level="debug" if given["debug"] else "info")
+    world = real_world("grpc-proxy", environment=os.environ, log_level="debug" if flags["debug"] else "info")
     try:
-        config = _configure(given)
-        trio.run(_serve, world, config, given, strict_exception_groups=True)
+        config = _configure(flags)
+        trio.run(_serve, world, config, flags, strict_exception_groups=True)
     except (OSError, ValueError) as problem:
         sys.stderr.write(f"{explain(problem)}\n")
         sys.exit(1)
 
 
-def _configure(given: dict[str, Any]) -> ProxyConfig:
+def _configure(flags: dict[str, Any]) -> ProxyConfig:
     """Build the configuration. Raises ``ValueError`` for an invalid address, certificate or cipher suite."""
-    server_tls = _server_tls(given)
-    listen_address = read_url(given["listen_addr"])
-    metrics_url = given["metrics_addr"]
-    member_tls = ClientTls(
-        ca_file=given["cacert"],
-        cert_file=given["cert"],
-        key_file=given["key"],
-        insecure_skip_verify=given["insecure_skip_tls_verify"],
+    server_tls = _server_tls(flags)
+    listen_address = read_url(flags["listen_addr"])
+    _check_registration(flags)
+    advertised_url = flags["advertise_client_url"]
+    limits = _relay_limits(flags)
+    return ProxyConfig(
+        endpoints=flags["endpoints"],
+        auto_sync_seconds=flags["endpoints_auto_sync_interval"],
+        keepalive=_member_keepalive(flags),
+        ordered_reads=flags["experimental_serializable_ordering"],
+        log_messages=flags["experimental_enable_grpc_logging"],
+        tls=_member_tls(flags),
+        namespace=flags["namespace"].encode(),
+        own=rpc.Member(name=platform.node(), clientURLs=[advertised_url]) if advertised_url else None,
+        resolver_prefix=flags["resolver_prefix"].encode(),
+        resolver_ttl=flags["resolver_ttl"],
+        limits=limits,
+        front=_listener_config(flags, listen_address, server_tls, limits),
     )
-    advertised = given["advertise_client_url"]
-    prefix = given["resolver_prefix"]
-    ttl = given["resolver_ttl"]
+
+
+def _check_registration(flags: dict[str, Any]) -> None:
+    """Raise ``ValueError`` if the proxy is to register itself, but lacks a prefix, a TTL or a URL."""
+    prefix = flags["resolver_prefix"]
+    ttl = flags["resolver_ttl"]
     if prefix and ttl < 1:
         raise ValueError(f"invalid resolver-ttl {ttl}")
     if ttl > 0 and not prefix:
         raise ValueError('invalid resolver-prefix ""')
-    if prefix and not advertised:
+    if prefix and not flags["advertise_client_url"]:
         raise ValueError('invalid advertise-client-url ""')
-    sizes = {"send_bytes": given["max_send_bytes"], "receive_bytes": given["max_recv_bytes"]}
-    # A size of 0 or less selects the default.
-    limits = RelayLimits(**{name: size for name, size in sizes.items() if size > 0})
-    return ProxyConfig(
-        endpoints=given["endpoints"],
-        auto_sync_seconds=given["endpoints_auto_sync_interval"],
-        keepalive=replace(
-            DEFAULT_KEEPALIVE,
-            ping_after=max(given["dial_keepalive_time"], DEFAULT_KEEPALIVE.ping_after),  # gRPC's minimum too
-            ping_timeout=max(given["dial_keepalive_timeout"], 0.0) or DEFAULT_KEEPALIVE.ping_timeout,
-            while_idle=given["permit_without_stream"] and given["dial_keepalive_time"] > 0,
-            wait_for_settings=True,
-        ),
-        ordered_reads=given["experimental_serializable_ordering"],
-        log_messages=given["experimental_enable_grpc_logging"],
-        tls=None if member_tls == ClientTls() else member_tls,
-        namespace=given["namespace"].encode(),
-        own=rpc.Member(name=platform.node(), clientURLs=[advertised]) if advertised else None,
-        resolver_prefix=prefix.encode(),
-        resolver_ttl=ttl,
-        limits=limits,
-        front=MemberConfig(
-            name="grpc-proxy",
-            data_dir=given["data_dir"],
-            listen_client_urls=(f"{'https' if server_tls.usable else 'http'}://{listen_address.authority}",),
-            listen_metrics_urls=(metrics_url,) if metrics_url else (),
-            max_concurrent_streams=given["max_concurrent_streams"],
-            max_request_bytes=max(limits.send_bytes, RelayLimits().send_bytes),
-            grpc_keepalive_min_time=given["grpc_keepalive_min_time"],
-            grpc_keepalive_interval=given["grpc_keepalive_interval"],
-            grpc_keepalive_timeout=given["grpc_keepalive_timeout"],
-            client_tls=server_tls,
-        ),
+
+
+def _relay_limits(flags: dict[str, Any]) -> RelayLimits:
+    """Return the limits on the size of messages. A flag of 0 or less selects the default."""
+    sizes = {"send_bytes": flags["max_send_bytes"], "receive_bytes": flags["max_recv_bytes"]}
+    return RelayLimits(**{name: size for name, size in sizes.items() if size > 0})
+
+
+def _member_keepalive(flags: dict[str, Any]) -> KeepaliveParams:
+    """Return when the proxy pings a member. As in gRPC, the default interval is also the minimum."""
+    interval = flags["dial_keepalive_time"]
+    timeout = flags["dial_keepalive_timeout"]
+    return replace(
+        DEFAULT_KEEPALIVE,
+        ping_after=max(interval, DEFAULT_KEEPALIVE.ping_after),
+        ping_timeout=timeout if timeout > 0 else DEFAULT_KEEPALIVE.ping_timeout,
+        while_idle=flags["permit_without_stream"] and interval > 0,
+        wait_for_settings=True,
     )
 
 
-def _server_tls(given: dict[str, Any]) -> TlsSettings:
+def _member_tls(flags: dict[str, Any]) -> ClientTls | None:
+    """Return the TLS settings toward the members, or None if none of their flags is set."""
+    tls = ClientTls(
+        ca_file=flags["cacert"],
+        cert_file=flags["cert"],
+        key_file=flags["key"],
+        insecure_skip_verify=flags["insecure_skip_tls_verify"],
+    )
+    return None if tls == ClientTls() else tls
+
+
+def _listener_config(
+    flags: dict[str, Any], address: Address, tls: TlsSettings, limits: RelayLimits
+) -> MemberConfig:
+    """Return the settings of the proxy's listeners. They are those of a member, whose server it reuses."""
+    scheme = "https" if tls.usable else "http"
+    metrics_url = flags["metrics_addr"]
+    return MemberConfig(
+        name="grpc-proxy",
+        data_dir=flags["data_dir"],
+        listen_client_urls=(f"{scheme}://{address.authority}",),
+        listen_metrics_urls=(metrics_url,) if metrics_url else (),
+        max_concurrent_streams=flags["max_concurrent_streams"],
+        max_request_bytes=max(limits.send_bytes, RelayLimits().send_bytes),
+        grpc_keepalive_min_time=flags["grpc_keepalive_min_time"],
+        grpc_keepalive_interval=flags["grpc_keepalive_interval"],
+        grpc_keepalive_timeout=flags["grpc_keepalive_timeout"],
+        client_tls=tls,
+    )
+
+
+def _server_tls(flags: dict[str, Any]) -> TlsSettings:
     """Return the TLS settings toward the proxy's clients. Raises ``ValueError`` if they are inconsistent."""
-    if given["auto_tls"] and given["self_signed_cert_validity"] <= 0:
+    if flags["auto_tls"] and flags["self_signed_cert_validity"] <= 0:
         raise ValueError("--self-signed-cert-validity must be greater than 0")
     settings = TlsSettings(
-        cert_file=given["cert_file"],
-        key_file=given["key_file"],
-        trusted_ca_file=given["trusted_ca_file"],
-        crl_file=given["client_crl_file"],
-        cipher_suites=given["listen_cipher_suites"],
-        min_version=given["tls_min_version"],
-        max_version=given["tls_max_version"],
-        self_signed_years=given["self_signed_cert_validity"],
-        auto=given["auto_tls"],
+        cert_file=flags["cert_file"],
+        key_file=flags["key_file"],
+        trusted_ca_file=flags["trusted_ca_file"],
+        crl_file=flags["client_crl_file"],
+        cipher_suites=flags["listen_cipher_suites"],
+        min_version=flags["tls_min_version"],
+        max_version=flags["tls_max_version"],
+        self_signed_years=flags["self_signed_cert_validity"],
+        auto=flags["auto_tls"],
         skip_san_check=True,
     )
     check_settings(settings)
     return settings
 
 
-async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> None:
+async def _serve(world: World, config: ProxyConfig, flags: dict[str, Any]) -> None:
     """Run the proxy until SIGTERM or SIGINT."""
-    metrics = getattr(world.probe, "metrics", None)
-    if isinstance(metrics, Metrics):
-        ProcessCollector(registry=metrics.registry)
-        metrics.registry.register(GcPauses())
-        metrics.add_source(runtime_samples)
-    if given["experimental_leasing_prefix"]:
+    _add_process_metrics(world)
+    if flags["experimental_leasing_prefix"]:
         world.probe.log(
             "warn", "--experimental-leasing-prefix has no effect: this proxy forwards every read, and its "
             "writes do not invalidate the caches of etcd's leasing proxies",
         )  # fmt: skip
-    domain = given["discovery_srv"]
-    if domain:
-        verified_tls = ClientTls(ca_file=given["cacert"], server_name=domain)
-        tls = None if given["insecure_discovery"] else verified_tls
-        members = await discover_members(world, domain, given["discovery_srv_name"], tls)
-        urls = tuple(f"{'https' if member.secure else 'http'}://{member.authority}" for member in members)
-        config = replace(config, endpoints=urls)
+    if flags["discovery_srv"]:
+        config = replace(config, endpoints=await _discover_endpoints(world, flags))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         try:
             async with trio.open_nursery() as nursery:
@@ -209,3 +229,20 @@ async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> No
                     break
         except BaseExceptionGroup as group:
             raise only_leaf(group) from None
+
+
+def _add_process_metrics(world: World) -> None:
+    """Export the metrics of the process and of the Python runtime, if the world has a registry."""
+    metrics = getattr(world.probe, "metrics", None)
+    if isinstance(metrics, Metrics):
+        ProcessCollector(registry=metrics.registry)
+        metrics.registry.register(GcPauses())
+        metrics.add_source(runtime_samples)
+
+
+async def _discover_endpoints(world: World, flags: dict[str, Any]) -> tuple[str, ...]:
+    """Return the members' URLs from the SRV records of ``--discovery-srv``. Raises ``ValueError``."""
+    domain = flags["discovery_srv"]
+    tls = None if flags["insecure_discovery"] else ClientTls(ca_file=flags["cacert"], server_name=domain)
+    members = await discover_members(world, domain, flags["discovery_srv_name"], tls)
+    return tuple(f"{'https' if member.secure else 'http'}://{member.authority}" for member in members)

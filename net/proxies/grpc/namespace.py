@@ -18,7 +18,7 @@ from tercet.net.client.rpc.prefix import prefix_end
 
 __all__ = ["Namespace"]
 
-_FROM_KEY: Final = b"\0"
+_NO_UPPER_BOUND: Final = b"\0"  # as a range end
 #: Modifies a message in place.
 _Change: TypeAlias = Callable[[Any], None]
 
@@ -33,9 +33,9 @@ class Namespace:
     def __init__(self, prefix: bytes) -> None:
         """List, for each gRPC method, where its requests and its responses contain keys."""
         self._prefix = prefix
-        self._end = prefix_end(prefix)
-        add = self._add
-        strip = self._strip
+        self._namespace_end = prefix_end(prefix)
+        add = self._add_prefix
+        strip = self._strip_prefix
         self._request_rewriters: Mapping[str, _Change] = {
             "/etcdserverpb.KV/Range": self._prefix_range,
             "/etcdserverpb.KV/Put": self._prefix_put,
@@ -81,7 +81,7 @@ class Namespace:
 
     # ---- requests
 
-    def _add(self, message: Any, *fields: str) -> None:
+    def _add_prefix(self, message: Any, *fields: str) -> None:
         for field in fields:
             setattr(message, field, self._prefix + getattr(message, field))
 
@@ -92,16 +92,16 @@ class Namespace:
 
     def _prefix_interval(self, request: Any) -> None:
         """Prefix a key and its range end. A range without an upper bound ends with the namespace."""
-        if request.range_end == _FROM_KEY:
-            request.range_end = self._end
+        if request.range_end == _NO_UPPER_BOUND:
+            request.range_end = self._namespace_end
         elif request.range_end:
-            self._add(request, "range_end")
-        self._add(request, "key")
+            self._add_prefix(request, "range_end")
+        self._add_prefix(request, "key")
 
     def _prefix_put(self, request: Any) -> None:
         if not request.key:
             raise rpc_errors.EMPTY_KEY.with_traceback(None)
-        self._add(request, "key")
+        self._add_prefix(request, "key")
 
     def _prefix_txn(self, request: Any) -> None:
         """Prefix the keys of all comparisons and of the operations of both branches, recursively."""
@@ -122,21 +122,21 @@ class Namespace:
 
     # ---- responses
 
-    def _strip(self, message: Any, *fields: str) -> None:
+    def _strip_prefix(self, message: Any, *fields: str) -> None:
         for field in fields:
             setattr(message, field, getattr(message, field).removeprefix(self._prefix))
 
     def _strip_range(self, response: Any) -> None:
         for pair in response.kvs:
-            self._strip(pair, "key")
+            self._strip_prefix(pair, "key")
 
     def _strip_put(self, response: Any) -> None:
         if response.HasField("prev_kv"):
-            self._strip(response.prev_kv, "key")
+            self._strip_prefix(response.prev_kv, "key")
 
     def _strip_delete(self, response: Any) -> None:
         for pair in response.prev_kvs:
-            self._strip(pair, "key")
+            self._strip_prefix(pair, "key")
 
     def _strip_txn(self, response: Any) -> None:
         """Strip the prefix from the response of each operation, recursively."""
@@ -153,9 +153,9 @@ class Namespace:
 
     def _strip_watch(self, response: Any) -> None:
         for event in response.events:
-            self._strip(event.kv, "key")
+            self._strip_prefix(event.kv, "key")
             if event.HasField("prev_kv"):
-                self._strip(event.prev_kv, "key")
+                self._strip_prefix(event.prev_kv, "key")
 
     def _strip_lease(self, response: Any) -> None:
         """Strip the prefix from a lease's keys, and omit those outside the namespace."""

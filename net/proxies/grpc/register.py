@@ -70,20 +70,20 @@ class ProxyRegistry:
 
     async def _register(self) -> None:
         address = self._own.clientURLs[0]
-        name = msgspec.json.encode(_Metadata(self._own.name)).decode()
-        entry = msgspec.json.encode(_Entry(Addr=address, Metadata=name))
+        metadata = msgspec.json.encode(_Metadata(self._own.name)).decode()
+        entry = msgspec.json.encode(_Entry(Addr=address, Metadata=metadata))
         async with self._registry.register(address, entry, ttl=self._ttl):
             self._client.world.probe.log("info", "registered", address=address, ttl=self._ttl)
             await trio.sleep_forever()
 
     async def _watch_proxies(self) -> None:
         async for entries in self._registry.changes():
-            decoded = (_read(value) for _, value in sorted(entries.items()))
+            decoded = (_decode_registration(value) for _, value in sorted(entries.items()))
             members = [member for member in decoded if member is not None]
             self.members = members or [self._own]
 
 
-def _read(value: bytes) -> rpc.Member | None:
+def _decode_registration(value: bytes) -> rpc.Member | None:
     """Decode a registration; return None if it is invalid."""
     try:
         entry = msgspec.json.decode(value, type=_Entry)

@@ -32,12 +32,12 @@ CONNECT_SECONDS: Final = 5.0  # timeout for finding a reachable endpoint
 MEMBER_LIST: Final = "/etcdserverpb.Cluster/MemberList"
 #: Not offered, as in etcd's proxy; clients fall back to a unary Range.
 RANGE_STREAM: Final = "/etcdserverpb.KV/RangeStream"
-_READS: Final[Mapping[str, type[rpc.RangeRequest | rpc.TxnRequest]]] = {
+_READ_REQUEST_TYPES: Final[Mapping[str, type[rpc.RangeRequest | rpc.TxnRequest]]] = {
     "/etcdserverpb.KV/Range": rpc.RangeRequest,
     "/etcdserverpb.KV/Txn": rpc.TxnRequest,
 }
 _UNREACHABLE: Final = RpcRejected(Status.UNAVAILABLE, "all endpoints failed: no connection to the cluster")
-_LOST: Final = RpcUnknown(Status.UNAVAILABLE, "transport is closing")
+_CONNECTION_LOST: Final = RpcUnknown(Status.UNAVAILABLE, "transport is closing")
 #: Hop-by-hop metadata, which is not forwarded.
 _HOP_BY_HOP: Final = frozenset({"user-agent", "te", "grpc-accept-encoding", "grpc-encoding"})
 
@@ -109,7 +109,7 @@ class Relay:
                 raise
             except OutcomeUnknown:
                 self._client.rotate_from(connection)
-                raise _LOST.with_traceback(None) from None
+                raise _CONNECTION_LOST.with_traceback(None) from None
             await call.send(self._prepare_response(method, response))
             return
 
@@ -117,7 +117,7 @@ class Relay:
 
     async def _stream(self, method: Method, call: StreamCall) -> None:
         """Forward messages in both directions until the member ends the call, and raise its error, if any."""
-        upstream = await self._open(method, call)
+        upstream = await self._start_upstream_call(method, call)
         failure: RpcError | None = None
         try:
             async with trio.open_nursery() as nursery:
@@ -133,7 +133,8 @@ class Relay:
         if failure is not None:
             raise failure.with_traceback(None)
 
-    async def _open(self, method: Method, call: StreamCall) -> Call:
+    async def _start_upstream_call(self, method: Method, call: StreamCall) -> Call:
+        """Start the call on the first endpoint that accepts a new stream."""
         while True:
             connection = await self._connect()
             try:
@@ -162,7 +163,7 @@ class Relay:
             except RpcError:
                 raise
             except TercetError:
-                raise _LOST.with_traceback(None) from None
+                raise _CONNECTION_LOST.with_traceback(None) from None
             if message is None:
                 return
             await call.send(self._prepare_response(method, message))
@@ -183,9 +184,9 @@ class Relay:
 
     def _prepare_request(self, method: Method, message: bytes) -> bytes:
         """Return a request as the cluster should get it. Raise ``RpcError`` if it is invalid or too big."""
-        self._log("gRPC request", method, message)
-        if self._ordered_reads and method.path in _READS:
-            request = _READS[method.path].FromString(message)
+        self._log_message("gRPC request", method, message)
+        if self._ordered_reads and method.path in _READ_REQUEST_TYPES:
+            request = _READ_REQUEST_TYPES[method.path].FromString(message)
             _make_linearizable(request)
             message = request.SerializeToString()
         if self._namespace is not None:
@@ -194,13 +195,13 @@ class Relay:
         return message
 
     def _prepare_response(self, method: Method, message: bytes) -> bytes:
-        self._log("gRPC response", method, message)
+        self._log_message("gRPC response", method, message)
         _check_size("received message", len(message), self._limits.receive_bytes)
         if self._namespace is not None:
             message = self._namespace.response(method.path, message)
         return message
 
-    def _log(self, what: str, method: Method, message: bytes) -> None:
+    def _log_message(self, what: str, method: Method, message: bytes) -> None:
         if self._log_messages:
             self._client.world.probe.log("info", what, method=method.path, bytes=len(message))
 

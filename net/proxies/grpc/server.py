@@ -92,7 +92,7 @@ async def run_proxy(
                 client,
                 namespace=Namespace(config.namespace) if config.namespace else None,
                 limits=config.limits,
-                members=_members(config, client, nursery),
+                members=_start_proxy_list(config, client, nursery),
                 ordered_reads=config.ordered_reads,
                 log_messages=config.log_messages,
             )
@@ -125,10 +125,14 @@ def _start_serving(
         nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, only_http(world, http_handler))
 
 
-def _members(
+def _start_proxy_list(
     config: ProxyConfig, client: RpcClient, nursery: trio.Nursery
 ) -> Callable[[], Sequence[rpc.Member]] | None:
-    """Return the ``members`` argument of ``Relay``; start the registration in ``nursery`` if configured."""
+    """Return a function that lists the proxies for MemberList, or None if the cluster lists its members.
+
+    With a resolver prefix, a task in ``nursery`` registers this proxy and keeps the list up to date.
+    Without one, the list has only this proxy.
+    """
     this_proxy = config.own
     if this_proxy is None:
         return None

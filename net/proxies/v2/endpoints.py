@@ -60,9 +60,9 @@ class Endpoints:
         self._mode = config.proxy
         self._path = _path(config.data_dir)
         self._dialer = Dialer(world, peer_client_tls(config.peer_tls))
-        self._peers = tuple(peers)
-        self._urls: list[str] = []
-        self._failed: dict[str, float] = {}  # url -> time until which it is tried last
+        self._peer_urls = tuple(peers)
+        self._client_urls: list[str] = []
+        self._failed_until: dict[str, float] = {}  # by URL: until this monotonic time, it is tried last
 
     def ordered(self) -> list[str]:
         """Return all URLs in the order to try, with recently failed ones last.
@@ -71,17 +71,19 @@ class Endpoints:
         before.
         """
         now = self._world.clock.monotonic()
-        return sorted(self._urls, key=lambda url: self._failed.get(url, 0.0) > now)
+        return sorted(self._client_urls, key=lambda url: self._failed_until.get(url, 0.0) > now)
 
     def mark_failed(self, url: str) -> None:
         """Record that ``url`` did not respond."""
-        self._failed[url] = self._world.clock.monotonic() + self._mode.failure_wait
+        self._failed_until[url] = self._world.clock.monotonic() + self._mode.failure_wait
 
     async def run(self) -> None:
         """Refresh the endpoints periodically until canceled."""
         while True:
             interval = self._mode.refresh_interval
-            await self._world.clock.sleep(interval if self._urls else min(interval, EMPTY_REFRESH_SECONDS))
+            if not self._client_urls:
+                interval = min(interval, EMPTY_REFRESH_SECONDS)
+            await self._world.clock.sleep(interval)
             await self.refresh()
 
     async def refresh(self) -> None:
@@ -89,24 +91,28 @@ class Endpoints:
 
         If no peer responds, keep the known endpoints.
         """
-        response = await fetch_members(self._world, self._dialer, self._peers)
-        log = self._world.probe.log
+        response = await fetch_members(self._world, self._dialer, self._peer_urls)
         if response is None:
-            log("warn", "failed to get cluster from remote peers", **{"peer-urls": self._peers})
+            fields = {"peer-urls": self._peer_urls}
+            self._world.probe.log("warn", "failed to get cluster from remote peers", **fields)
             return
-        rows = response.rows
-        client_urls = {url for row in rows for url in row.clientURLs}
-        added = sorted(client_urls - set(self._urls))
+        self._update_client_urls({url for row in response.rows for url in row.clientURLs})
+        peers = tuple(sorted(url for row in response.rows for url in row.peerURLs))
+        if peers != self._peer_urls or not self._world.disk.exists(self._path):
+            self._peer_urls = peers
+            await self._save_peers(peers)
+
+    def _update_client_urls(self, current_urls: set[str]) -> None:
+        """Drop the endpoints that are not in ``current_urls``, append the new ones, and log any change."""
+        added = sorted(current_urls - set(self._client_urls))
         # A random order spreads the proxies over the members. Known URLs keep their order; see ``ordered``.
         self._world.rng.stream("proxy/endpoints").shuffle(added)
-        if added or len(client_urls) != len(self._urls):
-            self._urls = [url for url in self._urls if url in client_urls] + added
-            self._failed = {url: until for url, until in self._failed.items() if url in client_urls}
-            log("info", "endpoints found", endpoints=self._urls)
-        peers = tuple(sorted(url for row in rows for url in row.peerURLs))
-        if peers != self._peers or not self._world.disk.exists(self._path):
-            self._peers = peers
-            await self._save_peers(peers)
+        if current_urls == set(self._client_urls):
+            return
+        kept = [url for url in self._client_urls if url in current_urls]
+        self._client_urls = kept + added
+        self._failed_until = {url: until for url, until in self._failed_until.items() if url in current_urls}
+        self._world.probe.log("info", "endpoints found", endpoints=self._client_urls)
 
     async def _save_peers(self, peers: tuple[str, ...]) -> None:
         """Store the peer URLs for the next start; a failed write is only logged."""

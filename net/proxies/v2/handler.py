@@ -75,7 +75,9 @@ class V2ProxyHandler:
         world.probe.count("etcd_proxy_requests_total", method=method)
         urls = self._endpoints.ordered()
         if not urls:
-            return self._drop(world, request, 503, "zero_endpoints", "zero endpoints currently available")
+            return self._dropped_response(
+                world, request, 503, "zero_endpoints", "zero endpoints currently available"
+            )
         for url in urls:
             may_be_sent = False
             try:
@@ -83,14 +85,10 @@ class V2ProxyHandler:
                 may_be_sent = True
                 response = await self._round_trip(upstream, request)
             except OSError as problem:
-                self._endpoints.mark_failed(url)
-                world.probe.count(
-                    "etcd_proxy_dropped_total", method=method, proxying_error="failed_sending_request"
-                )
-                world.probe.log("warn", "failed to direct request", endpoint=url, error=str(problem))
+                self._record_failure(world, method, url, problem)
                 if may_be_sent and method not in _SAFE_METHODS:
                     text = f"{url} did not respond: the request may have been applied"
-                    return self._drop(world, request, 502, "failed_getting_response", text)
+                    return self._dropped_response(world, request, 502, "failed_getting_response", text)
                 continue
             except ValueError as problem:  # the request cannot be encoded, so nothing was sent
                 return plain_error(400, f"400 Bad Request: {problem}", self._cors(request))
@@ -99,9 +97,17 @@ class V2ProxyHandler:
             world.probe.observe("etcd_proxy_handling_duration_seconds", elapsed, method=method)
             return response
         text = f"unable to get response from {len(urls)} endpoint(s)"
-        return self._drop(world, request, 502, "failed_getting_response", text)
+        return self._dropped_response(world, request, 502, "failed_getting_response", text)
 
-    def _drop(self, world: World, request: Request, status: int, reason: str, text: str) -> Response:
+    def _record_failure(self, world: World, method: str, url: str, problem: OSError) -> None:
+        """Count and log a failed attempt, and let later requests try the other endpoints first."""
+        self._endpoints.mark_failed(url)
+        world.probe.count("etcd_proxy_dropped_total", method=method, proxying_error="failed_sending_request")
+        world.probe.log("warn", "failed to direct request", endpoint=url, error=str(problem))
+
+    def _dropped_response(
+        self, world: World, request: Request, status: int, reason: str, text: str
+    ) -> Response:
         """Count a request that no member has responded to, and return the error response."""
         world.probe.count("etcd_proxy_dropped_total", method=request.method, proxying_error=reason)
         body = msgspec.json.encode({"message": f"httpproxy: {text}"})
@@ -117,12 +123,11 @@ class V2ProxyHandler:
         unknown length is streamed, and the response then owns the connection.
         """
         try:
-            headers = _request_headers(request, upstream)
-            head = await upstream.request(request.method, request.target, headers, request.body)
-            headers = _response_headers(head)
-            length = _length(head)
-            if request.method == "HEAD" or not 0 <= length <= BUFFERED_BYTES_MAX:
-                return self._streamed_response(upstream, head.status, headers)
+            request_headers = _request_headers(request, upstream)
+            head = await upstream.request(request.method, request.target, request_headers, request.body)
+            response_headers = _response_headers(head)
+            if not _has_short_body(head) or request.method == "HEAD":
+                return self._streamed_response(upstream, head.status, response_headers)
             parts = []
             while piece := await upstream.receive():
                 parts.append(piece)
@@ -130,7 +135,7 @@ class V2ProxyHandler:
             upstream.close()
             raise
         self._upstreams.release(upstream)
-        return Response(head.status, headers, b"".join(parts))
+        return Response(head.status, response_headers, b"".join(parts))
 
     def _streamed_response(self, upstream: Upstream, status: int, headers: Headers) -> Response:
         """Stream a response of unbounded duration, such as a watch or a large directory."""
@@ -153,13 +158,16 @@ class V2ProxyHandler:
 
 def _request_headers(request: Request, upstream: Upstream) -> Headers:
     """Return the request headers to send to the member."""
-    headers = [(name, value) for name, value in request.headers.items() if name not in _HOP_BY_HOP]
+    headers = [
+        (name, value)
+        for name, value in request.headers.items()
+        if name not in _HOP_BY_HOP and name != "x-forwarded-for"
+    ]
     if "host" not in request.headers:  # optional in HTTP/1.0, but required upstream in HTTP/1.1
         headers.append(("Host", read_url(upstream.url).authority))
-    client = request.remote.rpartition(":")[0].strip("[]")
+    client_host = request.remote.rpartition(":")[0].strip("[]")
     earlier_hops = request.headers.get("x-forwarded-for")
-    headers = [pair for pair in headers if pair[0] != "x-forwarded-for"]
-    headers.append(("X-Forwarded-For", f"{earlier_hops}, {client}" if earlier_hops else client))
+    headers.append(("X-Forwarded-For", f"{earlier_hops}, {client_host}" if earlier_hops else client_host))
     if request.body or request.method not in _SAFE_METHODS:
         headers.append(("Content-Length", str(len(request.body))))
     return headers
@@ -168,11 +176,12 @@ def _request_headers(request: Request, upstream: Upstream) -> Headers:
 def _response_headers(head: HttpExchange) -> Headers:
     """Return the response headers to send to the client."""
     pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in head.raw_headers]
-    return [pair for pair in pairs if pair[0].lower() not in _HOP_BY_HOP]
+    return [(name, value) for name, value in pairs if name.lower() not in _HOP_BY_HOP]
 
 
-def _length(head: HttpExchange) -> int:
-    """Return the body length in bytes; -1 if it is unknown."""
-    if head.status in (204, 304):
-        return 0
-    return int(head.headers.get(b"content-length", b"-1"))
+def _has_short_body(head: HttpExchange) -> bool:
+    """Return whether the length of the response's body is known, and at most ``BUFFERED_BYTES_MAX``."""
+    if head.status in (204, 304):  # these never have a body
+        return True
+    length = head.headers.get(b"content-length")
+    return length is not None and 0 <= int(length) <= BUFFERED_BYTES_MAX

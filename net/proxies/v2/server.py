@@ -6,6 +6,7 @@ The data directory takes precedence over the flags: a former member stays a memb
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 import trio
@@ -20,7 +21,7 @@ from ...config import MemberConfig
 from ...dial import Dialer
 from ...listeners import Listeners, with_auto_certificates
 from ...tls.context import peer_client_tls
-from ...world import World
+from ...world import Connection, World
 from .endpoints import Endpoints, known_peers
 from .handler import V2ProxyHandler
 from .upstream import Upstreams
@@ -86,17 +87,24 @@ async def run_proxy(
             nursery.start_soon(endpoints.run)
             upstreams = Upstreams(world, config.proxy, dialer, nursery)
             serve = only_http(world, make_router_handler(V2ProxyHandler(config, endpoints, upstreams)))
-            clients = ConnectionLimiter(world, "client", divide_descriptors(world.descriptors).relayed)
-            for listener in (*listeners.client, *listeners.http):
-                nursery.start_soon(clients.accept_loop, listener, serve)
-            for listener in listeners.metrics:
-                nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve)
+            _start_accepting(world, listeners, serve, nursery)
             addresses = tuple(listener.address for listener in listeners.client)
             world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)
             task_status.started(RunningProxy(addresses))
             await trio.sleep_forever()
     finally:
         listeners.close()
+
+
+def _start_accepting(
+    world: World, listeners: Listeners, serve: Callable[[Connection], Awaitable[None]], nursery: trio.Nursery
+) -> None:
+    """Start a task for each listener. The client ports share one limit on connections."""
+    client_limiter = ConnectionLimiter(world, "client", divide_descriptors(world.descriptors).relayed)
+    for listener in (*listeners.client, *listeners.http):
+        nursery.start_soon(client_limiter.accept_loop, listener, serve)
+    for listener in listeners.metrics:
+        nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve)
 
 
 async def _initial_peers(world: World, config: MemberConfig) -> tuple[str, ...]:

@@ -36,7 +36,7 @@ class Upstream:
         self._mode = mode
         self._connection = connection
         self._exchange: HttpExchange | None = None  # None between requests
-        self._idle = trio.CancelScope()
+        self._monitor_scope = trio.CancelScope()
         self._monitor_done = trio.Event()
 
     async def request(self, method: str, target: str, headers: Headers, body: bytes) -> HttpExchange:
@@ -60,18 +60,18 @@ class Upstream:
             return await self._exchange.receive_chunk()
         raise TimeoutError("timed out reading the response body")
 
-    def start_next_cycle(self) -> bool:
+    def prepare_for_reuse(self) -> bool:
         """Prepare for the next request; return False if the connection cannot be reused."""
         if self._exchange is None or not self._exchange.reusable:
             return False
         self._exchange = None
-        self._idle = trio.CancelScope()
+        self._monitor_scope = trio.CancelScope()
         self._monitor_done = trio.Event()
         return True
 
     async def monitor_idle(self) -> None:
         """Monitor the idle connection until ``stop_monitor``. Close it if it becomes readable or expires."""
-        with self._idle:
+        with self._monitor_scope:
             with self._clock.timeout(IDLE_SECONDS), suppress(OSError, trio.ClosedResourceError):
                 await self._connection.receive(1)
             self.close()
@@ -79,9 +79,10 @@ class Upstream:
 
     async def stop_monitor(self) -> bool:
         """Stop the idle monitor and return whether the connection is still usable."""
-        self._idle.cancel()
+        self._monitor_scope.cancel()
         await self._monitor_done.wait()
-        return self._idle.cancelled_caught
+        # A monitor that ended before this cancellation has closed the connection.
+        return self._monitor_scope.cancelled_caught
 
     def close(self) -> None:
         """Close the connection."""
@@ -96,11 +97,11 @@ class Upstreams:
         self._mode = mode
         self._dialer = dialer
         self._nursery = nursery
-        self._idle: dict[str, list[Upstream]] = {}
+        self._idle_by_url: dict[str, list[Upstream]] = {}
 
     async def acquire(self, url: str) -> Upstream:
         """Return a connection to a member for one request. If this raises ``OSError``, nothing was sent."""
-        idle = self._idle.get(url)
+        idle = self._idle_by_url.get(url)
         while idle:
             upstream = idle.pop()
             if await upstream.stop_monitor():
@@ -111,8 +112,8 @@ class Upstreams:
 
     def release(self, upstream: Upstream) -> None:
         """Return a connection to the pool, or close it if it cannot be reused."""
-        idle = self._idle.setdefault(upstream.url, [])
-        if len(idle) < IDLE_MAX and upstream.start_next_cycle():
+        idle = self._idle_by_url.setdefault(upstream.url, [])
+        if len(idle) < IDLE_MAX and upstream.prepare_for_reuse():
             idle.append(upstream)
             self._nursery.start_soon(self._monitor, upstream, idle)
         else:
