@@ -59,7 +59,7 @@ OnDamage: TypeAlias = Callable[[str, bytes], object]
 
 
 @contextmanager
-def _translated(path: str) -> Iterator[None]:
+def _translating_errors(path: str) -> Iterator[None]:
     """Translate LMDB errors into ``OSError`` and ``Corruption``."""
     try:
         yield
@@ -87,10 +87,15 @@ def _translated(path: str) -> Iterator[None]:
 
 def _no_address_space(problem: str, path: str) -> OSError:
     """Return an ENOMEM error, which names the limit on address space if there is one."""
-    limit = portable.address_space_limit()
-    if limit < 4 * _MAP_BYTES:
+    if _is_address_space_limited():
+        limit = portable.address_space_limit()
         problem += f": raise the limit on address space (ulimit -v, LimitAS=), which is {limit >> 20} MiB"
     return OSError(errno.ENOMEM, problem, path)
+
+
+def _is_address_space_limited() -> bool:
+    """Return whether the process has a limit on address space that is too low for the default map."""
+    return portable.address_space_limit() < 4 * _MAP_BYTES
 
 
 def map_bytes(path: str, quota_bytes: int = 0, expected_bytes: int = 0) -> int:
@@ -103,22 +108,24 @@ def map_bytes(path: str, quota_bytes: int = 0, expected_bytes: int = 0) -> int:
     Raises:
         OSError: ENOMEM, because the limit on address space is too low for a member with this quota.
     """
-    limit = portable.address_space_limit()
-    data_bytes = max(quota_bytes, expected_bytes, os.path.getsize(path) if os.path.exists(path) else 0)
-    needed = data_bytes + data_bytes // 4 + _MAP_MARGIN_BYTES
+    address_space_bytes = portable.address_space_limit()
+    file_bytes = os.path.getsize(path) if os.path.exists(path) else 0
+    data_bytes = max(quota_bytes, expected_bytes, file_bytes)
+    map_bytes_min = data_bytes + data_bytes // 4 + _MAP_MARGIN_BYTES
     # A defragmentation and a received snapshot map a second file.
-    total = 2 * needed + _HEAP_BYTES
-    if quota_bytes and total > limit:
+    member_bytes = 2 * map_bytes_min + _HEAP_BYTES
+    if quota_bytes and member_bytes > address_space_bytes:
         problem = (
-            f"a database of up to {data_bytes >> 20} MiB needs {(total >> 20) + 1} MiB of address space, but "
-            f"the limit is {limit >> 20} MiB: raise it (ulimit -v, LimitAS=), or lower --quota-backend-bytes"
+            f"a database of up to {data_bytes >> 20} MiB needs {(member_bytes >> 20) + 1} MiB of address "
+            f"space, but the limit is {address_space_bytes >> 20} MiB: raise it (ulimit -v, LimitAS=), or "
+            "lower --quota-backend-bytes"
         )
         raise OSError(errno.ENOMEM, problem, path)
     # Take more if there is room, because a leader with a larger quota can fill this member's backend too.
     # Two maps of this size take at most half of the address space that the heap leaves.
-    affordable = min(_MAP_BYTES, (limit - _HEAP_BYTES) // 4)
-    size_mib = max(needed, affordable) >> 20
-    return size_mib << 20
+    affordable_bytes = min(_MAP_BYTES, (address_space_bytes - _HEAP_BYTES) // 4)
+    whole_mib = max(map_bytes_min, affordable_bytes) >> 20
+    return whole_mib << 20
 
 
 def _is_full(path: str) -> bool:
@@ -139,21 +146,21 @@ class _Environment:
 
     def __init__(self, path: str, on_damage: OnDamage | None, map_size: int) -> None:
         self.path = path
-        self.handle = _open(path, map_size)
+        self.handle = _open_lmdb(path, map_size)
         #: The largest file for which the map still has its margins; the inverse of ``map_bytes``.
         self.size_limit = (int(self.handle.info()["map_size"]) - _MAP_MARGIN_BYTES) * 4 // 5
-        self.users = 1
+        self.reference_count = 1
         self._on_damage = on_damage
         self._pad_truncated_file()
 
     def _pad_truncated_file(self) -> None:
         """Zero-pad a truncated file, because reading the map past its end would kill the process."""
-        with _translated(self.path), self.handle.begin():
+        with _translating_errors(self.path), self.handle.begin():
             needed = (int(self.handle.info()["last_pgno"]) + 1) * int(self.handle.stat()["psize"])
         if os.path.getsize(self.path) < needed:
             os.truncate(self.path, needed)
 
-    def value(self, key: bytes, stored: memoryview) -> memoryview:
+    def verified_value(self, key: bytes, stored: memoryview) -> memoryview:
         """Return the value of a stored row, after verifying its checksum.
 
         A mismatch raises ``Corruption``. With ``on_damage``, it is reported instead, and the value is
@@ -173,13 +180,13 @@ class _Environment:
 
     def release(self) -> None:
         """Drop a reference, and close the environment if it was the last one."""
-        self.users -= 1
-        if not self.users:
+        self.reference_count -= 1
+        if not self.reference_count:
             self.handle.close()
 
     def write(self, changes: Iterable[Change]) -> None:
         """Commit the changes durably."""
-        with _translated(self.path):
+        with _translating_errors(self.path):
             # Clear stale readers: a killed ``tercetctl backup`` would otherwise pin its pages forever.
             self.handle.reader_check()
             with self.handle.begin(write=True) as transaction:
@@ -195,7 +202,7 @@ class _Environment:
 
     def measure(self) -> _Sizes:
         """Return the sizes of the file as of its last commit."""
-        with _translated(self.path), self.handle.begin():
+        with _translating_errors(self.path), self.handle.begin():
             file_pages = int(self.handle.info()["last_pgno"]) + 1
             tree = self.handle.stat()
         page_bytes = int(tree["psize"])
@@ -209,15 +216,15 @@ class _View:
     def __init__(self, environment: _Environment) -> None:
         self._environment: _Environment | None = environment
         self._path = environment.path
-        with _translated(environment.path):
+        with _translating_errors(environment.path):
             self._transaction = environment.handle.begin(buffers=True)
-        environment.users += 1
+        environment.reference_count += 1
 
     def renew(self) -> None:
         """Advance to the latest committed state."""
         assert self._environment is not None
         self._transaction.abort()
-        with _translated(self._environment.path):
+        with _translating_errors(self._environment.path):
             self._transaction = self._environment.handle.begin(buffers=True)
 
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
@@ -227,11 +234,11 @@ class _View:
         try:
             stored: memoryview | None = self._transaction.get(full_key)
         except lmdb.Error:
-            with _translated(self._path):  # entered only on failure, because this is the hot path
+            with _translating_errors(self._path):  # entered only on failure, because this is the hot path
                 raise
         if stored is None or self._environment is None:
             return None
-        return self._environment.value(full_key, stored)
+        return self._environment.verified_value(full_key, stored)
 
     def borrow_unverified(self, bucket: str, key: bytes) -> memoryview | None:
         """Like ``borrow``, without checking the checksum."""
@@ -239,7 +246,7 @@ class _View:
         try:
             stored: memoryview | None = self._transaction.get(_full_key(bucket, key))
         except lmdb.Error:
-            with _translated(self._path):
+            with _translating_errors(self._path):
                 raise
         return None if stored is None else stored[CHECKSUM_BYTES:]
 
@@ -254,9 +261,9 @@ class _View:
         self._check_open()
         assert self._environment is not None
         name = bucket.encode()
-        verified_value = self._environment.value
+        verified_value = self._environment.verified_value
         end_key = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
-        with _translated(self._path), self._transaction.cursor() as cursor:
+        with _translating_errors(self._path), self._transaction.cursor() as cursor:
             has_row = cursor.set_range(_full_key(bucket, start))
             count = 0
             while has_row and not (limit and count >= limit):
@@ -271,7 +278,7 @@ class _View:
         """Return the sorted names of the buckets that have rows, reading one row of each."""
         self._check_open()
         names: list[str] = []
-        with _translated(self._path), self._transaction.cursor() as cursor:
+        with _translating_errors(self._path), self._transaction.cursor() as cursor:
             has_row = cursor.first()
             while has_row:
                 name = bytes(cursor.key()).partition(_NAME_END)[0]
@@ -327,21 +334,26 @@ class _Copy:
             Corruption: The original is corrupt.
         """
         with (
-            _translated(self._original.path),
+            _translating_errors(self._original.path),
             self._original.handle.begin(buffers=True) as source,
             self.environment.handle.begin(write=True) as target,
         ):
-            for key in sorted(self._stale_keys):
-                stored = source.get(key)
-                if stored is None:
-                    target.delete(key)
-                else:
-                    target.put(key, stored)
-            self._stale_keys.clear()
+            self._update_stale_rows(source, target)
             is_complete = self._append_rows(source, target)
+        # With a damaged key, the cursor may have skipped rows.
         if is_complete and self.environment.row_count() != self._original.row_count():
             raise self._order_error()
         return is_complete
+
+    def _update_stale_rows(self, source: lmdb.Transaction, target: lmdb.Transaction) -> None:
+        """Copy again, or delete, the rows that commits have changed since an earlier step copied them."""
+        for key in sorted(self._stale_keys):
+            stored = source.get(key)
+            if stored is None:
+                target.delete(key)
+            else:
+                target.put(key, stored)
+        self._stale_keys.clear()
 
     def _append_rows(self, source: lmdb.Transaction, target: lmdb.Transaction) -> bool:
         """Append the rows of one step with their stored checksums. Return whether no row is left."""
@@ -383,12 +395,12 @@ class RealBackend:
         self._path = path
         self._threads = threads
         self._quota_bytes = quota_bytes
-        _remove_copy(path)  # of an interrupted defragmentation or creation
+        _remove_defrag_files(path)  # of an interrupted defragmentation or creation
         if not os.path.exists(path):
-            _create(path)
+            _create_empty_file(path)
         self._on_damage = on_damage
         self._environment = _Environment(path, on_damage, map_bytes(path, quota_bytes))
-        self._current = _View(self._environment)
+        self._latest_view = _View(self._environment)
         self._sizes = self._environment.measure()
         self._closed = False
         self._copy: _Copy | None = None  # of the defragmentation in progress
@@ -407,18 +419,18 @@ class RealBackend:
         self._environment.write(changes if copy is None else copy.track(changes))
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        return self._current.get(bucket, key)
+        return self._latest_view.get(bucket, key)
 
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
-        return self._current.borrow(bucket, key)
+        return self._latest_view.borrow(bucket, key)
 
     def borrow_unverified(self, bucket: str, key: bytes) -> memoryview | None:
-        return self._current.borrow_unverified(bucket, key)
+        return self._latest_view.borrow_unverified(bucket, key)
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        return self._current.scan(bucket, start, end, limit)
+        return self._latest_view.scan(bucket, start, end, limit)
 
     def view(self) -> _View:
         self._check_open()
@@ -434,7 +446,7 @@ class RealBackend:
         return max(self._quota_bytes, self._environment.size_limit)
 
     def readers(self) -> int:
-        return self._environment.users - 1  # exclude the backend's own reference
+        return self._environment.reference_count - 1  # exclude the backend's own reference
 
     async def defragment(self, *, spare_bytes: int = 0, guard: StepGuard = nullcontext) -> None:
         """Copy the file in steps, and switch to the copy. Open views keep reading the replaced file."""
@@ -444,16 +456,24 @@ class RealBackend:
                 async with guard():
                     replacement = await self._run_in_thread(partial(self._copy_step, spare_bytes))
                     if replacement is not None:
-                        self._environment = replacement
-                        self._current.close()
-                        self._current = _View(replacement)
-                        self._sizes = replacement.measure()
+                        self._switch_to(replacement)
         except BaseException:
             if self._copy is not None:
                 with trio.CancelScope(shield=True):
                     await self._threads.run(self._discard_copy)
             raise
-        if old.users > 1:  # the last view closes it
+        await self._release_replaced(old)
+
+    def _switch_to(self, environment: _Environment) -> None:
+        """Let all further reads and commits of this object use ``environment``."""
+        self._environment = environment
+        self._latest_view.close()
+        self._latest_view = _View(environment)
+        self._sizes = environment.measure()
+
+    async def _release_replaced(self, old: _Environment) -> None:
+        """Drop this object's reference to a replaced file; in a thread, if that closes the file."""
+        if old.reference_count > 1:  # the last view closes it
             old.release()
             return
         # The kernel frees the pages of the replaced file when it is closed, which takes 100 ms per gigabyte.
@@ -487,12 +507,12 @@ class RealBackend:
     def _begin_copy(self) -> _Copy:
         """Create an empty file for a defragmentation. After a failure, none remains."""
         path = f"{self._path}.defrag"
-        _remove_copy(self._path)
+        _remove_defrag_files(self._path)
         try:
             map_size = map_bytes(path, self._quota_bytes, self.size_in_use())
             return _Copy(self._environment, _Environment(path, self._on_damage, map_size))
         except BaseException:
-            _remove_copy(self._path)
+            _remove_defrag_files(self._path)
             raise
 
     def _replace_file(self, copy: _Environment) -> None:
@@ -522,17 +542,17 @@ class RealBackend:
         environment = self._copy.environment
         self._copy = None
         environment.release()
-        _remove_copy(self._path)
+        _remove_defrag_files(self._path)
 
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            self._current.close()
+            self._latest_view.close()
             self._environment.release()
 
     def _refresh(self) -> None:
         """Make the last commit visible to the reads and the sizes of this object."""
-        self._current.renew()
+        self._latest_view.renew()
         self._sizes = self._environment.measure()
 
     def _check_open(self) -> None:
@@ -544,7 +564,7 @@ class RealBackend:
         return await self._threads.run(work)
 
 
-def _create(path: str) -> None:
+def _create_empty_file(path: str) -> None:
     """Create an empty backend durably.
 
     It gets its name last. Otherwise a power cut could keep the name without LMDB's first pages, and every
@@ -552,15 +572,15 @@ def _create(path: str) -> None:
     """
     copy = f"{path}.defrag"
     try:
-        with _translated(path), _open(copy, _MAP_MARGIN_BYTES) as handle:
+        with _translating_errors(path), _open_lmdb(copy, _MAP_MARGIN_BYTES) as handle:
             handle.sync(True)
         os.replace(copy, path)
     finally:
-        _remove_copy(path)
+        _remove_defrag_files(path)
     portable.sync_directory(os.path.dirname(path))
 
 
-def _remove_copy(path: str) -> None:
+def _remove_defrag_files(path: str) -> None:
     for name in (f"{path}.defrag", f"{path}.defrag-lock"):
         with suppress(FileNotFoundError):
             os.unlink(name)
@@ -570,17 +590,16 @@ def _full_key(bucket: str, key: bytes) -> bytes:
     return bucket.encode() + _NAME_END + key
 
 
-def _open(path: str, size: int) -> lmdb.Environment:
+def _open_lmdb(path: str, size: int) -> lmdb.Environment:
     """Open an LMDB file with a map of ``size`` bytes, or a smaller one if the processor requires it."""
     while True:
         try:
-            with _translated(path):
+            with _translating_errors(path):
                 return lmdb.open(path, subdir=False, map_size=size, mode=0o600)
         except OSError as error:  # some processors have less address space than the default map needs
-            is_limited = portable.address_space_limit() < 4 * _MAP_BYTES
-            if error.errno != errno.ENOMEM or is_limited or size <= _MAP_BYTES_MIN:
+            if error.errno != errno.ENOMEM or _is_address_space_limited() or size <= _MAP_BYTES_MIN:
                 raise
-            size >>= 2
+            size //= 4
 
 
 # Row checksums for the backend. LMDB has none and would silently return corrupt data.

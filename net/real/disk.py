@@ -32,14 +32,14 @@ T = TypeVar("T")
 class RealFile:
     """A file written at explicit offsets; see ``net.world.DiskFile``."""
 
-    __slots__ = ("_close_later", "_descriptor", "_jobs", "_path", "_threads")
+    __slots__ = ("_descriptor", "_is_close_deferred", "_path", "_running_jobs", "_threads")
 
     def __init__(self, path: str, descriptor: int, threads: DiskThreads) -> None:
         self._path = path
         self._descriptor = descriptor
         self._threads = threads
-        self._jobs = 0  # number of threads using the descriptor
-        self._close_later = False
+        self._running_jobs = 0  # number of threads using the descriptor
+        self._is_close_deferred = False
 
     def size(self) -> int:
         return os.fstat(self._checked_descriptor()).st_size
@@ -77,13 +77,13 @@ class RealFile:
     ) -> None:
         """Start ``persist``. ``deliver`` may be called in a disk thread. Call ``end_job`` after it."""
         self._threads.start(partial(self._write_and_sync, offset, data), deliver)
-        self._jobs += 1
+        self._running_jobs += 1
 
     def end_job(self) -> None:
         """Note that a thread no longer uses the file, and perform a deferred ``close``."""
-        self._jobs -= 1
-        if self._close_later and not self._jobs:
-            self._close_later = False
+        self._running_jobs -= 1
+        if self._is_close_deferred and not self._running_jobs:
+            self._is_close_deferred = False
             self.close()
 
     def _write_and_sync(self, offset: int, data: bytes) -> float:
@@ -101,14 +101,14 @@ class RealFile:
         """Close the file, or let ``end_job`` close it if a thread still uses the descriptor."""
         if self._descriptor < 0:
             return
-        if self._jobs:
-            self._close_later = True
+        if self._running_jobs:
+            self._is_close_deferred = True
             return
         os.close(self._descriptor)
         self._descriptor = -1
 
     def _check_open(self) -> None:
-        if self._descriptor < 0 or self._close_later:
+        if self._descriptor < 0 or self._is_close_deferred:
             raise OSError(errno.EBADF, "the file was closed", self._path)
 
     def _checked_descriptor(self) -> int:
@@ -117,7 +117,7 @@ class RealFile:
 
     async def _job(self, work: Callable[[], T]) -> T:
         """Run ``work`` in a thread, deferring any close until it has finished."""
-        self._jobs += 1
+        self._running_jobs += 1
         try:
             return await self._threads.run(work)
         finally:
@@ -142,7 +142,7 @@ class _NoFsyncFile(RealFile):
     def start_persist(
         self, offset: int, data: bytes, deliver: Callable[[outcome.Outcome[float]], None]
     ) -> None:
-        self._jobs += 1
+        self._running_jobs += 1
         deliver(outcome.capture(self._timed_write, offset, data))
 
 

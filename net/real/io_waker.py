@@ -49,9 +49,9 @@ class EpollIoWaker:
         self._wake_eventfd = -1
         self._write_eventfd = -1
         # The file and the callback of the write in flight.
-        self._write: tuple[RealFile, OnPersisted] | None = None
+        self._write_in_flight: tuple[RealFile, OnPersisted] | None = None
         # The result of that write. The disk thread sets it before it signals ``_write_eventfd``.
-        self._result: outcome.Outcome[float] | None = None
+        self._write_result: outcome.Outcome[float] | None = None
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, loop: Callable[[], Awaitable[None]]) -> None:
@@ -59,20 +59,24 @@ class EpollIoWaker:
         self._write_eventfd = portable.new_eventfd()
         try:
             with ExitStack() as resources:
-                self._open(resources)
+                self._open_epoll(resources)
                 await loop()
         finally:
             # The pollers are given back by now, so a hung disk does not block the other users of this run.
-            if self._write is not None:
-                with trio.CancelScope(shield=True):
-                    await trio.lowlevel.wait_readable(self._write_eventfd)
-            try:
-                if self._write is not None:
-                    self._on_written()
-            finally:
-                os.close(self._write_eventfd)
+            await self._finish_write_and_close()
 
-    def _open(self, resources: ExitStack) -> None:
+    async def _finish_write_and_close(self) -> None:
+        """Wait for the write in flight, if any, and deliver its result. Then close the disk's eventfd."""
+        if self._write_in_flight is not None:
+            with trio.CancelScope(shield=True):
+                await trio.lowlevel.wait_readable(self._write_eventfd)
+        try:
+            if self._write_in_flight is not None:
+                self._on_written()
+        finally:
+            os.close(self._write_eventfd)
+
+    def _open_epoll(self, resources: ExitStack) -> None:
         """Create the epoll set with both eventfds, and with the pollers that no other member has."""
         self._epoll = resources.enter_context(closing(portable.new_epoll()))
         self._wake_eventfd = portable.new_eventfd()
@@ -102,15 +106,15 @@ class EpollIoWaker:
                 self._is_blocked = True
                 await trio.lowlevel.wait_readable(self._epoll.fileno())
                 self._is_blocked = False
-                self._serve()
+                self._serve_readable()
         finally:
             self.task = None
 
     async def checkpoint(self) -> None:
         await trio.lowlevel.checkpoint()
-        self._serve()
+        self._serve_readable()
 
-    def _serve(self) -> None:
+    def _serve_readable(self) -> None:
         """Call the handler of each descriptor that is readable now, without waiting."""
         for descriptor, _ in self._epoll.poll(0, len(self._handlers)):
             self._handlers[descriptor]()
@@ -119,26 +123,27 @@ class EpollIoWaker:
         os.read(self._wake_eventfd, len(_SIGNAL))
 
     def start_persist(self, file: DiskFile, offset: int, data: bytes, done: OnPersisted) -> None:
-        assert self._write is None, "writes must not overlap"
+        assert self._write_in_flight is None, "writes must not overlap"
         assert isinstance(file, RealFile)
         file.start_persist(offset, data, self._deliver)
-        self._write = (file, done)  # only now: if no thread could be started, ``run`` must not wait for one
+        # This comes last: if no thread could be started, ``run`` must not wait for the write.
+        self._write_in_flight = (file, done)
 
     def _deliver(self, result: outcome.Outcome[float]) -> None:
         """Pass the result of a write to the Raft task. Called in the disk thread."""
-        self._result = result
+        self._write_result = result
         os.write(self._write_eventfd, _SIGNAL)
 
     def _on_written(self) -> None:
         """Pass the seconds or the ``OSError`` of the finished write to its callback."""
         os.read(self._write_eventfd, len(_SIGNAL))
-        assert self._write is not None and self._result is not None
-        file, done = self._write
-        self._write = None
+        assert self._write_in_flight is not None and self._write_result is not None
+        file, done = self._write_in_flight
+        self._write_in_flight = None
         file.end_job()
         result: float | OSError
         try:
-            result = self._result.unwrap()
+            result = self._write_result.unwrap()
         except OSError as problem:
             result = problem
         done(result)

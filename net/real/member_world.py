@@ -58,10 +58,8 @@ def member_world(
     if config.enable_distributed_tracing:
         world = _with_spans(world, config, owns_process=owns_process)
     if config.machines:
-        blocked_seconds_max = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
-        attempts_directory = directory / config.data_dir / "attempts"
-        watchdog = Watchdog(blocked_seconds_max, exits=owns_process)
-        world = replace(world, user_code=ThreadedUserCode(attempts_directory, watchdog))
+        user_code = _user_code_runner(config, directory, owns_process=owns_process)
+        world = replace(world, user_code=user_code)
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         ProcessCollector(registry=metrics.registry)
@@ -69,6 +67,13 @@ def member_world(
     if config.unsafe_no_fsync:
         world.probe.log("warn", "WAL fsync is disabled (--unsafe-no-fsync): a power cut may lose data")
     return world
+
+
+def _user_code_runner(config: MemberConfig, directory: Path, *, owns_process: bool) -> ThreadedUserCode:
+    """Return the runner of state machine calls. A relative data directory is resolved in ``directory``."""
+    blocked_seconds_max = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
+    watchdog = Watchdog(blocked_seconds_max, exits=owns_process)
+    return ThreadedUserCode(directory / config.data_dir / "attempts", watchdog)
 
 
 def _with_spans(world: World, config: MemberConfig, *, owns_process: bool) -> World:

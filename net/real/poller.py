@@ -74,7 +74,7 @@ class Poller:
         self._ready: deque[tuple[int, int]] = deque()  # epoll events that were not served yet
         self._readers: dict[int, _Reader] = {}
         self._runner: _Reader | None = None
-        self._returned = Waker()  # where the polling task waits while the poller is lent
+        self._given_back = Waker()  # where the polling task waits while the poller is lent
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while one of the sockets is."""
@@ -86,7 +86,7 @@ class Poller:
         """Serve readable sockets until cancelled."""
         while True:
             if self.is_lent:
-                await self._returned.sleep()
+                await self._given_back.sleep()
             else:
                 await trio.lowlevel.wait_readable(self._epoll.fileno())
                 self.serve()
@@ -114,12 +114,13 @@ class Poller:
     def give_back(self) -> None:
         """Let the polling task serve the sockets again."""
         self.is_lent = False
-        self._returned.wake()
+        self._given_back.wake()
         self._close_if_unused()
 
     def _poll_again(self, served: int) -> list[tuple[int, int]]:
         """Return the readable sockets; poll a few more times if the previous batch was larger."""
         ready: list[tuple[int, int]] = self._epoll.poll(0, BATCH_SIZE)
+        # Fewer clients than last time have sent a request, so the others are probably about to.
         spin_polls = self._spin_polls if served < self._previous_batch_size else 0
         while spin_polls and not ready:
             spin_polls -= 1
@@ -145,24 +146,24 @@ class Poller:
                 raise trio.BrokenResourceError(str(problem)) from problem
             self._readers[descriptor] = reader
             if self._runner is not reader:
-                await self._wait(descriptor, reader)
+                await self._wait_until_woken(descriptor, reader)
             if reader.result is None:  # the call is not over, so this reader is the runner
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._poll)
-                    await self._wait(descriptor, reader)
+                    await self._wait_until_woken(descriptor, reader)
                     nursery.cancel_scope.cancel()
         finally:
             if self._readers.get(descriptor) is reader:
                 self._unregister(descriptor)
             if self._runner is reader:
-                self._hand_over()
+                self._hand_over_polling()
         assert reader.result is not None
         try:
             reader.result.unwrap()
         finally:
             reader.result = None  # the traceback of an error refers to ``reader``, which would be a cycle
 
-    async def _wait(self, descriptor: int, reader: _Reader) -> None:
+    async def _wait_until_woken(self, descriptor: int, reader: _Reader) -> None:
         """Wait until the call is over or becomes the runner. Cancellation stops the callbacks immediately."""
 
         def abort(_: Any) -> trio.lowlevel.Abort:
@@ -173,7 +174,7 @@ class Poller:
         reader.task = trio.lowlevel.current_task()
         await trio.lowlevel.wait_task_rescheduled(abort)
 
-    def _hand_over(self) -> None:
+    def _hand_over_polling(self) -> None:
         """Make the longest-waiting reader the runner, or close the epoll set if there is none."""
         self._runner = next(iter(self._readers.values()), None)
         if self._runner is not None:
@@ -200,7 +201,7 @@ class Poller:
             return
         try:
             wants_more = reader.on_data(data)
-            if wants_more and data:
+            if wants_more and data:  # empty data is the end of the stream
                 return
             result: outcome.Outcome[None] = outcome.Value(None)
         except BaseException as problem:  # raised in the caller of ``receive_each``, not in the polling task

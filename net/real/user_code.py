@@ -96,7 +96,7 @@ class _Worker(threading.Thread):
         self.is_done = False
         self._owner = owner
         self._clock: Callable[[], float] = time.process_time  # ``run`` sets the clock of the thread
-        self._released = threading.Event()  # no further interrupt will be sent
+        self._interrupts_ended = threading.Event()  # no further interrupt will be sent
 
     def run(self) -> None:
         """Serve jobs, and then stay alive until no further interrupt can be sent to this thread."""
@@ -105,14 +105,15 @@ class _Worker(threading.Thread):
         try:
             should_continue = True
             while should_continue:
-                should_continue = self._serve()
+                should_continue = self._serve_one_job()
         finally:
             if os.getpid() != pid:
                 os._exit(0)  # a call has forked, and this child holds the member's sockets and locks
             self.is_done = True
-            self._released.wait(2 * _INTERRUPT_SECONDS)  # or a new thread with its identifier could get one
+            # A new thread could get this one's identifier, and with it an interrupt that is sent too late.
+            self._interrupts_ended.wait(2 * _INTERRUPT_SECONDS)
 
-    def _serve(self) -> bool:
+    def _serve_one_job(self) -> bool:
         """Run one job, and return whether to wait for another."""
         outcome: object
         try:
@@ -129,7 +130,7 @@ class _Worker(threading.Thread):
             while True:
                 call = run.job.send(outcome)
                 if call.attempt or owner.abandoned:  # other calls need no preparation
-                    rejection = owner.begin(call)
+                    rejection = owner.prepare_call(call)
                     if rejection is not None:
                         outcome = rejection
                         continue
@@ -140,7 +141,7 @@ class _Worker(threading.Thread):
                 except IndexError:  # the call was abandoned, and another worker continues the job
                     return False
                 if call.attempt:
-                    owner.end(call)
+                    owner.end_attempt(call)
         except StopIteration:
             pass
         except BaseException as error:
@@ -173,7 +174,7 @@ class _Worker(threading.Thread):
         while self.is_alive() and not self.is_done and self.interrupts <= _INTERRUPTS_MAX:
             raise_in_thread(self.ident or 0, TimeLimitExceeded)
             self.join(_INTERRUPT_SECONDS)
-        self._released.set()
+        self._interrupts_ended.set()
 
 
 def _format_stack(frames: list[tuple[FrameType, int]]) -> str:
@@ -181,6 +182,27 @@ def _format_stack(frames: list[tuple[FrameType, int]]) -> str:
     stack = traceback.StackSummary.extract(iter(frames), limit=_STACK_FRAMES, lookup_lines=False)
     lines = [f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}' for frame in reversed(stack)]
     return "\n".join(lines)
+
+
+def _exceeded_limit(call_timeout: float, *, cpu_seconds: float, wall_seconds: float) -> str | None:
+    """Describe the limit that a call has reached after this much time, or return None if it may continue."""
+    if cpu_seconds >= call_timeout:
+        return f"{call_timeout:g} s of CPU time (--machine-call-timeout)"
+    if wall_seconds >= WALL_FACTOR * call_timeout:
+        return f"{wall_seconds:.1f} s ({WALL_FACTOR} x --machine-call-timeout)"
+    return None
+
+
+def _fail_remaining_calls(run: _Run, outcome: Interrupted | None, problem: RuntimeError) -> None:
+    """Drive a job to its end in this thread, and fail each of its calls without running it.
+
+    ``outcome`` is that of the job's abandoned call, or None for a new job.
+    """
+    with suppress(StopIteration):
+        while True:
+            run.job.send(outcome)
+            outcome = Interrupted(f"was not run: {problem}", has_run=False)
+    run.finished.release()
 
 
 def _abandon_in_child() -> None:
@@ -206,7 +228,7 @@ class ThreadedUserCode:
         _install_fork_hook()
         self._directory = directory
         self._watchdog = watchdog
-        self._attempt = ""  # that is running
+        self._running_attempt = ""  # the name of the counted attempt that is running, if any
         self.idle: list[_Worker] = []
         self.abandoned: list[tuple[str, _Worker]] = []  # with the name of the call
 
@@ -214,32 +236,38 @@ class ThreadedUserCode:
         """Run a job in a worker, as in ``UserCode``. The event loop blocks for up to ``BLOCK_SECONDS``."""
         run = _Run(job, seconds)
         self._watchdog.enter()
-        worker = self._start(run, None)
+        worker = self._assign_to_worker(run, None)
         try:
             # A short job ends within this wait. ``close`` makes a longer one end after its current call,
             # while other tasks run. If that call exceeds its limit, a new worker finishes the job.
             if not run.finished.acquire(timeout=BLOCK_SECONDS):
                 close()
-                while worker is not None:
-                    interrupted = await self._watch(run, worker)
+                while worker is not None:  # None: no thread was available, and the job has ended
+                    interrupted = await self._wait_or_interrupt(run, worker)
                     if interrupted is None:
                         break
                     close()
-                    worker = self._start(run, interrupted)
+                    worker = self._assign_to_worker(run, interrupted)
         except BaseException:  # the member is stopping
             close()
-            # If this job has ended, its worker may be running another one, which would then never end.
-            while worker is not None and not run.finished.acquire(timeout=_POLL_SECONDS):
-                was_in_call = self._abandon(worker)
-                if was_in_call:
-                    break
+            if worker is not None:
+                self._end_or_abandon(run, worker)
             raise
         finally:
             self._watchdog.leave()
         if run.error is not None:
             raise run.error
 
-    async def _watch(self, run: _Run, worker: _Worker) -> Interrupted | None:
+    def _end_or_abandon(self, run: _Run, worker: _Worker) -> None:
+        """Block until the job has ended, or until its worker is in a call, which is then abandoned."""
+        # Test for the end first. The worker of a job that has ended may be running another job, which would
+        # never end if it were abandoned here.
+        while not run.finished.acquire(timeout=_POLL_SECONDS):
+            was_in_call = self._abandon_running_call(worker)
+            if was_in_call:
+                return
+
+    async def _wait_or_interrupt(self, run: _Run, worker: _Worker) -> Interrupted | None:
         """Return None when the job has ended, or abandon the worker if a call exceeds its limit."""
         watched_call: UserCall | None = None
         # The worker's CPU time when a poll first saw that call, and the wall time since then.
@@ -263,18 +291,17 @@ class ThreadedUserCode:
                 wall_seconds = 0.0
                 continue
             wall_seconds += min(polled_at - previous_poll_at, _CHARGE_SECONDS_MAX)
-            if cpu_now - cpu_at_start >= run.seconds:
-                limit = f"{run.seconds:g} s of CPU time (--machine-call-timeout)"
-            elif wall_seconds >= WALL_FACTOR * run.seconds:
-                limit = f"{wall_seconds:.1f} s ({WALL_FACTOR} x --machine-call-timeout)"
-            else:
+            limit = _exceeded_limit(
+                run.seconds, cpu_seconds=cpu_now - cpu_at_start, wall_seconds=wall_seconds
+            )
+            if limit is None:
                 continue
             frames = worker.frames()  # before the interrupt unwinds them
-            was_in_call = self._abandon(worker)
+            was_in_call = self._abandon_running_call(worker)
             if was_in_call:
                 return Interrupted(f"was interrupted after {limit}", _format_stack(frames))
 
-    def _abandon(self, worker: _Worker) -> bool:
+    def _abandon_running_call(self, worker: _Worker) -> bool:
         """Take the running call from a worker. Return False if it runs none."""
         try:
             call = worker.running.pop()
@@ -282,7 +309,7 @@ class ThreadedUserCode:
             return False
         worker.is_abandoned = True
         if call.attempt:
-            self.end(call)
+            self.end_attempt(call)
         self.abandoned.append((call.name, worker))
         try:
             threading.Thread(target=worker.interrupt, name="interrupt a call", daemon=True).start()
@@ -290,7 +317,7 @@ class ThreadedUserCode:
             raise_in_thread(worker.ident or 0, TimeLimitExceeded)
         return True
 
-    def _start(self, run: _Run, outcome: Interrupted | None) -> _Worker | None:
+    def _assign_to_worker(self, run: _Run, outcome: Interrupted | None) -> _Worker | None:
         """Pass a job to a worker. If there is no thread for one, reject its calls and return None.
 
         ``outcome`` is that of the job's abandoned call, or None for a new job.
@@ -302,52 +329,54 @@ class ThreadedUserCode:
             try:
                 worker.start()
             except RuntimeError as problem:
-                # Drive the job to its end here, and fail each of its calls without running it.
-                with suppress(StopIteration):
-                    while True:
-                        run.job.send(outcome)
-                        outcome = Interrupted(f"was not run: {problem}", has_run=False)
-                run.finished.release()
+                _fail_remaining_calls(run, outcome, problem)
                 return None
         worker.inbox.put((run, outcome))
         return worker
 
     def has_stopped_in(self, attempt: str) -> bool | None:
         """Return whether a process has left the file of this attempt behind; None while it runs here."""
-        if attempt == self._attempt:
+        if attempt == self._running_attempt:
             return None
         return attempt.isalnum() and os.path.exists(self._directory / attempt)
 
-    def begin(self, call: UserCall) -> Interrupted | None:
+    def prepare_call(self, call: UserCall) -> Interrupted | None:
         """Prepare for a call, in the worker. Return why it must not run; None if it may.
 
         A call is rejected if too many abandoned calls of its method still run. A counted attempt gets its
         file, and is rejected if that cannot be created.
         """
-        for name, worker in self.abandoned.copy():
-            if not worker.is_alive():
-                with suppress(ValueError):  # another worker has just removed it
-                    self.abandoned.remove((name, worker))
+        self._forget_ended_workers()
         if sum(name == call.name for name, _ in self.abandoned) >= ABANDONED_MAX:
             reason = f"was not run, because {ABANDONED_MAX} interrupted calls of it have not ended"
             return Interrupted(reason, has_run=False)
         if call.attempt:
-            self._attempt = call.attempt
+            self._running_attempt = call.attempt
             try:
-                self._directory.mkdir(exist_ok=True)
-                oldest_first = sorted(self._directory.iterdir(), key=os.path.getmtime)
-                for path in oldest_first[:-_ATTEMPT_FILES_MAX]:
-                    path.unlink()
-                (self._directory / call.attempt).touch()
+                self._create_attempt_file(call.attempt)
             except OSError as problem:
-                self._attempt = ""
+                self._running_attempt = ""
                 return Interrupted(
                     f"was not run, because its attempt was not recorded: {problem}", has_run=False
                 )
         return None
 
-    def end(self, call: UserCall) -> None:
+    def _forget_ended_workers(self) -> None:
+        for name, worker in self.abandoned.copy():
+            if not worker.is_alive():
+                with suppress(ValueError):  # another worker has just removed it
+                    self.abandoned.remove((name, worker))
+
+    def _create_attempt_file(self, attempt: str) -> None:
+        """Create the file of ``attempt``. Of those that earlier processes have left, keep the newest."""
+        self._directory.mkdir(exist_ok=True)
+        oldest_first = sorted(self._directory.iterdir(), key=os.path.getmtime)
+        for path in oldest_first[:-_ATTEMPT_FILES_MAX]:
+            path.unlink()
+        (self._directory / attempt).touch()
+
+    def end_attempt(self, call: UserCall) -> None:
         """Record that a counted attempt has returned or was interrupted."""
         with suppress(OSError):
             (self._directory / call.attempt).unlink()
-        self._attempt = ""
+        self._running_attempt = ""

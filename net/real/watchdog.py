@@ -54,21 +54,21 @@ class Watchdog:
     def __init__(self, seconds: float, *, exits: bool) -> None:
         self._seconds = seconds
         self._exits = exits
-        self._jobs = 0  # that are running
-        self._was_used = False  # since the last beat
+        self._running_jobs = 0
+        self._had_job_since_beat = False
         self._is_armed = False
         self._lock = threading.Lock()
 
     def enter(self) -> None:
         """Record the start of a job. Only the event loop calls this and ``leave``."""
-        self._jobs += 1
-        self._was_used = True
+        self._running_jobs += 1
+        self._had_job_since_beat = True
         if not self._is_armed:
             self._arm()
 
     def leave(self) -> None:
         """Record the end of a job."""
-        self._jobs -= 1
+        self._running_jobs -= 1
 
     def _arm(self) -> None:
         """Set a timer, and start the thread that keeps postponing it, unless that is already done."""
@@ -95,7 +95,8 @@ class Watchdog:
             previous_beat_at = beat_at
             beat_at = time.monotonic()
             timer.set(self._seconds)
-            if time.monotonic() - previous_beat_at >= self._seconds / 2:
+            was_paused = time.monotonic() - previous_beat_at >= self._seconds / 2
+            if was_paused:
                 # After a pause, the timer's thread may start the alarm later than this beat. Keep beating
                 # even without a job, so that a later beat cancels that alarm.
                 beats_after_pause = round(CONFIRM_SECONDS / _BEAT_SECONDS)
@@ -105,11 +106,11 @@ class Watchdog:
             with self._lock:
                 # Cleared before the test, so that a job which starts now either is seen or arms a new timer.
                 self._is_armed = False
-                if not (self._jobs or self._was_used):
+                if not (self._running_jobs or self._had_job_since_beat):
                     timer.delete()
                     return
                 self._is_armed = True
-                self._was_used = False
+                self._had_job_since_beat = False
 
 
 class _Timer:
@@ -132,17 +133,7 @@ class _Timer:
         libc = ctypes.PyDLL(None)
         if not hasattr(libc, "timer_create"):
             libc = ctypes.PyDLL("librt.so.1")  # before glibc 2.34
-        if exits:
-            # The timer calls alarm(CONFIRM_SECONDS). On SIGALRM, faulthandler prints and calls _exit.
-            alarm = ctypes.cast(libc.alarm, ctypes.c_void_p)
-            event = _SignalEvent(value=CONFIRM_SECONDS, notify=_SIGEV_THREAD, function=alarm)
-            faulthandler.unregister(signal.SIGALRM)
-            libc.signal(signal.SIGALRM.value, libc._exit)
-            faulthandler.register(signal.SIGALRM, _STDERR, chain=True)
-        else:
-            real_time_signal = max(signals_named("RT")) - 2
-            event = _SignalEvent(signal=real_time_signal, notify=_SIGEV_SIGNAL)
-            faulthandler.register(event.signal, _STDERR)
+        event = _prepare_print_and_exit(libc) if exits else _prepare_print()
         timer = cls(libc, exits)
         failed = libc.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer._id))
         return None if failed else timer
@@ -163,3 +154,21 @@ class _Timer:
     def _cancel_alarm(self) -> None:
         if self._exits:
             signal.alarm(0)
+
+
+def _prepare_print_and_exit(libc: ctypes.CDLL) -> _SignalEvent:
+    """Make SIGALRM print all stacks and end the process. Return a timer event that starts the alarm."""
+    # faulthandler prints, and then calls the handler that was installed before it, which is _exit.
+    faulthandler.unregister(signal.SIGALRM)
+    libc.signal(signal.SIGALRM.value, libc._exit)
+    faulthandler.register(signal.SIGALRM, _STDERR, chain=True)
+    # When the timer expires, the C library calls alarm(CONFIRM_SECONDS) in a new thread.
+    alarm = ctypes.cast(libc.alarm, ctypes.c_void_p)
+    return _SignalEvent(value=CONFIRM_SECONDS, notify=_SIGEV_THREAD, function=alarm)
+
+
+def _prepare_print() -> _SignalEvent:
+    """Make a real-time signal print all stacks. Return a timer event that sends this signal."""
+    real_time_signal = max(signals_named("RT")) - 2
+    faulthandler.register(real_time_signal, _STDERR)
+    return _SignalEvent(signal=real_time_signal, notify=_SIGEV_SIGNAL)

@@ -67,7 +67,7 @@ _QUERY_SECONDS: Final = (2.0, 10.0)  # Fixed: the timers say nothing about the n
 T = TypeVar("T")
 
 #: accept() errors that mean that the process is short of resources.
-_ACCEPT_LATER = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_OUT_OF_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 #: Connections accepted per scheduler iteration. With one per iteration, bursts of clients had to redial.
 ACCEPT_BATCH: Final = 32
@@ -89,7 +89,7 @@ class RealClock:
 class RealConnection:
     """A TCP connection on a non-blocking socket; see ``net.world.Connection``."""
 
-    __slots__ = ("_awaited", "_closed", "_descriptor", "_polled", "_remote", "_socket")
+    __slots__ = ("_closed", "_descriptor", "_is_in_poller", "_is_known_to_trio", "_remote", "_socket")
 
     def __init__(self, sock: socket.socket, remote: object = None) -> None:
         """Wrap a socket. Pass ``remote`` for an accepted one, which has inherited its listener's options."""
@@ -100,8 +100,8 @@ class RealConnection:
         self._socket = sock
         self._descriptor = sock.fileno()
         self._closed = False
-        self._awaited = False  # the socket has been registered with Trio
-        self._polled = False  # a call of ``receive_each`` has registered it with a poller
+        self._is_known_to_trio = False  # the socket has been registered with Trio
+        self._is_in_poller = False  # a call of ``receive_each`` has registered it with a poller
         try:
             self._remote = _format_address(sock.getpeername() if remote is None else remote)
         except OSError:  # already reset; the first use reports the error
@@ -128,7 +128,7 @@ class RealConnection:
             sent_bytes = self.try_send(rest)
             rest = rest[sent_bytes:]
             if rest:
-                self._awaited = True
+                self._is_known_to_trio = True
                 has_waited = True
                 with trio.move_on_after(_SEND_RETRY_SECONDS):
                     await trio.lowlevel.wait_writable(self._descriptor)
@@ -140,6 +140,7 @@ class RealConnection:
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
         await trio.lowlevel.checkpoint_if_cancelled()
+        # If data is there already, the call needs no wait, but it must still yield to other tasks.
         try:
             data = self._socket.recv(max_bytes)
         except BlockingIOError:
@@ -147,7 +148,7 @@ class RealConnection:
         else:
             await trio.lowlevel.cancel_shielded_checkpoint()
             return data
-        self._awaited = True
+        self._is_known_to_trio = True
         while True:
             await trio.lowlevel.wait_readable(self._descriptor)
             try:
@@ -162,11 +163,11 @@ class RealConnection:
         if not portable.HAS_EPOLL:  # one task per connection, on Trio's kqueue or IOCP loop
             return await ReceiveLoop.receive_each(self, on_data)
         await trio.lowlevel.checkpoint_if_cancelled()
-        self._polled = True
+        self._is_in_poller = True
         try:
             await receive_each(self._socket, on_data, urgent=urgent)
         finally:
-            self._polled = False
+            self._is_in_poller = False
 
     def close_sending(self) -> None:
         if self._closed:
@@ -178,9 +179,9 @@ class RealConnection:
         """Close the socket, and fail the calls that wait for it with ``trio.ClosedResourceError``."""
         if not self._closed:
             self._closed = True
-            if self._polled:
+            if self._is_in_poller:
                 notify_closing(self._descriptor)
-            if self._awaited:
+            if self._is_known_to_trio:
                 trio.lowlevel.notify_closing(self._descriptor)
             self._socket.close()
 
@@ -188,13 +189,13 @@ class RealConnection:
 class RealListener:
     """A listening socket. ``path`` is set for a Unix socket and is unlinked on close."""
 
-    __slots__ = ("_accepted", "_address", "_closed", "_descriptor", "_path", "_socket")
+    __slots__ = ("_accepted_count", "_address", "_closed", "_descriptor", "_path", "_socket")
 
     def __init__(self, sock: socket.socket, address: str, path: str = "") -> None:
         self._socket = sock
         self._descriptor = sock.fileno()
         self._closed = False
-        self._accepted = 0  # total connections accepted
+        self._accepted_count = 0
         self._path = path
         self._address = address
 
@@ -211,14 +212,14 @@ class RealListener:
             except BlockingIOError:
                 await trio.lowlevel.wait_readable(self._descriptor)
             except OSError as problem:
-                if problem.errno in _ACCEPT_LATER:
+                if problem.errno in _OUT_OF_RESOURCES:
                     await trio.sleep(0.1)  # Fixed: only a pause between attempts.
                 elif problem.errno not in portable.ACCEPT_AGAIN:
                     raise
                 await trio.lowlevel.checkpoint()
             else:
-                self._accepted += 1
-                if self._accepted % ACCEPT_BATCH == 0:
+                self._accepted_count += 1
+                if self._accepted_count % ACCEPT_BATCH == 0:
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 return RealConnection(sock, remote)
         raise trio.ClosedResourceError("this listener was closed")
@@ -257,8 +258,9 @@ class RealNetwork:
         """Listen on the first address of ``host``. The ``OSError`` of a failed bind has advice in a note."""
         addresses = await _resolve(host, port, listening=True)
         family, address = addresses[0]
+        numeric_host = address[0]
         # As in Go, either wildcard address accepts both IPv4 and IPv6.
-        is_dual_stack = address[0] in ("0.0.0.0", "::") and socket.has_dualstack_ipv6()
+        is_dual_stack = numeric_host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6()
         sock = socket.socket(socket.AF_INET6 if is_dual_stack else family, socket.SOCK_STREAM)
         try:
             if is_dual_stack:
@@ -276,7 +278,7 @@ class RealNetwork:
             sock.close()
             raise
         bound_port = sock.getsockname()[1]  # the kernel chooses it if ``port`` is 0
-        return RealListener(sock, _format_address((address[0], bound_port)))
+        return RealListener(sock, _format_address((numeric_host, bound_port)))
 
     async def listen_udp(self, host: str, port: int) -> RealDatagramSocket:
         addresses = await _resolve(host, port, listening=True)
@@ -371,8 +373,9 @@ async def _connect_any(addresses: list[_Address], local_address: str) -> socket.
                     await failed.wait()
         if not connected:
             raise problems[0]
-        sockets.remove(connected[0])  # the others are closed below
-        return connected[0]
+        winner = connected[0]
+        sockets.remove(winner)  # the others are closed below
+        return winner
     except BaseExceptionGroup as group:
         raise only_leaf(group) from None  # a cancellation or KeyboardInterrupt
     finally:
@@ -598,7 +601,7 @@ def lookup_services(
     Raises:
         OSError: There are no records, or no name server responded.
     """
-    records = _query(name, "SRV", nameservers, port)
+    records = _query_dns(name, "SRV", nameservers, port)
     rows = sorted(
         (record.priority, -record.weight, record.target.to_text(omit_final_dot=True), record.port)
         for record in records
@@ -619,7 +622,7 @@ def lookup_address(
     if names:
         return names
     try:
-        records = _query(f"{ip.reverse_pointer}.", "PTR", nameservers, port)
+        records = _query_dns(f"{ip.reverse_pointer}.", "PTR", nameservers, port)
     except OSError:
         name, aliases, _ = socket.gethostbyaddr(address)
         return (name, *aliases)
@@ -638,7 +641,7 @@ def _names_in_hosts_file(path: str, ip: ipaddress.IPv4Address | ipaddress.IPv6Ad
     return tuple(names)
 
 
-def _query(name: str, record_type: str, nameservers: Sequence[str], port: int) -> list[Any]:
+def _query_dns(name: str, record_type: str, nameservers: Sequence[str], port: int) -> list[Any]:
     """Return the DNS records of one type. Blocks, and raises as ``lookup_services`` does."""
     import dns.exception  # imported lazily: members rarely need it
     import dns.resolver

@@ -70,7 +70,7 @@ async def test_defragment_closes_the_replaced_file_in_a_thread(
 
     def record(environment: _Environment) -> None:
         release(environment)
-        if not environment.users:
+        if not environment.reference_count:
             threads.append(threading.get_ident())
 
     monkeypatch.setattr(_Environment, "release", record)

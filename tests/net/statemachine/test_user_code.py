@@ -158,7 +158,7 @@ async def test_cancelled_job_that_has_ended_leaves_the_next_job_of_its_worker_al
         first.set()
         while not runner.idle:
             time.sleep(0.001)  # noqa: ASYNC251
-        runner._start(user_code._Run(job(lambda: (started.set(), second.wait())), AMPLE), None)
+        runner._assign_to_worker(user_code._Run(job(lambda: (started.set(), second.wait())), AMPLE), None)
         started.wait()
         nursery.cancel_scope.cancel()
     second.set()
