@@ -106,19 +106,22 @@ class AdminLog:
             return
         change = _CHANGES[kind]
         request = change.request.FromString(payload)
-        fields = {name: _field(request, path) for name, path in change.fields.items()}
+        fields = {name: _logged_value(request, path) for name, path in change.fields.items()}
         self._probe.log("info", change.message, **fields, **context)
 
     def _record_alarms(self, alarms: tuple[Alarm, ...], context: Mapping[str, object]) -> None:
         """Log only differences: listing alarms, or raising an active one again, changes nothing."""
-        before = self._alarms
+        changed_alarms = set(self._alarms) ^ set(alarms)
         self._alarms = alarms
-        for alarm in sorted(set(before) ^ set(alarms)):
-            level, message = ("warn", "alarm raised") if alarm in alarms else ("info", "alarm disarmed")
-            self._probe.log(level, message, alarm=alarm.name, **{"from": f"{alarm.member:x}"}, **context)
+        for alarm in sorted(changed_alarms):
+            fields = {"alarm": alarm.name, "from": f"{alarm.member:x}", **context}
+            if alarm in alarms:
+                self._probe.log("warn", "alarm raised", **fields)
+            else:
+                self._probe.log("info", "alarm disarmed", **fields)
 
 
-def _field(request: Message, path: str) -> object:
+def _logged_value(request: Message, path: str) -> object:
     """Return the request's attribute at ``path`` in the form that etcd logs."""
     value = attrgetter(path)(request)
     if path == "ID":

@@ -58,11 +58,15 @@ _PARSED_BYTES_MAX: Final = 2 << 20  # parsing a larger put on every step would s
 #: A step whose entries have more data is truncated at once, so that the recording does not retain them.
 _RETAINED_BYTES_MAX: Final = 4 << 10
 _ENTRY_OVERHEAD_BYTES: Final = 100
+#: A summary of the state has at most this many entries from the end of the log.
 _LAST_ENTRIES: Final = 8
+#: A summary is marked by the sequence 0. Heartbeats are not numbered, and only need a different one.
+_SUMMARY_SEQUENCE: Final = 0
+_HEARTBEAT_SEQUENCE: Final = 1
 #: Events recorded even without effects: a received message or a completed fsync.
 _ALWAYS_RECORDED: Final = (Receive, Persisted)
 _HEARTBEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
-_CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # message types that carry entries
+_MESSAGES_WITH_ENTRIES: Final = frozenset((AppendRequest, ProposeRequest))
 
 
 @dataclass(slots=True)
@@ -99,9 +103,9 @@ class FlightRecorder:
 
     def steps(self) -> list[Step]:
         """Return the recorded steps, oldest first."""
-        # Heartbeats are not numbered. They get the sequence 1, because 0 marks a summary.
         heartbeats = (
-            Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._heartbeats
+            Step(node, _HEARTBEAT_SEQUENCE, time_ns, event, effects, b"")
+            for time_ns, node, event, effects in self._heartbeats
         )
         for record in self._recorded:
             record.truncate()
@@ -114,6 +118,7 @@ class FlightRecorder:
         ``event`` is None for the initial state of the node. A ``soft_state`` in the effects marks a change of
         role, term or leader, which is not subject to the remaining budget.
         """
+        # This is the fast path under load. A tick must pass it, because only ticks renew the budget.
         is_over_budget = self._budget_left <= 0 and effects.soft_state is None and type(event) is not Tick
         if is_over_budget or event is None:
             self._has_gap = True
@@ -138,7 +143,8 @@ class FlightRecorder:
             self._heartbeats.append((int(self._clock.wall() * 1e9), state.config.node_id, event, effects))
             return
         cost = 1 + len(effects.entries)
-        if cost > self._budget_left and (effects.soft_state is None or cost > BUDGET):
+        may_exceed_budget = effects.soft_state is not None and cost <= BUDGET
+        if cost > self._budget_left and not may_exceed_budget:
             self._has_gap = True
             # Skip the rest of the period too, even steps that are cheap enough.
             self._budget_left = 0
@@ -151,7 +157,8 @@ class FlightRecorder:
         """Record a state summary if steps were skipped."""
         if self._has_gap:
             self._has_gap = False
-            self._record(self._make_step(Tick(), _summary(state), state, 0), _LAST_ENTRIES)
+            summary = self._make_step(Tick(), _summary(state), state, _SUMMARY_SEQUENCE)
+            self._record(summary, cost=_LAST_ENTRIES)
 
     def _make_step(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
         time_ns = int(self._clock.wall() * 1e9)
@@ -233,7 +240,7 @@ def _truncate_effects(effects: Effects) -> Effects:
 
 
 def _carry_entries(messages: tuple[Message, ...]) -> bool:
-    return not _CARRIERS.isdisjoint(map(type, messages))
+    return not _MESSAGES_WITH_ENTRIES.isdisjoint(map(type, messages))
 
 
 def _first_and_last(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
@@ -251,7 +258,7 @@ def _truncate_event(event: Event) -> Event:
 
 def _truncate_message(message: Message) -> Message:
     """Truncate a message deterministically, so that sender and receiver records still match."""
-    if type(message) not in _CARRIERS:
+    if type(message) not in _MESSAGES_WITH_ENTRIES:
         return message
     if isinstance(message, AppendRequest):
         return msgspec.structs.replace(message, entries=_truncate_entries(message.entries))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from html import escape
+from typing import NamedTuple
 
 from .latencies import Latencies
 
@@ -30,18 +31,7 @@ _STYLE = (
 def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by percentile") -> str:
     """Return an SVG of the distributions, omitting empty ones."""
     shown = {name: latencies for name, latencies in by_name.items() if len(latencies)}
-    extremes_ms = [latencies.at(percent) * 1000 for latencies in shown.values() for percent in (0.0, 99.99)]
-    # The y axis runs from 10**low to 10**high milliseconds.
-    low = math.floor(math.log10(min(extremes_ms, default=1.0)))
-    high = math.ceil(math.log10(max(extremes_ms, default=1.0)))
-    high = max(high, low + 1)
-
-    def x_of(nines: float) -> float:
-        return _LEFT + nines / _NINES * (_RIGHT - _LEFT)
-
-    def y_of(milliseconds: float) -> float:
-        share = (math.log10(milliseconds) - low) / (high - low)
-        return _BOTTOM - share * (_BOTTOM - _TOP)
+    y_axis = _YAxis.covering(shown.values())
 
     width = _LEGEND_LEFT + _CHARACTER_WIDTH * max([10, *map(len, shown)])
     height = max(_BOTTOM + 40, _TOP + _LINE_HEIGHT * (len(shown) + 1))
@@ -50,23 +40,63 @@ def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by perc
         f"<title>{escape(title)}</title><style>{_STYLE}</style>",
         f'<text x="{_LEFT}" y="22" style="font-weight:600">{escape(title)}</text>',
     ]
-    for exponent in range(low, high + 1):
-        y = y_of(10.0**exponent)
-        label = f"{10.0**exponent:g} ms"
-        parts.append(f'<line class="grid" x1="{_LEFT}" y1="{y:.1f}" x2="{x_of(_NINES):.1f}" y2="{y:.1f}"/>')
-        parts.append(f'<text x="{_LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{label}</text>')
-    for nines, label in enumerate(("fastest", "90 %", "99 %", "99.9 %", "99.99 %")):
-        x = x_of(nines)
-        parts.append(f'<line class="grid" x1="{x:.1f}" y1="{_TOP}" x2="{x:.1f}" y2="{_BOTTOM}"/>')
-        parts.append(f'<text x="{x:.1f}" y="{_BOTTOM + 22}" text-anchor="middle">{label}</text>')
+    parts += _horizontal_grid(y_axis)
+    parts += _vertical_grid()
     for number, (name, latencies) in enumerate(shown.items()):
-        points = " ".join(f"{x_of(nines):.1f},{y_of(ms):.1f}" for nines, ms in _curve(latencies))
-        pen = _pen(number)
-        y = _TOP + 14 + _LINE_HEIGHT * number
-        parts.append(f'<polyline points="{points}" fill="none" {pen}/>')
-        parts.append(f'<line x1="{_RIGHT + 12}" y1="{y - 4}" x2="{_LEGEND_LEFT - 5}" y2="{y - 4}" {pen}/>')
-        parts.append(f'<text x="{_LEGEND_LEFT}" y="{y}">{escape(name)}</text>')
+        parts += _curve_with_legend(number, name, latencies, y_axis)
     return "\n".join([*parts, "</svg>\n"])
+
+
+class _YAxis(NamedTuple):
+    """A logarithmic axis from 10**low_exponent to 10**high_exponent milliseconds."""
+
+    low_exponent: int
+    high_exponent: int
+
+    @classmethod
+    def covering(cls, distributions: Iterable[Latencies]) -> _YAxis:
+        """Return the shortest axis of at least one decade that shows all curves."""
+        extremes_ms = [
+            latencies.at(percent) * 1000 for latencies in distributions for percent in (0.0, 99.99)
+        ]
+        low = math.floor(math.log10(min(extremes_ms, default=1.0)))
+        high = math.ceil(math.log10(max(extremes_ms, default=1.0)))
+        return cls(low, max(high, low + 1))
+
+    def y_of(self, milliseconds: float) -> float:
+        share = (math.log10(milliseconds) - self.low_exponent) / (self.high_exponent - self.low_exponent)
+        return _BOTTOM - share * (_BOTTOM - _TOP)
+
+
+def _x_of(nines: float) -> float:
+    return _LEFT + nines / _NINES * (_RIGHT - _LEFT)
+
+
+def _horizontal_grid(y_axis: _YAxis) -> Iterator[str]:
+    """Yield a line and a label for each power of 10 milliseconds."""
+    for exponent in range(y_axis.low_exponent, y_axis.high_exponent + 1):
+        y = y_axis.y_of(10.0**exponent)
+        label = f"{10.0**exponent:g} ms"
+        yield f'<line class="grid" x1="{_LEFT}" y1="{y:.1f}" x2="{_x_of(_NINES):.1f}" y2="{y:.1f}"/>'
+        yield f'<text x="{_LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{label}</text>'
+
+
+def _vertical_grid() -> Iterator[str]:
+    """Yield a line and a label for each percentile that consists of nines."""
+    for nines, label in enumerate(("fastest", "90 %", "99 %", "99.9 %", "99.99 %")):
+        x = _x_of(nines)
+        yield f'<line class="grid" x1="{x:.1f}" y1="{_TOP}" x2="{x:.1f}" y2="{_BOTTOM}"/>'
+        yield f'<text x="{x:.1f}" y="{_BOTTOM + 22}" text-anchor="middle">{label}</text>'
+
+
+def _curve_with_legend(number: int, name: str, latencies: Latencies, y_axis: _YAxis) -> Iterator[str]:
+    """Yield one curve and its line in the legend. ``number`` counts the curves from 0."""
+    points = " ".join(f"{_x_of(nines):.1f},{y_axis.y_of(ms):.1f}" for nines, ms in _curve(latencies))
+    pen = _pen(number)
+    y = _TOP + 14 + _LINE_HEIGHT * number
+    yield f'<polyline points="{points}" fill="none" {pen}/>'
+    yield f'<line x1="{_RIGHT + 12}" y1="{y - 4}" x2="{_LEGEND_LEFT - 5}" y2="{y - 4}" {pen}/>'
+    yield f'<text x="{_LEGEND_LEFT}" y="{y}">{escape(name)}</text>'
 
 
 def _curve(latencies: Latencies) -> list[tuple[float, float]]:

@@ -32,7 +32,7 @@ class JsonLog:
         ValueError: The level is unknown.
     """
 
-    __slots__ = ("_console", "_lowest", "_wall", "_write")
+    __slots__ = ("_console", "_severity_min", "_wall", "_write")
 
     def __init__(
         self,
@@ -47,15 +47,15 @@ class JsonLog:
         self._console = console
         self._write = write
         self._wall = wall
-        self._lowest = LEVELS[level]
+        self._severity_min = LEVELS[level]
 
     def set_level(self, level: str) -> None:
         """Set the minimum level; one of ``LEVELS``."""
-        self._lowest = LEVELS[level]
+        self._severity_min = LEVELS[level]
 
     def enabled(self, level: str) -> bool:
         """Return whether this level is written, so that callers can skip building a line."""
-        return LEVELS.get(level, LEVELS["error"]) >= self._lowest
+        return LEVELS.get(level, LEVELS["error"]) >= self._severity_min
 
     def log(self, level: str, message: str, fields: dict[str, object], caller: str = "") -> None:
         """Write one line unless its level is below the threshold.
@@ -66,18 +66,30 @@ class JsonLog:
         if not self.enabled(level):
             return
         time = _timestamp(self._wall())
+        # A field such as "msg" is renamed to "msg_", so that it does not replace the line's own.
         readable = {
             f"{name}_" if name in _RESERVED_FIELDS else name: _readable(value)
             for name, value in fields.items()
         }
-        if self._console:
-            rest = f"\t{msgspec.json.encode(readable).decode()}" if readable else ""
-            location = f"\t{caller}" if caller else ""
-            self._write(f"{time}\t{level}{location}\t{' '.join(message.split())}{rest}\n")
-            return
-        where = {"caller": caller} if caller else {}
-        line: dict[str, object] = {"level": level, "ts": time, **where, "msg": message, **readable}
-        self._write(msgspec.json.encode(line).decode() + "\n")
+        format_line = _console_line if self._console else _json_line
+        self._write(format_line(time, level, caller, message, readable))
+
+
+def _console_line(time: str, level: str, caller: str, message: str, fields: dict[str, object]) -> str:
+    """Format tab-separated columns. The message is put on one line, and the fields are a JSON object."""
+    columns = [time, level]
+    if caller:
+        columns.append(caller)
+    columns.append(" ".join(message.split()))
+    if fields:
+        columns.append(msgspec.json.encode(fields).decode())
+    return "\t".join(columns) + "\n"
+
+
+def _json_line(time: str, level: str, caller: str, message: str, fields: dict[str, object]) -> str:
+    location = {"caller": caller} if caller else {}
+    line = {"level": level, "ts": time, **location, "msg": message, **fields}
+    return msgspec.json.encode(line).decode() + "\n"
 
 
 def _readable(value: object) -> object:

@@ -27,7 +27,7 @@ FLUSH_SECONDS: Final = 5.0  # Fixed: a blocked output must not prevent the exit.
 _WRITE_CHARACTERS: Final = 4096
 _IDLE_SECONDS: Final = 1.0  # Fixed: it ends only an unused thread.
 
-_active: set[LogQueue] = set()  # the queues that have a thread
+_queues_with_thread: set[LogQueue] = set()
 
 
 class LogQueue:
@@ -44,9 +44,9 @@ class LogQueue:
         self.dropped = 0
         self._output = output
         self._report_dropped = report_dropped
-        self._reported = 0
+        self._reported_drops = 0
         self._lines: deque[str] = deque()
-        self._characters = 0
+        self._queued_characters = 0
         self._is_writing = False
         self._changed = threading.Condition()
 
@@ -54,10 +54,10 @@ class LogQueue:
         """Queue a line, including its newline, without waiting for the output."""
         with self._changed:
             self._lines.append(line)
-            self._characters += len(line)
+            self._queued_characters += len(line)
             # The new line stays, even if it alone exceeds the limit.
-            while self._characters > QUEUE_CHARACTERS_MAX and len(self._lines) > 1:
-                self._characters -= len(self._lines.popleft())
+            while self._queued_characters > QUEUE_CHARACTERS_MAX and len(self._lines) > 1:
+                self._queued_characters -= len(self._lines.popleft())
                 self.dropped += 1
             self._changed.notify_all()
             self._start_thread()
@@ -69,12 +69,12 @@ class LogQueue:
 
     def _start_thread(self) -> None:
         """Start the writer thread unless it runs. The caller holds the lock."""
-        if self not in _active:
-            _active.add(self)
+        if self not in _queues_with_thread:
+            _queues_with_thread.add(self)
             try:
                 threading.Thread(target=self._run, name="log-writer", daemon=True).start()
             except RuntimeError:  # no thread is available; the next line tries again
-                _active.discard(self)
+                _queues_with_thread.discard(self)
 
     def _run(self) -> None:
         """In the writer thread: write lines in batches, outside the lock, until the queue stays empty."""
@@ -83,26 +83,31 @@ class LogQueue:
                 self._is_writing = False
                 self._changed.notify_all()
                 if not self._changed.wait_for(lambda: self._lines, _IDLE_SECONDS):
-                    _active.discard(self)
+                    _queues_with_thread.discard(self)
                     return
                 self._is_writing = True
-                missing = self.dropped - self._reported
-                self._reported = self.dropped
-                text = self._lines.popleft()
-                while self._lines and len(text) + len(self._lines[0]) <= _WRITE_CHARACTERS:
-                    text += self._lines.popleft()
-                self._characters -= len(text)
-            if missing:
-                self._report_dropped(missing)
+                unreported_drops = self.dropped - self._reported_drops
+                self._reported_drops = self.dropped
+                text = self._take_batch()
+            if unreported_drops:
+                self._report_dropped(unreported_drops)
             self._output(text)
+
+    def _take_batch(self) -> str:
+        """Remove and join the oldest lines: one, and more while they fit. The caller holds the lock."""
+        text = self._lines.popleft()
+        while self._lines and len(text) + len(self._lines[0]) <= _WRITE_CHARACTERS:
+            text += self._lines.popleft()
+        self._queued_characters -= len(text)
+        return text
 
 
 @atexit.register
 def flush_logs() -> None:
     """Block until this process has written its queued log lines, for at most ``FLUSH_SECONDS``."""
     deadline = time.monotonic() + FLUSH_SECONDS
-    for queue in _active.copy():
+    for queue in _queues_with_thread.copy():
         queue.flush(max(0.0, deadline - time.monotonic()))
 
 
-after_fork(_active.clear)  # a child of an embedding program has none of the threads
+after_fork(_queues_with_thread.clear)  # a child of an embedding program has none of the threads

@@ -61,7 +61,7 @@ class RotatingFile:
     def __init__(self, path: str, rotation: Rotation | None, now: Callable[[], datetime]) -> None:
         self._path = path
         self._rotation = rotation or Rotation()
-        self._limit = (rotation.maxsize or 100) * _MIB if rotation is not None else math.inf
+        self._size_max = (rotation.maxsize or 100) * _MIB if rotation is not None else math.inf
         self._now = now
         self._descriptor = -1
         self._open()
@@ -74,7 +74,8 @@ class RotatingFile:
     def write_whole(self, data: bytes) -> None:
         """Like ``write``, but raise ``OSError`` on failure. A regular file then has no part of ``data``."""
         # An empty file is not rotated, even if ``data`` alone exceeds the limit.
-        if self._is_regular and self._size and self._size + len(data) > self._limit:
+        is_full = self._size > 0 and self._size + len(data) > self._size_max
+        if self._is_regular and is_full:
             with contextlib.suppress(OSError):
                 self._rotate()
         written = 0

@@ -106,7 +106,7 @@ class Histogram:
         return rows
 
 
-def _key(labels: Mapping[str, str]) -> Labels:
+def _sorted_labels(labels: Mapping[str, str]) -> Labels:
     return tuple(sorted(labels.items())) if labels else ()
 
 
@@ -125,12 +125,12 @@ class Metrics:
         series = self._counters.get(metric)
         if series is None:
             series = self._counters[metric] = {}
-        key = _key(labels) if labels else ()
+        key = _sorted_labels(labels) if labels else ()
         series[key] = series.get(key, 0.0) + amount
 
     def gauge(self, metric: str, value: float, labels: Mapping[str, str] | None = None) -> None:
         """Set a gauge."""
-        self._gauges.setdefault(metric, {})[_key(labels) if labels else ()] = value
+        self._gauges.setdefault(metric, {})[_sorted_labels(labels) if labels else ()] = value
 
     def observe(self, metric: str, value: float, labels: Mapping[str, str] | None = None) -> None:
         """Add one sample to a histogram, in the metric's own unit."""
@@ -139,7 +139,7 @@ class Metrics:
     def histogram(self, metric: str, labels: Mapping[str, str] | None = None) -> Histogram:
         """Return one series of a histogram; create it on first use."""
         series = self._histograms.setdefault(metric, {})
-        key = _key(labels) if labels else ()
+        key = _sorted_labels(labels) if labels else ()
         histogram = series.get(key)
         if histogram is None:
             definition = DEFINITIONS.get(metric)
@@ -152,7 +152,7 @@ class Metrics:
 
     def value(self, metric: str, **labels: str) -> float:
         """Return the current value of a counter or gauge, or 0 if it was never set."""
-        key = _key(labels)
+        key = _sorted_labels(labels)
         for table in (self._counters, self._gauges):
             if metric in table and key in table[metric]:
                 return table[metric][key]
@@ -160,8 +160,10 @@ class Metrics:
 
     def gather(self) -> MetricsSnapshot:
         """Return a snapshot of all values. This is cheap; call it from the thread that updates them."""
-        simple: dict[str, dict[Labels, float]] = {name: dict(series) for name, series in self._gauges.items()}
-        simple.update({name: dict(series) for name, series in self._counters.items()})
+        scalars: dict[str, dict[Labels, float]] = {
+            name: dict(series) for name, series in self._gauges.items()
+        }
+        scalars.update({name: dict(series) for name, series in self._counters.items()})
         histograms = {
             name: {labels: histogram.copy() for labels, histogram in series.items()}
             for name, series in self._histograms.items()
@@ -171,8 +173,8 @@ class Metrics:
                 if isinstance(sample, HistogramSample):
                     histograms.setdefault(sample.metric, {})[sample.labels] = Histogram.of(sample)
                 else:
-                    simple.setdefault(sample.metric, {})[sample.labels] = sample.value
-        return MetricsSnapshot(simple, histograms, frozenset(self._counters))
+                    scalars.setdefault(sample.metric, {})[sample.labels] = sample.value
+        return MetricsSnapshot(scalars, histograms, frozenset(self._counters))
 
     def render(self, gathered: MetricsSnapshot | None = None) -> bytes:
         """Render all metrics in the Prometheus text format (``CONTENT_TYPE``).
@@ -201,21 +203,21 @@ def histogram_of(probe: object, metric: str, **labels: str) -> Histogram:
 
 
 class MetricsSnapshot(Collector):
-    """A point-in-time copy of all metric values."""
+    """A point-in-time copy of all metric values. The scalars are the counters and the gauges."""
 
     def __init__(
         self,
-        simple: dict[str, dict[Labels, float]],
+        scalars: dict[str, dict[Labels, float]],
         histograms: dict[str, dict[Labels, Histogram]],
         counters: frozenset[str],
     ) -> None:
-        self._simple = simple
+        self._scalars = scalars
         self._histograms = histograms
         self._counters = counters
 
     def collect(self) -> Iterator[Metric]:
         """Yield every metric as a prometheus_client family, sorted by name."""
-        simple = self._simple
+        scalars = self._scalars
         histograms = self._histograms
         # These metrics are exported with the value 0 even before their first update.
         for name in sorted(ALWAYS):
@@ -223,22 +225,24 @@ class MetricsSnapshot(Collector):
             if definition.kind == "histogram":
                 histograms.setdefault(name, {(): Histogram(definition.buckets)})
             else:
-                simple.setdefault(name, {(): 0.0})
-        for name in sorted({**simple, **histograms}):
+                scalars.setdefault(name, {(): 0.0})
+        for name in sorted({**scalars, **histograms}):
             if name in histograms:
                 yield _histogram_family(name, histograms[name])
             else:
-                yield _simple_family(name, simple[name], counted=name in self._counters)
+                yield _scalar_family(name, scalars[name], counted=name in self._counters)
 
 
-def _simple_family(name: str, series: Mapping[Labels, float], *, counted: bool) -> Metric:
+def _scalar_family(name: str, series: Mapping[Labels, float], *, counted: bool) -> Metric:
     """Return a counter or gauge. ``counted`` tells which one a metric without a definition is."""
     definition = DEFINITIONS.get(name)
     help_text = definition.help if definition else name
     is_counter = definition.kind == "counter" if definition else counted
     label_names = _label_names(series)
     family: CounterMetricFamily | GaugeMetricFamily
-    if is_counter and (definition is None or name.endswith("_total")):  # see ``Metrics.render``
+    # The library appends "_total" to a counter's name. To keep one of etcd's names without that suffix, the
+    # counter is rendered as a gauge, and ``Metrics.render`` corrects its type.
+    if is_counter and (definition is None or name.endswith("_total")):
         family = CounterMetricFamily(name, help_text, labels=label_names)
     else:
         family = GaugeMetricFamily(name, help_text, labels=label_names)
@@ -261,8 +265,4 @@ def _histogram_family(name: str, series: Mapping[Labels, Histogram]) -> Metric:
 
 def _label_names(series: Mapping[Labels, object]) -> list[str]:
     """Return the sorted label names of a metric."""
-    names: dict[str, None] = {}
-    for labels in series:
-        for name, _ in labels:
-            names[name] = None
-    return sorted(names)
+    return sorted({name for labels in series for name, _ in labels})

@@ -28,7 +28,7 @@ __all__ = ["GcPauses", "runtime_samples"]
 _PAUSES_KEPT: Final = 512
 _QUANTILES: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
 #: Maps fields of ``portable.memory_usage`` to metric names.
-_STATUS: Final = {
+_MEMORY_METRICS: Final = {
     "RssAnon": ("go_memstats_alloc_bytes", "go_memstats_heap_alloc_bytes", "go_memstats_heap_inuse_bytes"),
     "VmData": ("go_memstats_heap_sys_bytes", "go_memstats_sys_bytes"),
     "VmStk": ("go_memstats_stack_inuse_bytes", "go_memstats_stack_sys_bytes"),
@@ -84,7 +84,7 @@ def runtime_samples() -> Iterator[Sample]:
     yield Sample("go_threads", float(threading.active_count()))
     yield Sample("go_memstats_heap_objects", float(sys.getallocatedblocks()))
     for name, size in portable.memory_usage().items():
-        yield from (Sample(metric, float(size)) for metric in _STATUS.get(name, ()))
+        yield from (Sample(metric, float(size)) for metric in _MEMORY_METRICS.get(name, ()))
     yield Sample("process_virtual_memory_max_bytes", float(portable.address_space_limit()))
     yield Sample("os_fd_limit", float(portable.open_files_limit()))
     if files := portable.open_files():

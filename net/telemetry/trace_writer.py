@@ -79,11 +79,7 @@ class TraceWriter:
     def __init__(self, world: World, path: str, header: Header) -> None:
         """Move an earlier trace out of the way, create the file, and queue the header."""
         disk = world.disk
-        if disk.exists(path):
-            number = 1
-            while disk.exists(f"{path}.{number}"):
-                number += 1
-            disk.rename(path, f"{path}.{number}")
+        _move_earlier_trace(world, path)
         self.world = replace(world, probe=with_step_hook(world.probe, self._step))
         self._probe = world.probe
         self._clock = world.clock
@@ -91,8 +87,8 @@ class TraceWriter:
         self._file = disk.open(path, create=True)
         self._encoder = TraceEncoder()
         self._disk = disk
-        self._parts = [self._encoder.begin(header)]
-        self._unwritten_bytes = len(self._parts[0])
+        self._queued_records = [self._encoder.begin(header)]
+        self._unwritten_bytes = len(self._queued_records[0])
         self._offset = 0
         self._ended = False
         self._waker = Waker()
@@ -106,7 +102,7 @@ class TraceWriter:
         finally:
             self._ended = True
             try:
-                await self._write()
+                await self._write_queued()
             finally:
                 self._file.close()
 
@@ -121,31 +117,41 @@ class TraceWriter:
         assert isinstance(effects, Effects) and isinstance(state, RaftState)
         time_ns = int(self._clock.wall() * 1e9)
         data = self._encoder.record(time_ns, event, effects, state)  # type: ignore[arg-type]
-        self._parts.append(data)
+        self._queued_records.append(data)
         self._unwritten_bytes += len(data)
         self._waker.wake()
 
     async def _run(self) -> None:
         while True:
-            if not self._parts:
+            if not self._queued_records:
                 await self._waker.sleep()
-            await self._write()
+            await self._write_queued()
             await self._clock.sleep(_PAUSE_SECONDS)
 
-    async def _write(self) -> None:
+    async def _write_queued(self) -> None:
         """Write the queued records in a disk thread. A disk error ends the trace and is only logged."""
-        parts = self._parts
-        self._parts = []
-        if not parts:
+        records = self._queued_records
+        self._queued_records = []
+        if not records:
             return
-        size = sum(map(len, parts))
+        size = sum(map(len, records))
         offset = self._offset
         try:
-            with trio.CancelScope(shield=True):  # the records would be lost
-                await self._disk.offload(lambda: self._file.write_at(offset, b"".join(parts)))
+            with trio.CancelScope(shield=True):  # a cancellation would lose the records
+                await self._disk.offload(lambda: self._file.write_at(offset, b"".join(records)))
         except OSError as problem:
             self._ended = True
-            self._parts.clear()
+            self._queued_records.clear()
             self._probe.log("warn", "tracing stopped: cannot write the file", path=self._path, error=problem)
         self._offset += size
         self._unwritten_bytes -= size
+
+
+def _move_earlier_trace(world: World, path: str) -> None:
+    """If the file exists, rename it to ``<path>.<n>`` with the lowest unused number."""
+    disk = world.disk
+    if disk.exists(path):
+        number = 1
+        while disk.exists(f"{path}.{number}"):
+            number += 1
+        disk.rename(path, f"{path}.{number}")
