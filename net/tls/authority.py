@@ -23,8 +23,8 @@ _USAGES: Final = (
     "digital_signature", "key_encipherment", "key_cert_sign", "crl_sign", "content_commitment",
     "data_encipherment", "key_agreement", "encipher_only", "decipher_only",
 )  # fmt: skip
-_LEAF_USAGES: Final = _USAGES[:2]
-_CA_USAGES: Final = _USAGES[2:4]
+_LEAF_USAGES: Final = ("digital_signature", "key_encipherment")
+_CA_USAGES: Final = ("key_cert_sign", "crl_sign")
 
 
 class Pair(NamedTuple):
@@ -52,14 +52,14 @@ class Authority:
         """Create a CA that is valid from ``now`` (Unix seconds)."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, subject, key, now, days, _CA_USAGES)
+        builder = _unsigned_certificate(subject, subject, key, now, days, is_ca=True)
         return cls(_signed(builder, key, key))
 
     def sign(self, name: str, hosts: Sequence[str], now: float, days: int) -> Pair:
         """Issue a server and client certificate with the common name ``name`` for host names or addresses."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, self._certificate.subject, key, now, days, _LEAF_USAGES)
+        builder = _unsigned_certificate(subject, self._certificate.subject, key, now, days, is_ca=False)
         identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = builder.add_extension(identifier, critical=False)
         return _signed(_with_hosts(builder, hosts), key, self._key)
@@ -69,7 +69,8 @@ def self_signed(hosts: Sequence[str], now: float, days: int) -> Pair:
     """Create a self-signed certificate, as etcd does for ``--auto-tls``."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "etcd")])
-    return _signed(_with_hosts(_builder(name, name, key, now, days, _LEAF_USAGES), hosts), key, key)
+    builder = _unsigned_certificate(name, name, key, now, days, is_ca=False)
+    return _signed(_with_hosts(builder, hosts), key, signer=key)
 
 
 def to_pkcs12(pair: Pair, name: str, password: str) -> bytes:
@@ -92,17 +93,18 @@ def to_pkcs12(pair: Pair, name: str, password: str) -> bytes:
     return pkcs12.serialize_key_and_certificates(name.encode(), key, certificate, None, encryption)
 
 
-def _builder(
+def _unsigned_certificate(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
     now: float,
     days: int,
-    usages: Sequence[str],
+    *,
+    is_ca: bool,
 ) -> x509.CertificateBuilder:
-    """Return an unsigned certificate for ``key``: of a CA with ``_CA_USAGES``, and otherwise of a leaf."""
+    """Return an unsigned certificate for ``key``. Unless it is a CA's, it serves a server or a client."""
     begin = datetime.fromtimestamp(int(now), UTC)
-    is_ca = usages is _CA_USAGES
+    usages = _CA_USAGES if is_ca else _LEAF_USAGES
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -24,7 +24,7 @@ _LOCAL: Final = ("localhost", "127.0.0.1")
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]*")
 
 
-def _write(directory: Path, stem: str, pair: Pair) -> None:
+def _write_pair(directory: Path, stem: str, pair: Pair) -> None:
     """Write a certificate and its key, each atomically. Only the owner can read the key."""
     _write_file(directory / f"{stem}.key", pair.key, 0o600)
     _write_file(directory / f"{stem}.crt", pair.certificate, 0o644)
@@ -42,7 +42,7 @@ def _write_file(path: Path, data: bytes, mode: int) -> None:
     portable.sync_name(str(path))
 
 
-def _export(directory: Path, user: str) -> None:
+def _export_for_browser(directory: Path, user: str) -> None:
     """Write a client's certificate and key as a PKCS #12 file, and print its new password."""
     pair = Pair((directory / f"{user}.crt").read_bytes(), (directory / f"{user}.key").read_bytes())
     password = secrets.token_hex(12)
@@ -50,7 +50,7 @@ def _export(directory: Path, user: str) -> None:
     click.echo(f"{directory}/{user}.p12  import it into the browser with the password {password}")
 
 
-def _authority(directory: Path) -> Authority:
+def _load_or_create_authority(directory: Path) -> Authority:
     """Load the directory's CA, or create one if there is none."""
     certificate = directory / "ca.crt"
     key = directory / "ca.key"
@@ -59,8 +59,19 @@ def _authority(directory: Path) -> Authority:
     if certificate.exists():
         raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
     authority = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
-    _write(directory, "ca", authority.pair)
+    _write_pair(directory, "ca", authority.pair)
     return authority
+
+
+def _issue(
+    authority: Authority, directory: Path, name: str, hosts: tuple[str, ...], days: int, *, renew: bool
+) -> None:
+    """Write a certificate for a member, or without ``hosts`` for a client. Only ``renew`` replaces one."""
+    if (directory / f"{name}.crt").exists() and not renew:
+        click.echo(f"{directory}/{name}.crt already exists; --renew replaces it")
+        return
+    _write_pair(directory, name, authority.sign(name, hosts, time.time(), days))
+    click.echo(f"{directory}/{name}.crt  {', '.join(hosts) or 'a client'}, {days} days")
 
 
 def _check_name(text: str) -> str:
@@ -132,16 +143,14 @@ def certs(
         raise click.UsageError("--browser needs a --client, for example: --client alice --browser")
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        authority = _authority(directory)
-        for name, hosts in (*member_hosts, *((user, ()) for user in users)):
-            if (directory / f"{name}.crt").exists() and not renew:
-                click.echo(f"{directory}/{name}.crt already exists; --renew replaces it")
-                continue
-            _write(directory, name, authority.sign(name, hosts, time.time(), days))
-            click.echo(f"{directory}/{name}.crt  {', '.join(hosts) or 'a client'}, {days} days")
+        authority = _load_or_create_authority(directory)
+        for name, hosts in member_hosts:
+            _issue(authority, directory, name, hosts, days, renew=renew)
+        for user in users:
+            _issue(authority, directory, user, (), days, renew=renew)
         if browser:
             for user in users:
-                _export(directory, user)
+                _export_for_browser(directory, user)
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from None
     click.echo(_instructions(directory, [name for name, _ in member_hosts], users))

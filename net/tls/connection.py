@@ -118,10 +118,7 @@ class TlsConnection:
                 with contextlib.suppress(OSError):
                     await self._send_pending()  # send the alert
                 raise
-        subject = self.certificate().get("subject", ())
-        names = [value for part in subject for key, value in part if key == "commonName"]
-        # As in Go, the last of several common names counts.
-        self.client_common_name = names[-1] if names else ""
+        self.client_common_name = _common_name(self.certificate())
         if accept is not None:
             try:
                 accept(self)
@@ -148,19 +145,19 @@ class TlsConnection:
         self._check_open()
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
-        if not self._flush():
+        if not self._try_send_pending():
             return 0
         view = memoryview(data)
-        taken = self._skip_encrypted(len(view))
-        while taken < len(view):
-            count = self._tls.write(view[taken : taken + CHUNK_BYTES])
-            if not self._flush():
+        sent_bytes = self._skip_encrypted(len(view))
+        while sent_bytes < len(view):
+            encrypted_bytes = self._tls.write(view[sent_bytes : sent_bytes + CHUNK_BYTES])
+            if not self._try_send_pending():
                 # These bytes are encrypted, but not completely sent. They count when the caller passes them
                 # again.
-                self._encrypted_ahead = count
+                self._encrypted_ahead = encrypted_bytes
                 break
-            taken += count
-        return taken
+            sent_bytes += encrypted_bytes
+        return sent_bytes
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Encrypt and send all of ``data``, except for bytes that ``try_send`` has encrypted already."""
@@ -169,12 +166,12 @@ class TlsConnection:
             raise trio.BusyResourceError("another task is sending on this connection")
         await trio.lowlevel.checkpoint()
         view = memoryview(data)
-        taken = self._skip_encrypted(len(view))
+        sent_bytes = self._skip_encrypted(len(view))
         self._sending = True
         try:
             await self._send_pending()
-            while taken < len(view):
-                taken += self._tls.write(view[taken : taken + CHUNK_BYTES])
+            while sent_bytes < len(view):
+                sent_bytes += self._tls.write(view[sent_bytes : sent_bytes + CHUNK_BYTES])
                 await self._send_pending()
         finally:
             self._sending = False
@@ -185,13 +182,13 @@ class TlsConnection:
         self._encrypted_ahead -= skipped
         return skipped
 
-    def _flush(self) -> bool:
+    def _try_send_pending(self) -> bool:
         """Pass pending ciphertext to the kernel without blocking; return whether it accepted everything."""
         if self._outgoing.pending:
             self._unsent += self._outgoing.read()
         if self._unsent:
-            taken = self._transport.try_send(self._unsent)
-            self._unsent = self._unsent[taken:]
+            sent_bytes = self._transport.try_send(self._unsent)
+            self._unsent = self._unsent[sent_bytes:]
         return not self._unsent
 
     async def _send_pending(self) -> None:
@@ -238,23 +235,24 @@ class TlsConnection:
                 raise trio.BrokenResourceError(str(problem)) from problem
             if data is None:
                 return True
-            if not on_data(data) or not data:
+            wants_more = on_data(data)
+            if not wants_more or not data:
                 return False
 
     def _decrypt(self, max_bytes: int) -> bytes | None:
-        """Like ``_read``, but return None, and send any TLS-level reply, if more ciphertext is needed."""
+        """Like ``_read_plaintext``, but if it needs more input, send any TLS-level reply and return None."""
         try:
-            return self._read(max_bytes)
+            return self._read_plaintext(max_bytes)
         except ssl.SSLWantReadError:
             if self._outgoing.pending and not self._sending:
-                self._flush()
+                self._try_send_pending()
                 if len(self._unsent) > REPLY_BYTES_MAX:
                     raise ConnectionResetError(
                         errno.ECONNRESET, "the peer does not read TLS replies"
                     ) from None
             return None
 
-    def _read(self, max_bytes: int) -> bytes:
+    def _read_plaintext(self, max_bytes: int) -> bytes:
         """Decrypt the records received so far; return b"" after the peer's close_notify.
 
         Raise ``ssl.SSLWantReadError`` if no record is complete, and ``ConnectionResetError`` if the stream
@@ -266,9 +264,9 @@ class TlsConnection:
         while size < max_bytes:
             try:
                 part = self._tls.read(min(max_bytes - size, RECORD_BYTES))
-            except ssl.SSLZeroReturnError:
+            except ssl.SSLZeroReturnError:  # close_notify
                 break
-            except ssl.SSLWantReadError:
+            except ssl.SSLWantReadError:  # the next record is incomplete
                 if not parts:
                     raise
                 break
@@ -316,11 +314,17 @@ class TlsConnection:
         with contextlib.suppress(ssl.SSLError):  # do not wait for the peer's close_notify
             self._tls.unwrap()
         if not self._sending:
-            self._flush()
+            self._try_send_pending()
 
     def _check_open(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
+
+
+def _common_name(certificate: dict[str, Any]) -> str:
+    """Return the common name of a certificate's subject, or "". As in Go, the last of several counts."""
+    names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
+    return names[-1] if names else ""
 
 
 def _is_unexpected_eof(problem: ssl.SSLError) -> bool:

@@ -93,7 +93,7 @@ class _Accepted:
         self._credentials = credentials
         self._allow_plaintext = allow_plaintext
         self._inner: Connection | None = None
-        self._early = b""  # plaintext bytes consumed by protocol detection
+        self._unread_plaintext = b""  # plaintext bytes consumed by protocol detection
         self.client_common_name = ""
 
     @property
@@ -110,9 +110,9 @@ class _Accepted:
     async def receive(self, max_bytes: int) -> bytes:
         """Negotiate if necessary, and return plaintext, starting with what protocol detection has read."""
         inner = self._inner or await self._negotiate()
-        if self._early:
-            data = self._early[:max_bytes]
-            self._early = self._early[max_bytes:]
+        if self._unread_plaintext:
+            data = self._unread_plaintext[:max_bytes]
+            self._unread_plaintext = self._unread_plaintext[max_bytes:]
             await trio.lowlevel.checkpoint()
             return data
         return await inner.receive(max_bytes)
@@ -122,8 +122,8 @@ class _Accepted:
             inner = self._inner or await self._negotiate()
         except OSError as problem:
             raise trio.BrokenResourceError(str(problem)) from problem
-        early = self._early
-        self._early = b""
+        early = self._unread_plaintext
+        self._unread_plaintext = b""
         if not early or on_data(early):
             await inner.receive_each(on_data, urgent=urgent)
 
@@ -146,32 +146,32 @@ class _Accepted:
         with self._world.clock.timeout(HANDSHAKE_SECONDS) as timeout_scope:
             try:
                 first_bytes = await self._transport.receive(FIRST_BYTES)
-                if first_bytes and first_bytes[0] != _HANDSHAKE_RECORD and self._allow_plaintext:
-                    self._early = first_bytes
+                is_plaintext = bool(first_bytes) and first_bytes[0] != _HANDSHAKE_RECORD
+                if is_plaintext and self._allow_plaintext:
+                    self._unread_plaintext = first_bytes
                     self._inner = self._transport
                     return self._transport
                 if first_bytes:
                     context = self._credentials.context()
                     tls = TlsConnection(self._transport, context, server_side=True, early=first_bytes)
                     await tls.handshake(budget=self._world.budget)
-                    await self._check(tls)
+                    await self._check_client_certificate(tls)
                     self.client_common_name = tls.client_common_name
                     self._inner = tls
                     return tls
             except (OSError, TlsError) as problem:
-                reason = _reason(problem)
+                reason = _rejection_reason(problem)
         if timeout_scope.cancelled_caught:
             reason = "tls: handshake timed out"
-        self._transport.close()
-        self._world.probe.log(
-            "warn",
-            "rejected connection",
-            **{"remote-addr": self.remote, "server-name": tls.server_name if tls is not None else ""},
-            error=reason,
-        )
+        self._close_rejected(reason, server_name="" if tls is None else tls.server_name)
         raise ConnectionAbortedError(errno.ECONNABORTED, reason)
 
-    async def _check(self, tls: TlsConnection) -> None:
+    def _close_rejected(self, reason: str, server_name: str) -> None:
+        self._transport.close()
+        fields = {"remote-addr": self.remote, "server-name": server_name}
+        self._world.probe.log("warn", "rejected connection", **fields, error=reason)
+
+    async def _check_client_certificate(self, tls: TlsConnection) -> None:
         """Run etcd's checks beyond chain verification."""
         settings = self._credentials.settings
         certificate = tls.certificate()
@@ -184,7 +184,7 @@ class _Accepted:
         check_revoked(self._credentials.revoked(), tls.raw_certificates())
 
 
-def _reason(problem: Exception) -> str:
+def _rejection_reason(problem: Exception) -> str:
     """Return the reason for rejecting a client, in etcd's wording where it is known."""
     if isinstance(problem, ssl.SSLEOFError):
         return "EOF"
@@ -194,4 +194,6 @@ def _reason(problem: Exception) -> str:
         return _REASONS.get(problem.reason or "", f"tls: {problem.reason or problem}")
     if isinstance(problem, CertificateRejected):
         return str(problem)
-    return (problem.strerror if isinstance(problem, OSError) else None) or str(problem)
+    if isinstance(problem, OSError) and problem.strerror:
+        return problem.strerror
+    return str(problem)

@@ -75,16 +75,16 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
 
 async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Resolver) -> None:
     """Raise ``CertificateRejected`` if the certificate's SANs do not match the remote address."""
-    addresses, names = _subject_alt_names(certificate)
-    if not addresses and not names:
+    ips, names = _subject_alt_names(certificate)
+    if not ips and not names:
         return
     host = remote.rpartition(":")[0].strip("[]")
-    if _address(host) is None:
+    if _parse_ip(host) is None:
         return  # a Unix socket: file permissions control access
-    if addresses and matches_host(certificate, host):
+    if ips and matches_host(certificate, host):
         return
     if not names:
-        raise CertificateRejected(f"x509: certificate is valid for {', '.join(addresses)}, not {host}")
+        raise CertificateRejected(f"x509: certificate is valid for {', '.join(ips)}, not {host}")
     if await _any_resolves_to(names, host, resolver):
         return
     listed = " ".join(f'"{name}"' for name in names)
@@ -94,10 +94,10 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
 def matches_host(certificate: Mapping[str, Any], host: str) -> bool:
     """Return whether the certificate's SANs match a host name or an address."""
     addresses, names = _subject_alt_names(certificate)
-    wanted = _address(host.strip("[]"))
+    wanted = _parse_ip(host.strip("[]"))
     if wanted is not None:
-        return any(_address(text) == wanted for text in addresses)
-    return any(_covers(name, host) for name in names)
+        return any(_parse_ip(text) == wanted for text in addresses)
+    return any(_name_matches(name, host) for name in names)
 
 
 def _subject_alt_names(certificate: Mapping[str, Any]) -> tuple[list[str], list[str]]:
@@ -108,7 +108,7 @@ def _subject_alt_names(certificate: Mapping[str, Any]) -> tuple[list[str], list[
     return addresses, names
 
 
-def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse an IP address without its zone, and unwrap an IPv4-mapped one. None if it is not an address."""
     try:
         address = ipaddress.ip_address(text.partition("%")[0].strip())
@@ -119,7 +119,7 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     return address
 
 
-def _covers(pattern: str, host: str) -> bool:
+def _name_matches(pattern: str, host: str) -> bool:
     """Match a DNS name; a leading ``*`` matches one label."""
     pattern = pattern.lower().rstrip(".")
     host = host.lower().rstrip(".")
@@ -145,11 +145,11 @@ async def _any_resolves_to(names: Sequence[str], host: str, resolver: Resolver) 
                 nursery.cancel_scope.cancel()
 
     async def matches_forward(name: str) -> bool:
-        return _address(host) in map(_address, await resolver.lookup_host(name))
+        return _parse_ip(host) in map(_parse_ip, await resolver.lookup_host(name))
 
     async def matches_reverse() -> bool:
         host_names = await resolver.lookup_address(host)
-        return any(_covers(pattern, name) for pattern in wildcards for name in host_names)
+        return any(_name_matches(pattern, name) for pattern in wildcards for name in host_names)
 
     async with trio.open_nursery() as nursery:
         if wildcards:
