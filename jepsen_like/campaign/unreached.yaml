@@ -133,7 +133,7 @@ net/server/services/state_machines.py:
   MachineService._build_request: A request above --max-request-bytes costs too much CPU time on the simulated network.
 net/startup/recovery.py:
   _defragment: No backend has a free megabyte.
-  is_obsolete: The segments after a missing one must have only hard states, which is rare.
+  _check_log_may_be_empty: The segments after a missing one must have only hard states, which is rare.
 net/statemachine/activation.py:
   Activation._read_moved_field: No table that becomes a dict is larger than --max-request-bytes.
 net/statemachine/attempts.py:
@@ -229,7 +229,7 @@ net/storage/committer.py:
   Committer.view: A snapshot follows a commit, so it has a meta row.
   Committer.install: A snapshot follows a commit, so it has a meta row.
   Committer.commit: A commit must fail while a defragmentation waits to commit, which is rare.
-  Committer.defragment: A defragmentation must overlap a large or blocked compaction, which is rare.
+  Committer._finish_compaction: A defragmentation must overlap a large or blocked compaction, which is rare.
   Committer._tail_base_index: The newest commit always ends the search.
   gc_paused: The simulator has already disabled the garbage collector.
   Committer._commit_while: A defragmentation must overlap a large or blocked compaction, which is rare.
@@ -241,8 +241,9 @@ net/storage/record_chunks.py:
   ChunkCommit._remove: Rows are lost only on copies of a disk, which are read but do not serve or commit.
 net/storage/views.py:
   OpenViews.enforce: A simulated view retains no space, and snapshots of a full backend are rare.
-  _RevocableView._check: A simulated view retains no space, and snapshots of a full backend are rare.
+  _RevocableView._check_not_revoked: A simulated view retains no space, and snapshots of a full backend are rare.
 net/storage/wal.py:
-  Storage.open: The segment size is valid, and no second process opens a member's directory.
-  Storage._begin: A member stops before it appends after a failure.
-  Storage._end: Every record of a member has a hard state.
+  Storage.open: The segment size is valid.
+  _create_and_lock: No second process opens a member's directory.
+  Storage._begin_write: A member stops before it appends after a failure.
+  Storage._finish_append: Every record of a member has a hard state.

@@ -55,7 +55,7 @@ def _heartbeats_behind_entries() -> Iterator[None]:
 async def _copy_under_lock(self: Committer, spare_bytes: int) -> None:
     async with self._exclusive(fatal=Corruption):
         await self.backend.defragment(spare_bytes=spare_bytes)
-    self._notify_commit()
+    self._after_size_change()
 
 
 async def _always_next(self: DefragTurns) -> bool:

@@ -106,12 +106,12 @@ class AutoPromoter:
         self._node = node
         self._peer_calls = peer_calls
         self._election_timeout = election_timeout
-        self._period = HEALTHY_ELECTION_TIMEOUTS * election_timeout
+        self._required_healthy_seconds = HEALTHY_ELECTION_TIMEOUTS * election_timeout
         #: The polls of about one election timeout, oldest first.
-        self._commits: deque[_CommitSample] = deque()
+        self._commit_samples: deque[_CommitSample] = deque()
         #: By voter, as they have been since ``_healthy_since``, with None for a voter that is down.
         #: Empty while this learner is not healthy.
-        self._connections: dict[int, _Connections | None] = {}
+        self._healthy_connections: dict[int, _Connections | None] = {}
         self._healthy_since = 0.0  # monotonic seconds
         self._logged_reason = ""
         self._is_promoting = False  # as the leader, this member is serving a learner's request
@@ -130,12 +130,12 @@ class AutoPromoter:
                 connections = self._check_connections(voters, statuses)
                 self._check_lag()
             except _Unhealthy as problem:
-                self._connections = {}
+                self._healthy_connections = {}
                 self._log_waiting(problem.reason, **problem.fields)
             else:
-                if connections != self._connections:
-                    self._start_period(connections)
-                elif self._clock.monotonic() - self._healthy_since >= self._period:
+                if connections != self._healthy_connections:
+                    self._restart_healthy_period(connections)
+                elif self._clock.monotonic() - self._healthy_since >= self._required_healthy_seconds:
                     await self._request_promotion(voters)
             if self._node.is_learner:
                 await self._clock.sleep(self._election_timeout / _POLLS_PER_ELECTION_TIMEOUT)
@@ -178,7 +178,8 @@ class AutoPromoter:
                 unconnected_voters.append(voter)
             else:
                 connections[voter] = None
-        if len(statuses) <= len(voters) // 2:  # no quorum has responded
+        has_quorum_responded = len(statuses) > len(voters) // 2
+        if not has_quorum_responded:
             # The voters that seem to be down may be a quorum on the other side of a partition.
             unconnected_voters = [voter for voter in voters if connections.get(voter) is None]
         if unconnected_voters:
@@ -192,15 +193,16 @@ class AutoPromoter:
         """Add a sample, and drop all but the newest of those that are an election timeout old."""
         now = self._clock.monotonic()
         commit_index = max((status.commit_index for status in statuses.values()), default=0)
-        self._commits.append(_CommitSample(now, commit_index))
-        while len(self._commits) > 1 and now - self._commits[1].polled_at >= self._election_timeout:
-            self._commits.popleft()
+        samples = self._commit_samples
+        samples.append(_CommitSample(now, commit_index))
+        while len(samples) > 1 and now - samples[1].polled_at >= self._election_timeout:
+            samples.popleft()
 
     def _check_lag(self) -> None:
         """Raise ``_Unhealthy`` unless the entries that were committed an election timeout ago are applied."""
-        polled_at, commit_index = self._commits[0]
-        is_due = self._clock.monotonic() - polled_at >= self._election_timeout
-        if is_due and self._node.applied_index < commit_index:
+        polled_at, commit_index = self._commit_samples[0]
+        is_old_enough = self._clock.monotonic() - polled_at >= self._election_timeout
+        if is_old_enough and self._node.applied_index < commit_index:
             raise _Unhealthy(
                 f"this member is more than {self._election_timeout:g}s behind the voters; if that lasts, "
                 "check its disk and its network",
@@ -208,22 +210,22 @@ class AutoPromoter:
                 commit_index=commit_index,
             )
 
-    def _start_period(self, connections: dict[int, _Connections | None]) -> None:
+    def _restart_healthy_period(self, connections: dict[int, _Connections | None]) -> None:
         """Start counting the healthy time anew, for these connections, and log why."""
-        previous = self._connections
+        previous = self._healthy_connections
         if previous:
             differences = previous.items() ^ connections.items()
             changed = {voter for voter, _ in differences}
             self._log_waiting(
                 f"these voters or their connections have changed: {self._names(sorted(changed))}"
             )
-        self._connections = connections
+        self._healthy_connections = connections
         self._healthy_since = self._clock.monotonic()
         self._logged_reason = ""
         self._probe.log(
             "info",
             "local member is healthy; promoting it if it stays healthy",
-            period=f"{self._period:g}s",
+            period=f"{self._required_healthy_seconds:g}s",
             voters_down=self._names([voter for voter in connections if connections[voter] is None]),
         )
 
@@ -265,11 +267,8 @@ class AutoPromoter:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
         # Two learners that cannot reach each other complete their periods together. The second promotion
         # must not queue behind the first, which makes a voter that the second learner has never polled.
-        if (
-            self._is_promoting
-            or change_pending(state, state.leadership)
-            or promotion.voters != self._voters()
-        ):
+        is_changing = self._is_promoting or change_pending(state, state.leadership)
+        if is_changing or promotion.voters != self._voters():
             raise _MEMBERSHIP_CHANGING.with_traceback(None)
         request = rpc.MemberPromoteRequest(ID=promotion.learner).SerializeToString()
         self._is_promoting = True

@@ -38,7 +38,7 @@ from ..config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
 from ..world import World
-from .peer_members import FETCH_SECONDS, MemberRow, fetch_members, http_only_peer
+from .peer_members import FETCH_SECONDS, ClusterMembers, MemberRow, fetch_members, http_only_peer
 from .url_compare import resolve_urls, same_urls
 
 __all__ = [
@@ -91,7 +91,7 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
         ValueError: The flags are inconsistent.
     """
     identity = identity_on_disk(world, config.wal_directory)
-    new_cluster = _initial_members(config)
+    new_cluster = _plan_new_cluster(config)
     if identity is not None:
         _check_token(world, config)
         if new_cluster is not None and new_cluster.identity == identity:
@@ -108,7 +108,7 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
     return new_cluster
 
 
-def _initial_members(config: MemberConfig) -> BootstrapResult | None:
+def _plan_new_cluster(config: MemberConfig) -> BootstrapResult | None:
     """Return the new cluster's initial state, or None if the flags omit this member or say "existing"."""
     rows = config.members()
     own_id = member_id(config.own_peer_urls, config.initial_cluster_token)
@@ -178,7 +178,7 @@ def _check_token(world: World, config: MemberConfig) -> None:
         )
 
 
-def _check_timeout(config: MemberConfig) -> float:
+def _best_effort_seconds(config: MemberConfig) -> float:
     """Return the seconds for a best-effort request: one peer timeout each to dial and to respond."""
     return 2 * config.peer_timeout
 
@@ -189,7 +189,7 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: in
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
 
     async def query(urls: tuple[str, ...]) -> None:
-        response = await fetch_members(world, dialer, urls, _check_timeout(config))
+        response = await fetch_members(world, dialer, urls, _best_effort_seconds(config))
         if response is not None and any(row.id == own_id and row.clientURLs for row in response.rows):
             evidence.append(response.rows)
 
@@ -202,38 +202,54 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: in
 
 
 async def _join(world: World, config: MemberConfig) -> BootstrapResult:
-    """Fetch this member's identity from the running cluster. Raises ``BootstrapError``."""
+    """Find this member's identity in the running cluster, by its peer URLs. Raises ``BootstrapError``."""
+    cluster = await _fetch_running_cluster(world, config)
+    rows, urls_by_name = await _normalize_urls(world, cluster.rows, config)
+    rows_by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
+
+    # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
+    local_row = rows_by_urls.get(urls_by_name.get(config.name, ()))
+    if local_row is not None and local_row.clientURLs:
+        raise AlreadyStarted(local_row.id, [row.view() for row in rows])
+    _check_same_members(cluster.cluster_id, rows, list(urls_by_name.values()))
+
+    ids_by_name = {name: rows_by_urls[urls].id for name, urls in urls_by_name.items()}
+    return BootstrapResult(
+        Identity(cluster.cluster_id, ids_by_name[config.name]),
+        # Dial the URLs as the cluster lists them. The resolved ones serve only for the comparison.
+        peer_urls={row.id: tuple(row.peerURLs) for row in cluster.rows},
+        names=tuple(sorted((member, name) for name, member in ids_by_name.items())),
+    )
+
+
+async def _fetch_running_cluster(world: World, config: MemberConfig) -> ClusterMembers:
+    """Fetch the membership from the other members in ``--initial-cluster``.
+
+    Raises:
+        BootstrapError: None of them responds, or they do not run Tercet.
+    """
     other_members = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
     peer_urls = sorted(url for urls in other_members.values() for url in urls)
-    response = await fetch_members(world, dialer, peer_urls, max(FETCH_SECONDS, config.request_timeout))
-    if response is None:
+    cluster = await fetch_members(world, dialer, peer_urls, max(FETCH_SECONDS, config.request_timeout))
+    if cluster is None:
         raise BootstrapError(_NO_PEER_RESPONDED)
-    http_url = await http_only_peer(world, dialer, peer_urls, _check_timeout(config))
+    http_url = await http_only_peer(world, dialer, peer_urls, _best_effort_seconds(config))
     if http_url:
         raise BootstrapError(
             f"cannot join through {http_url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
             "'etcdctl member remove'"
         )
-    remote_cluster_id, rows = response
-    # Dial the URLs as the cluster lists them. The resolved ones below serve only for the comparison.
-    urls_by_id = {row.id: tuple(row.peerURLs) for row in rows}
-    rows, urls_by_name = await _normalize_urls(world, rows, config)
-    rows_by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
-    local_row = rows_by_urls.get(urls_by_name.get(config.name, ()))
-    # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
-    if local_row is not None and local_row.clientURLs:
-        raise AlreadyStarted(local_row.id, [row.view() for row in rows])
-    mismatch = _difference(rows, list(urls_by_name.values()))
+    return cluster
+
+
+def _check_same_members(remote_cluster_id: int, rows: list[MemberRow], local: list[tuple[str, ...]]) -> None:
+    """Raise etcd's error unless the cluster's ``rows`` have the peer URLs of the flags (``local``)."""
+    mismatch = _describe_mismatch(rows, local)
     if mismatch:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
         cluster_text = f"{{ClusterID:{remote_cluster_id:x} Members:[{members}] RemovedMemberIDs:[]}}"
         raise BootstrapError(f"error validating peerURLs {cluster_text}: {mismatch}")
-    return BootstrapResult(
-        Identity(remote_cluster_id, rows_by_urls[urls_by_name[config.name]].id),
-        peer_urls=urls_by_id,
-        names=tuple(sorted((rows_by_urls[urls].id, name) for name, urls in urls_by_name.items())),
-    )
 
 
 async def _normalize_urls(
@@ -257,7 +273,7 @@ async def _normalize_urls(
     return rows, local
 
 
-def _difference(rows: list[MemberRow], local: list[tuple[str, ...]]) -> str:
+def _describe_mismatch(rows: list[MemberRow], local: list[tuple[str, ...]]) -> str:
     """Return etcd's error for a mismatch between the flags and the running cluster, or ""."""
     if len(rows) != len(local):
         return "member count is unequal"

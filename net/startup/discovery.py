@@ -40,23 +40,24 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
     if not (config.discovery or config.discovery_endpoints) or has_log(world, config.wal_directory):
         return config
     if config.discovery:
-        return await _register_and_wait(
-            world, config, V2Discovery(world, config.discovery, config.discovery_proxy)
-        )
-    login = config.discovery_login
-    tls = config.discovery_tls
+        service = V2Discovery(world, config.discovery, config.discovery_proxy)
+        return await _register_and_wait(world, config, service)
+    return await _join_v3_discovery(world, config)
+
+
+async def _join_v3_discovery(world: World, config: MemberConfig) -> MemberConfig:
+    """Connect to the cluster at ``--discovery-endpoints``, and run ``_register_and_wait`` there."""
     keepalive = KeepaliveParams(wait_for_settings=True)  # so that an error names a rejected certificate
     async with open_client(
         world,
         config.discovery_endpoints,
         request_timeout=config.request_timeout,
-        tls=tls,
-        login=login,
+        tls=config.discovery_tls,
+        login=config.discovery_login,
         keepalive=keepalive,
     ) as client:
-        config = await _register_and_wait(
-            world, config, V3Discovery(world, client, config.initial_cluster_token)
-        )
+        service = V3Discovery(world, client, config.initial_cluster_token)
+        config = await _register_and_wait(world, config, service)
     return config
 
 

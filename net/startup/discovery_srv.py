@@ -63,6 +63,7 @@ async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[
                 )
                 continue
             is_local = any((scheme, ip, port) in local_addresses for ip in ips)
+            # The records have no names. Each other member is named by the number of members before it.
             label = config.name if is_local else str(len(urls_by_name))
             urls_by_name.setdefault(label, []).append(f"{scheme}://{host}:{port}")
     if not urls_by_name:

@@ -22,7 +22,7 @@ class V3Discovery:
         self._world = world
         self._client = client
         self._prefix = f"/_etcd/registry/{token}/".encode()
-        self._members = self._prefix + b"members/"
+        self._members_prefix = self._prefix + b"members/"
 
     async def fetch(self) -> DiscoveryState:
         """Read the size, and as many members as that in the order of their registration."""
@@ -36,16 +36,18 @@ class V3Discovery:
         if size_row is None:
             raise DiscoveryFailed("discovery: size key not found")
         size = parse_size(size_row.value.decode(errors="replace"))
-        rows = [row for row in result.kvs if row.key.startswith(self._members)]
+        rows = [row for row in result.kvs if row.key.startswith(self._members_prefix)]
         rows = sorted(rows, key=lambda row: row.create_revision)[:size]
-        members = {row.key.removeprefix(self._members).decode(): row.value.decode().strip() for row in rows}
+        members = {
+            row.key.removeprefix(self._members_prefix).decode(): row.value.decode().strip() for row in rows
+        }
         return DiscoveryState(size, members, result.header.revision)
 
     async def register(self, own_id: str, pairs: str) -> None:
         """Put this member's key."""
 
         async def attempt() -> None:
-            await self._client.put(self._members + own_id.encode(), pairs.encode())
+            await self._client.put(self._members_prefix + own_id.encode(), pairs.encode())
 
         await with_retries(self._world, attempt)
 
@@ -53,8 +55,10 @@ class V3Discovery:
         """Watch the members' keys for the first change after ``state``."""
 
         async def attempt() -> None:
-            end = prefix_end(self._members)
-            members = self._client.watch(self._members, range_end=end, start_revision=state.revision + 1)
+            end = prefix_end(self._members_prefix)
+            members = self._client.watch(
+                self._members_prefix, range_end=end, start_revision=state.revision + 1
+            )
             with suppress(Compacted):  # the events are gone, so let the caller fetch the state again
                 async with members as watch:
                     await watch.receive()

@@ -30,6 +30,8 @@ from tercet.core.etcd.wal import (
     read_log,
     v2_store_at,
 )
+from tercet.core.raft.types import Entry
+from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
 from ..storage.data_format import mark_directory
@@ -63,16 +65,9 @@ async def adopt_etcd_directory(
     disk = world.disk
     if not disk.exists(database):
         return
-    segments = _segments(world, wal_dir)
+    segments = _etcd_segments(world, wal_dir)
     if disk.exists(posixpath.join(member_dir, "backend")):
-        # An earlier start has migrated the data, but may have crashed before it renamed etcd's database. That
-        # must stay if an operator has moved etcd's WAL back for a rollback, because etcd may be using it.
-        is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
-        if not is_rolled_back:
-            # The previous process may have stopped before it synced the backend's name. A power cut would
-            # then leave neither the backend nor the database.
-            disk.sync_dir(member_dir)
-            _retire_database(world, database)
+        _finish_earlier_migration(world, member_dir, database, wal_dir, segments)
         return
     if not segments:
         return
@@ -94,6 +89,20 @@ async def adopt_etcd_directory(
     _retire_database(world, database)
 
 
+def _finish_earlier_migration(
+    world: World, member_dir: str, database: str, wal_dir: str, segments: list[str]
+) -> None:
+    """Rename etcd's database for an earlier start, which wrote the backend but crashed before this step."""
+    # If an operator has moved etcd's segments back for a rollback, etcd may be using the database.
+    is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
+    if is_rolled_back:
+        return
+    # The previous process may have stopped before it synced the backend's name. A power cut would then
+    # leave neither the backend nor the database.
+    world.disk.sync_dir(member_dir)
+    _retire_database(world, database)
+
+
 def _retire_database(world: World, database: str) -> None:
     """Rename etcd's database, whose content is in the backend, so that nobody takes it for current data."""
     world.disk.rename(database, f"{database}.etcd")
@@ -105,7 +114,7 @@ def _etcd_wal_dir(wal_dir: str) -> str:
     return f"{wal_dir}.etcd"
 
 
-def _segments(world: World, wal_dir: str) -> list[str]:
+def _etcd_segments(world: World, wal_dir: str) -> list[str]:
     """Return etcd's WAL segments in order, including those already moved."""
     disk = world.disk
     paths_by_name: dict[str, str] = {}
@@ -144,26 +153,14 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
     for leftover in (f"{backend}.new", f"{backend}.new-lock"):
         if disk.exists(leftover):
             disk.remove(leftover)
-    v2_store = v2_store_at(log, index, _store_files(world, posixpath.join(member_dir, "snap")))
-    if is_new(log, index):  # after restoring a Tercet snapshot, the v2 keys are in the database
-        v2_store = source.v2_store() or v2_store
-    if v2_store is None:
-        world.probe.log("warn", "v2 keys were not migrated: etcd's WAL starts after the last v2 snapshot")
+    v2_store = _migrated_v2_store(world, member_dir, log, source, index)
     await write_backend(world, f"{backend}.new", RestoreJob(source, members, index, term, v2_store))
     world.probe.point("adopt.staged")
 
     # Replace etcd's WAL with one that continues after the backend.
-    _clear_log(world, wal_dir)
+    _move_etcd_wal_aside(world, wal_dir)
     world.probe.point("adopt.moved")
-    storage, _ = await Storage.open(
-        world, data_dir, Identity(log.cluster_id, log.member_id), directory=wal_dir
-    )
-    try:
-        await storage.restart_at(index, term, log.hard_state)
-        if entries:
-            await storage.append(None, entries)
-    finally:
-        storage.close()
+    await _create_wal(world, data_dir, wal_dir, log, entries, index=index, term=term)
     mark_directory(disk, data_dir)
     world.probe.point("adopt.logged")
 
@@ -175,14 +172,47 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
     )  # fmt: skip
 
 
-def _store_files(world: World, directory: str) -> Iterator[bytes]:
+def _migrated_v2_store(
+    world: World, member_dir: str, log: EtcdLog, source: Import, index: int
+) -> V2Store | None:
+    """Return the v2 store after the entry at ``index``. Warn and return None if it cannot be rebuilt."""
+    v2_store = v2_store_at(log, index, _v2_snapshot_files(world, posixpath.join(member_dir, "snap")))
+    if is_new(log, index):  # after restoring a Tercet snapshot, the v2 keys are in the database
+        v2_store = source.v2_store() or v2_store
+    if v2_store is None:
+        world.probe.log("warn", "v2 keys were not migrated: etcd's WAL starts after the last v2 snapshot")
+    return v2_store
+
+
+async def _create_wal(
+    world: World,
+    data_dir: str,
+    wal_dir: str,
+    log: EtcdLog,
+    entries: tuple[Entry, ...],
+    *,
+    index: int,
+    term: int,
+) -> None:
+    """Create a WAL with the IDs and the hard state of etcd's log. ``entries`` follow the one at ``index``."""
+    identity = Identity(log.cluster_id, log.member_id)
+    storage, _ = await Storage.open(world, data_dir, identity, directory=wal_dir)
+    try:
+        await storage.restart_at(index, term, log.hard_state)
+        if entries:
+            await storage.append(None, entries)
+    finally:
+        storage.close()
+
+
+def _v2_snapshot_files(world: World, directory: str) -> Iterator[bytes]:
     """Yield etcd's v2 store snapshots, newest first."""
     for name in sorted(world.disk.list(directory), reverse=True):
         if name.endswith(".snap"):
             yield world.disk.read(posixpath.join(directory, name))
 
 
-def _clear_log(world: World, wal_dir: str) -> None:
+def _move_etcd_wal_aside(world: World, wal_dir: str) -> None:
     """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
     disk = world.disk
     etcd_dir = _etcd_wal_dir(wal_dir)

@@ -92,7 +92,7 @@ async def recover(
 
     hard_state, entries, base_term = await load_log(world, storage, log, committer)
     # The membership in the backend, or None if it has applied no entry yet.
-    applied = committer.meta.configuration if committer.meta.index else None
+    applied_configuration = committer.meta.configuration if committer.meta.index else None
     world.probe.log(
         "info",
         "recovered the log",
@@ -105,15 +105,23 @@ async def recover(
 
     earlier_promise_ms = read_promise(world, config.data_dir)
     raft_config = _raft_config(config, member_id, entries, earlier_promise_ms)
-    # A follower promises its leader not to vote for some time. A later incarnation must keep that promise, so
-    # a longer duration must be on disk before this one makes it.
-    promise_ms = leader_lease.promise_ms(raft_config)
-    if promise_ms > earlier_promise_ms:
-        write_promise(world, config.data_dir, promise_ms)
-    state = raft.restart(raft_config, hard_state, entries, committer.meta.index, applied, base_term=base_term)
+    _store_longer_promise(world, config.data_dir, raft_config)
+    state = raft.restart(
+        raft_config, hard_state, entries, committer.meta.index, applied_configuration, base_term=base_term
+    )
     incarnation = _next_incarnation(world, config.data_dir)
     world.probe.point("start.counted")
     return RecoveredState(storage, committer, state, incarnation)
+
+
+def _store_longer_promise(world: World, data_dir: str, raft_config: raft.Config) -> None:
+    """Store how long this incarnation will promise a leader not to vote, if that exceeds the stored time.
+
+    A later incarnation must keep the promise, so its duration must be on disk before this one makes it.
+    """
+    promise_ms = leader_lease.promise_ms(raft_config)
+    if promise_ms > raft_config.earlier_promise_ms:
+        write_promise(world, data_dir, promise_ms)
 
 
 async def load_log(world: World, storage: Storage, log: Recovered, committer: Committer) -> InitialLog:
@@ -121,8 +129,9 @@ async def load_log(world: World, storage: Storage, log: Recovered, committer: Co
     initial_log = await match_log(storage, log, committer.meta)
     entries = initial_log.entries
     world.probe.point("start.matched")
-    if entries and entries[0].index > committer.meta.index + 1:
-        world.probe.log("info", "replaying the WAL", entries=entries[0].index - committer.meta.index - 1)
+    missing_count = entries[0].index - committer.meta.index - 1 if entries else 0
+    if missing_count > 0:
+        world.probe.log("info", "replaying the WAL", entries=missing_count)
         await replay_omitted(storage, committer)
     return initial_log
 
@@ -144,9 +153,9 @@ async def _with_bootstrap_entries(
 
 async def _defragment(world: World, committer: Committer, megabytes: int) -> None:
     """Defragment if that frees at least ``megabytes``; 0 disables it."""
-    free_bytes = committer.backend.size() - committer.backend.size_in_use()
     if not megabytes:
         return
+    free_bytes = committer.backend.size() - committer.backend.size_in_use()
     if free_bytes < megabytes << 20:
         world.probe.log("info", "Skipping defragmentation: below the threshold", free_bytes=free_bytes)
         return
@@ -217,35 +226,46 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
     Raises:
         Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
     """
-    entries = log.entries
     base = log.base  # the index and term of the snapshot after which the log was restarted, if it was
-    base_index = meta.base_index if base is None else base[0]
-    if base is not None and base_index > meta.index:
+    if base is not None and base[0] > meta.index:
         raise Corruption(
-            f"the log starts after entry {base_index}, but the backend is only applied up to entry "
-            f"{meta.index}"
+            f"the log starts after entry {base[0]}, but the backend is only applied up to entry {meta.index}"
         )
-    first_index = entries[0].index - log.omitted if entries else log.next_index
+    first_index = log.entries[0].index - log.omitted if log.entries else log.next_index
+    was_restarted_at_snapshot = base == (meta.index, meta.term)
     # The old log begins at or before the snapshot. One that begins later is the new log, which has lost the
     # segment with its base and may hold acknowledged entries.
-    is_new_log = base is None and first_index > meta.index
-    if meta.installed and base != (meta.index, meta.term) and not is_new_log:
+    is_new_log = was_restarted_at_snapshot or (base is None and first_index > meta.index)
+    if meta.installed and not is_new_log:
         return True
-    if entries and first_index > meta.base_index + 1:
+    if log.entries:
+        _check_entries_cover_backend(first_index, log.entries[-1].index, meta)
+    else:
+        _check_log_may_be_empty(log, meta)
+    return False
+
+
+def _check_entries_cover_backend(first_index: int, last_index: int, meta: Meta) -> None:
+    """Raise ``Corruption`` unless the log reaches from the backend's log base to its applied index."""
+    if first_index > meta.base_index + 1:
         raise Corruption(
             f"the log begins with entry {first_index}, but the backend expects it to start after "
             f"entry {meta.base_index}"
         )
-    if entries and entries[-1].index < meta.index:
-        raise Corruption(f"the log ends with entry {entries[-1].index}, but entry {meta.index} was applied")
-    if not entries and meta.index > base_index:
+    if last_index < meta.index:
+        raise Corruption(f"the log ends with entry {last_index}, but entry {meta.index} was applied")
+
+
+def _check_log_may_be_empty(log: Recovered | Recovery, meta: Meta) -> None:
+    """Raise ``Corruption`` if the backend or the segments show that a log without entries has lost some."""
+    base_index = meta.base_index if log.base is None else log.base[0]
+    if meta.index > base_index:
         raise Corruption(f"the log is empty, but entry {meta.index} was applied")
-    if not entries and base is None and log.next_index > meta.base_index + 1:
+    if log.base is None and log.next_index > meta.base_index + 1:
         raise Corruption(
             f"the log is empty, but it reached entry {log.next_index - 1}, and the backend expects it to "
             f"start after entry {meta.base_index}: WAL segments are missing"
         )
-    return False
 
 
 async def match_log(storage: Storage, recovered: Recovered, meta: Meta) -> InitialLog:

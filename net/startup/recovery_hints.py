@@ -32,7 +32,7 @@ Command = Callable[..., str]
 
 _NOT_A_DIRECTORY: Final = "--data-dir={path} must be a directory, but a file is in the way."
 _NEEDS_QUORUM: Final = f"These steps need a quorum of the other members; {LOST_QUORUM_ADVICE}."
-_DISK: Final = {
+_DISK_ADVICE: Final = {
     errno.ENOSPC: "There is no space left on the disk of {path}. Free some space and restart the member; no "
         "acknowledged write is lost.",
     errno.EDQUOT: "The user's disk quota for {path} is exceeded. Free some space and restart the member; no "
@@ -95,11 +95,16 @@ def recovery_steps(
     if notes:  # the error carries its own advice
         return "\n".join(notes)
     if isinstance(problem, (OSError, StorageFailed)):
-        return _DISK.get(problem.errno or 0, "").format(path=config.data_dir)
+        return _DISK_ADVICE.get(problem.errno or 0, "").format(path=config.data_dir)
     if isinstance(problem, AlreadyStarted):
         return _missing_data_steps(problem, disk, config, launch)
-    if not isinstance(problem, Corruption):
-        return ""
+    if isinstance(problem, Corruption):
+        return _corruption_steps(disk, config, launch)
+    return ""
+
+
+def _corruption_steps(disk: Disk, config: MemberConfig, launch: _Launch) -> str:
+    """Return the steps for corrupt data: replace the member if another voter has the data, or restore it."""
     summary = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
     members = summary.members if summary is not None else ()
     local = next((member for member in members if member.name == config.name), None)
@@ -114,7 +119,8 @@ def recovery_steps(
         )
     # The database lists no other voter from which this member could replicate, or not this member itself.
     if local is None or not _voters(other_members):
-        return _restore_steps(disk, config, summary, command, command("tercet", *arguments))
+        start_command = launch.command("tercet", *launch.arguments)
+        return _restore_steps(disk, config, summary, launch.command, start_command)
     return _replacement_steps(disk, config, local, other_members, launch)
 
 
@@ -139,15 +145,14 @@ def _replacement_steps(
     voters = _voters(others)
     # Of two voters, the remaining one cannot commit the removal of this member.
     is_quorum_lost = len(voters) == 1 and not local.is_learner
-    # The recovery removes all other members, including learners.
-    steps = _replace_commands(
-        disk, config, local, voters if is_quorum_lost else others, launch, remove=not is_quorum_lost
-    )
     if is_quorum_lost:
+        # The recovery removes all other members, including learners and this one.
+        steps = _replace_commands(disk, config, local, voters, launch, remove=False)
         return (
             f"{voters[0].name} has all the data but no quorum. Stop it, run 'tercetutl recover' on its data "
             f"directory, and start it again. Then replace this member:\n{steps}"
         )
+    steps = _replace_commands(disk, config, local, others, launch, remove=True)
     return f"The other members have all the data. Replace this member:\n{steps}\n{_NEEDS_QUORUM}"
 
 
@@ -185,14 +190,14 @@ def _is_intact(rows: BackendView) -> bool:
 
 
 def _restore_steps(
-    disk: Disk, config: MemberConfig, state: _BackendSummary | None, command: Command, start_command: str
+    disk: Disk, config: MemberConfig, summary: _BackendSummary | None, command: Command, start_command: str
 ) -> str:
     """Return the steps to restore a single-member cluster from its database or a snapshot."""
     member_dir = posixpath.join(config.data_dir, "member")
     restored_dir = _unused_path(disk, posixpath.join(config.data_dir, "restored"))
     name = config.name
     urls = config.own_peer_urls
-    source = "SNAPSHOT" if state is None else posixpath.join(member_dir, "backend")
+    source = "SNAPSHOT" if summary is None else posixpath.join(member_dir, "backend")
     restore_args = [
         "snapshot", "restore", source, "--data-dir", restored_dir, "--name", name,
         "--initial-cluster", ",".join(f"{name}={url}" for url in urls),
@@ -204,11 +209,11 @@ def _restore_steps(
         restored_wal_dir = _unused_path(disk, f"{config.wal_dir}.restored")
         restore_args += ["--wal-dir", restored_wal_dir]
         moves += [_move_aside(disk, config.wal_dir), _move(restored_wal_dir, config.wal_dir)]
-    if state is None:
+    if summary is None:
         explanation = "Neither the WAL nor the database is readable. Restore the newest snapshot:"
-    elif state.intact:
+    elif summary.intact:
         explanation = (
-            f"The database is intact up to revision {state.revision}; only the last writes before the "
+            f"The database is intact up to revision {summary.revision}; only the last writes before the "
             "failure may be missing. Restore from it:"
         )
     else:
@@ -230,17 +235,8 @@ def _replace_commands(
     remove: bool,
 ) -> str:
     """Return the commands that replace a member with a new one. Without ``remove``, they only add it."""
-    client_urls = [voter.client_urls[0] for voter in _voters(others) if voter.client_urls]
-    endpoints = ",".join(client_urls) or "CLIENT-URLS-OF-THE-OTHERS"  # they were never published
-    ctl = ["tercetctl", "--endpoints", endpoints]
-    if any(url.startswith(("https:", "unixs:")) for url in client_urls):
-        ctl += _tls_flags(config)
-
-    # A member that has never started has no name.
-    urls_by_name = [(member.name or f"{member.id:x}", member.peer_urls) for member in others]
-    urls_by_name.append((config.name, local.peer_urls))
-    initial_cluster = ",".join(f"{name}={url}" for name, urls in urls_by_name for url in urls)
-    start_command, notes = _rejoin(launch, initial_cluster)
+    ctl = _ctl_command(config, _voters(others))
+    start_command, notes = _rejoin(launch, _initial_cluster_text(config.name, local, others))
     notes.append("If authentication is enabled, add --user root to the tercetctl commands.")
 
     steps = []
@@ -255,6 +251,24 @@ def _replace_commands(
             steps.append(_move_aside(disk, path))
     steps.append(start_command)
     return "\n".join([f"  {step}" for step in steps] + notes)
+
+
+def _ctl_command(config: MemberConfig, voters: Sequence[MemberView]) -> list[str]:
+    """Return the start of a ``tercetctl`` command line that reaches these voters."""
+    client_urls = [voter.client_urls[0] for voter in voters if voter.client_urls]
+    endpoints = ",".join(client_urls) or "CLIENT-URLS-OF-THE-OTHERS"  # they were never published
+    command = ["tercetctl", "--endpoints", endpoints]
+    if any(url.startswith(("https:", "unixs:")) for url in client_urls):
+        command += _tls_flags(config)
+    return command
+
+
+def _initial_cluster_text(local_name: str, local: MemberView, others: Sequence[MemberView]) -> str:
+    """Return the value of ``--initial-cluster`` for the member that replaces ``local``."""
+    # A member that has never started has no name.
+    urls_by_name = [(member.name or f"{member.id:x}", member.peer_urls) for member in others]
+    urls_by_name.append((local_name, local.peer_urls))
+    return ",".join(f"{name}={url}" for name, urls in urls_by_name for url in urls)
 
 
 def _tls_flags(config: MemberConfig) -> list[str]:
@@ -280,7 +294,7 @@ def _rejoin(launch: _Launch, cluster: str) -> tuple[str, list[str]]:
     file, and would conflict with a variable or with discovery.
     """
     try:
-        settings, path, variables = settings_of(launch.arguments, launch.environment)
+        settings, config_file, variables = settings_of(launch.arguments, launch.environment)
     except FlagError as problem:  # the file has changed since the start
         return launch.command("tercet", *launch.arguments), [f"Correct the configuration first: {problem}"]
     changes = {"initial-cluster": cluster, "initial-cluster-state": "existing"}
@@ -289,13 +303,13 @@ def _rejoin(launch: _Launch, cluster: str) -> tuple[str, list[str]]:
     start = launch.command("tercet", *flags)
     if variables:
         start = f"env {' '.join(f'-u {name}' for name in variables)} {start}"
-    if not (path or variables):
+    if not (config_file or variables):
         return start, []
     edits = [f"set {name} to {text}" for name, text in changes.items()]
     edits += [f"remove {name}" for name in obsolete]
     return start, [
-        f"If a service manager starts the member, edit {path or 'its ETCD_* variables'} instead of running "
-        f"the last command: {'; '.join(edits)}."
+        f"If a service manager starts the member, edit {config_file or 'its ETCD_* variables'} instead of "
+        f"running the last command: {'; '.join(edits)}."
     ]
 
 

@@ -108,9 +108,9 @@ async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> 
     except FileNotFoundError:
         raise RestoreError(f"open {snapshot_path}: no such file or directory") from None
     try:
-        size = await _check_hash(file, skip=options.skip_hash_check)
+        size = await _verified_database_size(file, skip=options.skip_hash_check)
         members = [MemberView(*row) for row in config.members()]
-        await _write(world, config, Import(file.read_at, size), members, options.bump_revision)
+        await _write_data_dir(world, config, Import(file.read_at, size), members, options.bump_revision)
     finally:
         file.close()
     return config.data_dir
@@ -132,8 +132,13 @@ async def _check_flags(world: World, config: MemberConfig) -> None:
     advertised = config.initial_advertise_peer_urls
     if await same_urls(world, initial_urls, advertised):
         _check_duplicate_urls(config)
-        return
-    # The two lists differ. Name a URL that only one of them has.
+    else:
+        _reject_unmatched_url(config, initial_urls)
+
+
+def _reject_unmatched_url(config: MemberConfig, initial_urls: tuple[str, ...]) -> None:
+    """Raise ``RestoreError`` for the first peer URL that is only advertised or only in ``initial_urls``."""
+    advertised = config.initial_advertise_peer_urls
     for url in sorted(advertised):
         if url not in initial_urls:
             listed = ",".join(f"{config.name}={initial_url}" for initial_url in initial_urls)
@@ -155,14 +160,14 @@ def _check_duplicate_urls(config: MemberConfig) -> None:
         raise RestoreError(f"initial cluster {listed} has duplicate url")
 
 
-async def _check_hash(file: DiskFile, *, skip: bool) -> int:
+async def _verified_database_size(file: DiskFile, *, skip: bool) -> int:
     """Verify the snapshot's hash unless skipped, and return the size of the database without it."""
     size = file.size()
     if not has_hash(size):
         if not skip:
             raise RestoreError("snapshot missing hash but --skip-hash-check=false")
         return size
-    size -= HASH_BYTES
+    size -= HASH_BYTES  # the hash follows the database
     if skip:
         return size
     digest = hashlib.sha256()
@@ -180,7 +185,7 @@ def _go_bytes(data: bytes) -> str:
     return f"[{' '.join(map(str, data))}]"
 
 
-async def _write(
+async def _write_data_dir(
     world: World, config: MemberConfig, source: Import, members: list[MemberView], bump_revision: int
 ) -> None:
     """Write the data directory. The marker is created first and removed last."""

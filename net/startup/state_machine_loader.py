@@ -26,7 +26,7 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
         if not source or not name.isidentifier():
             raise ValueError(f"--machine {spec}: expected FILE.py:CLASS or package.module:CLASS")
         try:
-            definition = definition_of(_class_in(_module(source), name))
+            definition = definition_of(_class_in(_import_source(source), name))
         except (Exception, SystemExit) as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
             raise ValueError(f"--machine {spec}: {text}") from problem
@@ -36,7 +36,7 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
     return tuple(definitions.values())
 
 
-def _module(source: str) -> ModuleType:
+def _import_source(source: str) -> ModuleType:
     if source.endswith(".py"):
         return import_file(source)
     _add_to_path(posixpath.abspath("."))

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import posixpath
 import ssl
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -70,6 +70,16 @@ class Survivor:
         return self.last_term, self.last_index
 
 
+class _TableRow(NamedTuple):
+    """One line of ``Survey.table``."""
+
+    name: str
+    last_term: int | str
+    last_index: int | str
+    revision: int | str
+    source: str  # a data directory, "running" or "not reached"
+
+
 async def open_survivor(world: World, config: MemberConfig, resources: ExitStack) -> Survivor:
     """Read the data directory of a stopped member, and keep it locked until ``resources`` is closed.
 
@@ -82,14 +92,7 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
         UnsupportedFormat, CannotApply: The data needs another build.
     """
     data_dir = config.data_dir
-    disk = world.disk
-    check_directory(disk, data_dir, config.wal_directory)
-    member_dir = posixpath.join(data_dir, "member")
-    if disk.exists(f"{member_dir}/snap/db") and not disk.exists(f"{member_dir}/backend"):
-        raise ForceNewClusterError("the data has etcd's format; start the member with --force-new-cluster")
-    identity = identity_on_disk(world, config.wal_directory)
-    if identity is None:
-        raise ForceNewClusterError(f"there is no WAL in {config.wal_directory}")
+    identity = _checked_identity(world, config)
     storage, log = await Storage.open(
         world,
         data_dir,
@@ -101,7 +104,7 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
     resources.callback(storage.close)
     with closing(Committer(world, data_dir, storage, committer_config(config))) as committer:
         hard_state, entries, _ = await load_log(world, storage, log, committer)
-        applied = committer.meta.configuration if committer.meta.index else None
+        applied_configuration = committer.meta.configuration if committer.meta.index else None
         machine = committer.machine
         for entry in entries:  # only in memory, because nothing commits the backend afterward
             if entry.index > machine.applied_index:
@@ -109,11 +112,9 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
     if not machine.applied_index:
         raise ForceNewClusterError("the member has not received any data from its cluster")
     forced_state, forced_entries = force_new_cluster(
-        identity.member_id, hard_state, entries, applied, config.own_peer_urls
+        identity.member_id, hard_state, entries, applied_configuration, config.own_peer_urls
     )
-    exclusion = read_exclusion(world, data_dir)
-    # A record of missing data no longer applies, because the WAL is back.
-    is_excluded = exclusion is not None and exclusion.cause != Cause.MISSING_DATA
+    exclusion = _exclusion_message(world, data_dir)
     return Survivor(
         data_dir=data_dir,
         identity=identity,
@@ -121,11 +122,33 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
         last_index=machine.applied_index,
         revision=machine.store.revision,
         members=machine.members.all(),
-        exclusion=exclusion.message if exclusion and is_excluded else "",
+        exclusion=exclusion,
         storage=storage,
         forced_state=forced_state,
         forced_entries=forced_entries,
     )
+
+
+def _checked_identity(world: World, config: MemberConfig) -> Identity:
+    """Return the IDs in the WAL. Raise as ``open_survivor`` does if this build cannot open the directory."""
+    disk = world.disk
+    check_directory(disk, config.data_dir, config.wal_directory)
+    member_dir = posixpath.join(config.data_dir, "member")
+    if disk.exists(f"{member_dir}/snap/db") and not disk.exists(f"{member_dir}/backend"):
+        raise ForceNewClusterError("the data has etcd's format; start the member with --force-new-cluster")
+    identity = identity_on_disk(world, config.wal_directory)
+    if identity is None:
+        raise ForceNewClusterError(f"there is no WAL in {config.wal_directory}")
+    return identity
+
+
+def _exclusion_message(world: World, data_dir: str) -> str:
+    """Return the recorded reason for which a member with a WAL must not start, or "" if it may."""
+    exclusion = read_exclusion(world, data_dir)
+    # A record of missing data no longer applies, because the WAL is back.
+    if exclusion is None or exclusion.cause == Cause.MISSING_DATA:
+        return ""
+    return exclusion.message
 
 
 async def open_survivors(world: World, configs: Sequence[MemberConfig], resources: ExitStack) -> Survey:
@@ -179,10 +202,10 @@ class Survey:
         """
 
         async def ask(member_id: int, url: str) -> None:
-            await self._ask(dialer, member_id, url)
+            await self._request_position(dialer, member_id, url)
             while retry and member_id not in self.running:
                 await world.clock.sleep(_RETRY_SECONDS)
-                await self._ask(dialer, member_id, url)
+                await self._request_position(dialer, member_id, url)
 
         with world.clock.timeout(seconds):
             async with trio.open_nursery() as nursery:
@@ -190,7 +213,7 @@ class Survey:
                     for url in member.peer_urls:
                         nursery.start_soon(ask, member.id, url)
 
-    async def _ask(self, dialer: Dialer, member_id: int, url: str) -> None:
+    async def _request_position(self, dialer: Dialer, member_id: int, url: str) -> None:
         """Request a member's log position once. Record it, or a TLS error; ignore other errors."""
         try:
             response = await http_request(dialer, url, LOG_POSITION_PATH)
@@ -205,29 +228,42 @@ class Survey:
                 self.running[position.member_id] = position
 
     def table(self) -> list[str]:
-        """Return the lines that show the data of each member."""
-        rows: list[tuple[str, object, object, object, str]] = []
-        reached_ids = set(self.running)
-        for survivor in self.survivors:
-            name = self.name_of(survivor.identity.member_id)
-            rows.append((name, survivor.last_term, survivor.last_index, survivor.revision, survivor.data_dir))
-            reached_ids.add(survivor.identity.member_id)
-        for member_id, peer in self.running.items():
-            rows.append((self.name_of(member_id), peer.last_term, peer.last_index, peer.revision, "running"))
-        for member in self.newest.members:
-            if member.id not in reached_ids:
-                rows.append((self.name_of(member.id), "?", "?", "?", "not reached"))
-        rows.sort(key=lambda row: row[0])
-        rows.insert(0, ("member", "term", "index", "revision", "data"))
-        width = max(len(row[0]) for row in rows)
+        """Return the lines of a table with the data of each member, followed by the unusable directories."""
+        header = _TableRow("member", "term", "index", "revision", "data")
+        rows = [header, *sorted(self._table_rows(), key=lambda row: row.name)]
+        width = max(len(row.name) for row in rows)
         lines = [
-            f"{name:<{width}}  {term!s:>4}  {index!s:>10}  {revision!s:>10}  {data}"
-            for name, term, index, revision, data in rows
+            f"{name:<{width}}  {term!s:>4}  {index!s:>10}  {revision!s:>10}  {source}"
+            for name, term, index, revision, source in rows
         ]
         return [*lines, *self.skipped]
 
+    def _table_rows(self) -> Iterator[_TableRow]:
+        """Yield a row for each survivor, each running member, and each member that is neither."""
+        reached_ids = set(self.running)
+        for survivor in self.survivors:
+            name = self.name_of(survivor.identity.member_id)
+            yield _TableRow(
+                name, survivor.last_term, survivor.last_index, survivor.revision, survivor.data_dir
+            )
+            reached_ids.add(survivor.identity.member_id)
+        for member_id, peer in self.running.items():
+            yield _TableRow(
+                self.name_of(member_id), peer.last_term, peer.last_index, peer.revision, "running"
+            )
+        for member in self.newest.members:
+            if member.id not in reached_ids:
+                yield _TableRow(self.name_of(member.id), "?", "?", "?", "not reached")
+
     def check(self) -> None:
         """Raise ``RecoveryRejected`` unless the quorum is lost and no running member has newer data."""
+        self._check_peer_reports()
+        self._check_quorum_is_lost()
+        self._check_no_peer_is_newer()
+        self._check_no_peer_is_unverified()
+
+    def _check_peer_reports(self) -> None:
+        """Raise ``RecoveryRejected`` if a running member has a leader, or has removed the newest survivor."""
         survivor_id = self.newest.identity.member_id
         survivor_name = self.name_of(survivor_id)
         for member_id, peer in sorted(self.running.items()):
@@ -243,14 +279,21 @@ class Survey:
                 raise RecoveryRejected(
                     f"{name} reports that {survivor_name} was removed. Recover {name} instead"
                 )
-        self._check_quorum_is_lost()
-        if self.running:
-            peer = max(self.running.values(), key=lambda peer: (peer.last_term, peer.last_index))
-            if (peer.last_term, peer.last_index) > self.newest.position:
-                name = self.name_of(peer.member_id)
-                raise RecoveryRejected(
-                    f"{name} has the newest data. Stop {name}, and recover it instead of {survivor_name}"
-                )
+
+    def _check_no_peer_is_newer(self) -> None:
+        """Raise ``RecoveryRejected`` if a running member has a newer log than the newest survivor."""
+        if not self.running:
+            return
+        peer = max(self.running.values(), key=lambda peer: (peer.last_term, peer.last_index))
+        if (peer.last_term, peer.last_index) > self.newest.position:
+            name = self.name_of(peer.member_id)
+            survivor_name = self.name_of(self.newest.identity.member_id)
+            raise RecoveryRejected(
+                f"{name} has the newest data. Stop {name}, and recover it instead of {survivor_name}"
+            )
+
+    def _check_no_peer_is_unverified(self) -> None:
+        """Raise ``RecoveryRejected`` if a TLS error hides whether a member is running."""
         for member_id, error in sorted(self.unverified.items()):
             if member_id not in self.running:
                 raise RecoveryRejected(

@@ -25,15 +25,15 @@ class UnknownHost(Rejected):
     """The host of a peer URL cannot be resolved. Nothing was bound or written."""
 
 
-async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) -> bool:
+async def same_urls(world: World, first: Iterable[str], second: Iterable[str]) -> bool:
     """Return whether both lists denote the same addresses. Resolve names only if the strings differ."""
-    some = tuple(sorted(some))
-    others = tuple(sorted(others))
-    if some == others:
+    first = tuple(sorted(first))
+    second = tuple(sorted(second))
+    if first == second:
         return True
-    if len(some) != len(others):
+    if len(first) != len(second):
         return False
-    return await resolve_urls(world, some, others) == await resolve_urls(world, others, some)
+    return await resolve_urls(world, first, second) == await resolve_urls(world, second, first)
 
 
 async def resolve_urls(world: World, urls: Iterable[str], others: Collection[str]) -> tuple[str, ...]:
@@ -43,21 +43,27 @@ async def resolve_urls(world: World, urls: Iterable[str], others: Collection[str
     and stays as it is. Of several addresses of a name, the result has one that occurs in ``others``, or else
     the lowest, because name servers vary their order. Raises ``UnknownHost``.
     """
-    preferred = {_canonical_ip(read_url(url).host) for url in others}
+    preferred_ips = {_canonical_ip(read_url(url).host) for url in others}
     resolved = []
     for url in urls:
         address = read_url(url)
-        # A URL with a path is that of a Unix socket, which has no host.
-        if not (url in others or address.path or address.host == "localhost"):
-            host = _canonical_ip(address.host)
-            if not host:
-                addresses = await _look_up(world, address)
-                # First those that the other side has, and then IPv4 before IPv6.
-                host = min(addresses, key=lambda ip: (ip not in preferred, ":" in ip, ip))
-            scheme, _, _ = url.partition("://")
-            url = f"{scheme}://{address._replace(host=host).authority}"
-        resolved.append(url)
+        is_unix_socket = bool(address.path)
+        if url in others or is_unix_socket or address.host == "localhost":
+            resolved.append(url)
+            continue
+        ip = await _ip_of(world, address, preferred_ips)
+        scheme, _, _ = url.partition("://")
+        resolved.append(f"{scheme}://{address._replace(host=ip).authority}")
     return tuple(sorted(resolved))
+
+
+async def _ip_of(world: World, address: Address, preferred_ips: Collection[str]) -> str:
+    """Return one IP address of a host: a preferred one if it has any, and IPv4 before IPv6."""
+    literal_ip = _canonical_ip(address.host)
+    if literal_ip:
+        return literal_ip
+    ips = await _look_up(world, address)
+    return min(ips, key=lambda ip: (ip not in preferred_ips, ":" in ip, ip))
 
 
 async def _look_up(world: World, address: Address) -> tuple[str, ...]:

@@ -39,6 +39,7 @@ from tercet.core.backend_schema import (
 from tercet.core.errors import Corruption
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps, finish
+from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
 from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
@@ -129,8 +130,8 @@ class Committer:
         self._busy = trio.Lock()  # held during a commit, an installation or a step of a copy
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._failure: Exception | None = None  # of a write to the backend, after which changes are lost
-        self._discarded = False  # that file is closed, and ``run`` has yet to delete it
-        self._progress: deque[_WalMark] = deque()  # of the commits since the log base, oldest first
+        self._has_discarded_snapshot = False  # its file is closed, and ``run`` has yet to delete it
+        self._wal_marks: deque[_WalMark] = deque()  # of the commits since the log base, oldest first
         quota_bytes = limits.quota_bytes or DEFAULT_QUOTA_BYTES
         #: The free space on the disks. ``SpaceAlarm`` keeps it up to date.
         self.space = SpaceMonitor(world, self._directory, storage.directory, self.sizes, quota_bytes)
@@ -139,7 +140,7 @@ class Committer:
         self.on_commit: list[Callable[[], None]] = []
         #: Set while writes wait for the next commit.
         self.is_urgent = False
-        self._commit_began: float | None = None  # when ``run`` called ``commit``; None once that has returned
+        self._commit_began_at: float | None = None  # None unless ``run`` is in a call of ``commit``
         self._awaited_index = 0  # the highest argument of ``wait_saved``
         self._compaction_waiters: list[Callable[[None], None]] = []
         self._compaction = CompactionRunner(world, limits.purge_records)
@@ -149,12 +150,12 @@ class Committer:
         self._announced_base_index = 0  # the last one reported to Raft and the WAL
         self._loaded_index = 0  # the backend's index at startup, or that of the last installed snapshot
         self.meta: Meta  # of the last commit
-        self._remove_leftovers()
+        self._remove_staging_files()
         self.backend: Backend = self._open_backend(self._path)
         try:
             with gc_paused():
                 loaded = load_machine(self.backend)
-            self._adopt(loaded)
+            self._use_loaded_state(loaded)
         except BaseException:
             self.backend.close()
             raise
@@ -174,7 +175,7 @@ class Committer:
 
     def is_overdue(self) -> bool:
         """Return whether a commit has been running, or waiting for the lock, for ``OVERDUE_SECONDS``."""
-        began = self._commit_began
+        began = self._commit_began_at
         return began is not None and self._world.clock.monotonic() - began >= OVERDUE_SECONDS
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
@@ -222,24 +223,32 @@ class Committer:
         while True:
             if self._is_idle(node.machine):
                 await self._waker.sleep()
-                commit_at = clock.monotonic() + self._interval()
-            if self._is_quiet():  # collect more entries first
-                with clock.timeout(QUIET_COMMIT_SECONDS):
-                    await self._quiet_waker.sleep()
-            if self._discarded:
-                await self._delete_discarded()
+                commit_at = clock.monotonic() + self._commit_interval()
+            if self._is_quiet():
+                await self._wait_for_more_entries()
+            if self._has_discarded_snapshot:
+                await self._delete_discarded_snapshot()
             pause_seconds = max(0.0, commit_at - clock.monotonic())
             if node.machine.purging:
                 await self._compaction.step(node.machine)
-                pause_seconds = min(pause_seconds, self._limits.purge_seconds)
+                pause_seconds = min(pause_seconds, self._limits.purge_seconds)  # until the next step
             elif self._compaction_waiters and self._has_compacted(node.machine):
                 self._notify_compacted()
             await clock.sleep(pause_seconds)
             if clock.monotonic() >= commit_at:
-                self._commit_began = clock.monotonic()
-                await self.commit()
-                self._commit_began = None
-                commit_at = clock.monotonic() + self._interval()
+                await self._timed_commit()
+                commit_at = clock.monotonic() + self._commit_interval()
+
+    async def _wait_for_more_entries(self) -> None:
+        """Wait until ``_is_quiet`` no longer holds, but for at most ``QUIET_COMMIT_SECONDS``."""
+        with self._world.clock.timeout(QUIET_COMMIT_SECONDS):
+            await self._quiet_waker.sleep()
+
+    async def _timed_commit(self) -> None:
+        """Commit, and meanwhile let ``is_overdue`` see when the commit began."""
+        self._commit_began_at = self._world.clock.monotonic()
+        await self.commit()
+        self._commit_began_at = None
 
     def _wake(self) -> None:
         """Let ``run`` continue after a change to its work, unless that work can still wait."""
@@ -256,19 +265,24 @@ class Committer:
         awaited_index = max(self._awaited_index, node.members_index)
         if self.is_urgent or node.backlog.is_full or awaited_index > self.meta.index:
             return False
-        if machine.purging or self._compaction_waiters or self._discarded or self._has_storage_work(machine):
+        if machine.purging or self._compaction_waiters:
             return False
-        entries = machine.applied_index - self.meta.index
+        if self._has_discarded_snapshot or self._has_storage_work(machine):
+            return False
+        unsaved_entries = machine.applied_index - self.meta.index
         entries_max = self._limits.snapshot_count // _QUIET_ENTRIES_DIVISOR
-        return entries < entries_max and self.unsaved_bytes() < _QUIET_BYTES
+        return unsaved_entries < entries_max and self.unsaved_bytes() < _QUIET_BYTES
 
-    def _interval(self) -> float:
+    def _commit_interval(self) -> float:
         return _URGENT_SECONDS if self.is_urgent else COMMIT_SECONDS
 
     def _is_idle(self, machine: Machine) -> bool:
         """Return whether there is no work until the next entry is applied or a snapshot is installed."""
         return not (
-            machine.purging or self._compaction_waiters or self._discarded or self._needs_commit(machine)
+            machine.purging
+            or self._compaction_waiters
+            or self._has_discarded_snapshot
+            or self._needs_commit(machine)
         )
 
     async def commit(self) -> None:
@@ -334,6 +348,19 @@ class Committer:
             OSError: A copy failed, for example on a full disk. The backend has lost nothing and stays usable.
             Corruption: The backend is unusable, and all later commits fail. The member must stop.
         """
+        await self._finish_compaction()
+        self._repack_file_bytes = self.backend.size()
+        # Repacking needs free pages, and a commit on a full disk stops the member. A copy fails harmlessly
+        # instead, and its success shows that the disk has room for the data twice.
+        await self._copy_backend(spare_bytes)
+        async with self._busy:
+            await _run_in_steps(self._chunks.select_for_repacking())
+        if self._chunks.repacking:
+            await self._commit_while(lambda: self._chunks.repacking > 0)
+            await self._copy_backend(spare_bytes)
+
+    async def _finish_compaction(self) -> None:
+        """Drop the remaining records of a compaction without pauses, and commit the result."""
         node = self._node
         assert node is not None
         while node.machine.purging:
@@ -357,15 +384,6 @@ class Committer:
             return chunks.purged < purged or (chunks.purged == purged and chunks.has_dirty)
 
         await self._commit_while(is_cleaning)
-        self._repack_file_bytes = self.backend.size()
-        # Repacking needs free pages, and a commit on a full disk stops the member. A copy fails harmlessly
-        # instead, and its success shows that the disk has room for the data twice.
-        await self._copy_backend(spare_bytes)
-        async with self._busy:
-            await _run_in_steps(self._chunks.select_for_repacking())
-        if self._chunks.repacking:
-            await self._commit_while(lambda: self._chunks.repacking > 0)
-            await self._copy_backend(spare_bytes)
 
     def reclaimable_bytes(self) -> int:
         """Estimate the bytes that ``defragment`` would free: the free pages and the obsolete records."""
@@ -384,9 +402,9 @@ class Committer:
         """Commit without pauses until ``condition`` is false or nothing is left to commit."""
         assert self._node is not None
         while condition() and self._needs_commit(self._node.machine):
-            before = self.meta
+            previous_meta = self.meta
             await self.commit()
-            was_skipped = self.meta is before
+            was_skipped = self.meta is previous_meta
             if was_skipped or self._node.machine.purging:  # a commit cannot make progress yet
                 await self._world.clock.sleep(COMMIT_SECONDS)
 
@@ -406,7 +424,7 @@ class Committer:
         await stall(self._world, self._world.probe.point("committer.defragment.after"))
         await self.space.measure()  # the operator may disarm the alarm and write immediately
         async with self._busy:  # a commit may have begun after the last step
-            self._notify_commit()
+            self._after_size_change()
 
     @asynccontextmanager
     async def _exclusive(self, *, fatal: type[Exception]) -> AsyncIterator[None]:
@@ -455,7 +473,7 @@ class Committer:
         """Return the bytes by which the backend's file may still grow. It is negative beyond its limit."""
         return min(self.backend.size_limit() - self.backend.size(), self.space.room())
 
-    def _notify_commit(self) -> None:
+    def _after_size_change(self) -> None:
         self._views.enforce()
         for listener in self.on_commit:
             listener()
@@ -466,8 +484,8 @@ class Committer:
         """Return an empty staging backend for a snapshot. Pass it to ``install`` or ``discard``."""
         disk = self._world.disk
         async with self._staging:
-            await disk.offload(self._remove_leftovers)
-            self._discarded = False
+            await disk.offload(self._remove_staging_files)
+            self._has_discarded_snapshot = False
             self.space.temporary_files.discard("snapshot")
             received = await disk.offload(partial(self._open_backend, f"{self._path}.new"))
             self.space.temporary_files.add("snapshot")
@@ -480,14 +498,14 @@ class Committer:
     def discard(self, received: Backend) -> None:
         """Close a backend from ``receive``; ``run`` deletes its file in the background."""
         received.close()
-        self._discarded = True
+        self._has_discarded_snapshot = True
         self._wake()
 
-    async def _delete_discarded(self) -> None:
+    async def _delete_discarded_snapshot(self) -> None:
         async with self._staging:
-            if self._discarded:  # otherwise ``receive`` has reused the name
-                await self._world.disk.offload(self._remove_leftovers)
-                self._discarded = False
+            if self._has_discarded_snapshot:  # otherwise ``receive`` has reused the name
+                await self._world.disk.offload(self._remove_staging_files)
+                self._has_discarded_snapshot = False
                 self.space.temporary_files.discard("snapshot")
 
     async def install(self, received: Backend, hard_state: HardState) -> Machine:
@@ -513,24 +531,28 @@ class Committer:
         with trio.CancelScope(shield=True), gc_paused():  # the thread is using the backend
             loaded = await self._world.compute.run(partial(load_machine, received))
         await stall(self._world, self._world.probe.point("committer.install.staged"))
-        disk = self._world.disk
         async with self._exclusive(fatal=Exception):
             received.close()
             old = self.backend  # the current state machine still reads from it
-            await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))
-            await stall(self._world, self._world.probe.point("committer.install.renamed"))
-            await disk.offload(partial(disk.sync_dir, self._directory))
-            await stall(self._world, self._world.probe.point("committer.install.durable"))
-            await disk.offload(self._remove_leftovers)
-            await disk.offload(partial(self._remove, f"{self._path}-lock"))  # of the old file
-            self.backend = await disk.offload(partial(self._open_backend, self._path))
-            self._adopt(loaded)
+            await self._replace_backend_with_staged()
+            self._use_loaded_state(loaded)
             await self._storage.restart_at(meta.index, meta.term, hard_state)
             await stall(self._world, self._world.probe.point("committer.install.done"))
             old.close()
             self.space.temporary_files.discard("snapshot")
         self._wake()
         return loaded.machine
+
+    async def _replace_backend_with_staged(self) -> None:
+        """Durably rename the staging file over the backend, and open it. The old backend stays open."""
+        disk = self._world.disk
+        await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))
+        await stall(self._world, self._world.probe.point("committer.install.renamed"))
+        await disk.offload(partial(disk.sync_dir, self._directory))
+        await stall(self._world, self._world.probe.point("committer.install.durable"))
+        await disk.offload(self._remove_staging_files)
+        await disk.offload(partial(self._remove, f"{self._path}-lock"))  # of the old file
+        self.backend = await disk.offload(partial(self._open_backend, self._path))
 
     def close(self) -> None:
         """Close the backend."""
@@ -563,15 +585,7 @@ class Committer:
         wal_bytes = self._storage.written_bytes
         kept_bytes = machine.counters.unsaved_kept_bytes
         meta = self._next_meta(machine, state)
-        chunk_commit = ChunkCommit(self.backend, self._chunks, machine.store)
-        should_clean = not self._compaction.is_midway(machine)
-        # A rewritten chunk may extend the file, because the pages of the old one are not reusable yet.
-        clean_bytes = max(_REPACK_BYTES_MIN, self.space.free_bytes() / _REPACK_DIVISOR)
-        await _run_in_steps(
-            chunk_commit.prepare(
-                clean=should_clean, repack_bytes=self._repack_bytes(), clean_bytes=clean_bytes
-            )
-        )
+        chunk_commit = await self._prepare_chunks(machine)
         clock = self._world.clock
         started = clock.monotonic()
         await stall(self._world, self._world.probe.point("committer.commit.before"))
@@ -581,15 +595,22 @@ class Committer:
         self.meta = meta
         self._saved_wal_bytes = wal_bytes
         machine.counters.unsaved_kept_bytes -= kept_bytes
-        records = chunk_commit.records
-        # The values of the new records are on disk now, so the cache may evict them.
-        for start in range(0, len(records), _SETTLE_BATCH):
-            if start > 0:
-                await trio.lowlevel.checkpoint()
-            machine.store.mark_persisted(records[start : start + _SETTLE_BATCH])
+        await _mark_persisted(machine, chunk_commit.records)
         node.mark_saved(meta.index)
         await self._truncate_log(node)
-        self._notify_commit()
+        self._after_size_change()
+
+    async def _prepare_chunks(self, machine: Machine) -> ChunkCommit:
+        """Take the store's new and dropped records before any checkpoint, and plan the changes to chunks."""
+        chunk_commit = ChunkCommit(self.backend, self._chunks, machine.store)
+        should_clean = not self._compaction.is_midway(machine)
+        # A rewritten chunk may extend the file, because the pages of the old one are not reusable yet.
+        clean_bytes = max(_REPACK_BYTES_MIN, self.space.free_bytes() / _REPACK_DIVISOR)
+        steps = chunk_commit.prepare(
+            clean=should_clean, repack_bytes=self._repack_bytes(), clean_bytes=clean_bytes
+        )
+        await _run_in_steps(steps)
+        return chunk_commit
 
     async def _write(self, chunk_commit: ChunkCommit, changes: Iterable[Change], meta: Meta) -> None:
         """Write prepared records, the other changed rows and ``meta`` in one transaction."""
@@ -609,42 +630,47 @@ class Committer:
 
     def _next_meta(self, machine: Machine, state: RaftState) -> Meta:
         """Return the meta row of the commit that begins now. Call this once per commit."""
-        self._progress.append(_WalMark(self.meta.index, self._storage.written_bytes))
+        self._wal_marks.append(_WalMark(self.meta.index, self._storage.written_bytes))
         self._retention.note_paused(state)
-        base_index, base_term = self._next_base(state)
-        return _meta_of(machine, state.configuration, base_index, base_term)
+        base_index = self._new_base_index(state)
+        if base_index is None:
+            return _meta_of(machine, state.configuration, self.meta.base_index, self.meta.base_term)
+        # The base moves, so forget the commits that began before it.
+        while self._wal_marks and self._wal_marks[0].applied_index < base_index:
+            self._wal_marks.popleft()
+        return _meta_of(machine, state.configuration, base_index, state.log.term_at(base_index))
 
-    def _next_base(self, state: RaftState) -> tuple[int, int]:
-        """Return the index and term after which the log will start. They change only if it is too long."""
+    def _new_base_index(self, state: RaftState) -> int | None:
+        """Return the index up to which this commit truncates the log, or None if it does not truncate it."""
         meta = self.meta
         limits = self._limits
-        current_base = (meta.base_index, meta.base_term)
         saved_entries = meta.index - meta.base_index  # that both the log and the backend have
-        is_large = self._is_disk_full() or self._log_bytes() >= RELEASE_BYTES * self._log_scale()
-        if saved_entries <= 0 or (saved_entries < limits.snapshot_count and not is_large):
-            return current_base
+        has_many_entries = saved_entries >= limits.snapshot_count
+        needs_space = self._is_disk_full() or self._log_bytes() >= RELEASE_BYTES * self._log_scale()
+        if saved_entries <= 0 or not (has_many_entries or needs_space):
+            return None
+
         base_index = self._retain_for_followers(state, self._tail_base_index())
-        entries_min = 1
-        if not is_large and limits.snapshot_count < limits.catchup_entries:
+        truncated_entries_min = 1
+        if not needs_space and limits.snapshot_count < limits.catchup_entries:
             # Otherwise every commit would truncate the log by a few entries, and report that.
-            entries_min = limits.catchup_entries
-        if base_index < meta.base_index + entries_min or base_index <= state.log.base_index:
-            return current_base
-        # The base moves, so forget the commits that began before it.
-        while self._progress and self._progress[0].applied_index < base_index:
-            self._progress.popleft()
-        return base_index, state.log.term_at(base_index)
+            truncated_entries_min = limits.catchup_entries
+        truncates_too_little = base_index - meta.base_index < truncated_entries_min
+        is_truncated_in_raft = base_index <= state.log.base_index
+        if truncates_too_little or is_truncated_in_raft:
+            return None
+        return base_index
 
     def _tail_base_index(self) -> int:
         """Return the index after which the log is a tail of ``catchup_entries``, or of ``TAIL_BYTES``."""
         base_index = self.meta.index - self._limits.catchup_entries
         if self._is_disk_full():
-            # ``_progress`` lacks the entries from before a restart, and the alarm stops the writes that would
-            # displace them.
+            # ``_wal_marks`` does not cover the entries from before a restart, and the alarm stops the writes
+            # that would displace them.
             base_index = max(base_index, self._loaded_index)
         tail_bytes_max = TAIL_BYTES * self._log_scale()
         # Shorten the tail, one commit at a time, until it is within the limit in bytes.
-        for mark in self._progress:
+        for mark in self._wal_marks:
             if self._storage.written_bytes - mark.written_bytes <= tail_bytes_max:
                 break
             base_index = max(base_index, mark.applied_index)
@@ -679,7 +705,7 @@ class Committer:
 
     def _log_bytes(self) -> int:
         """Estimate the size of the log from what the WAL has written since the first commit in it."""
-        return self._storage.written_bytes - self._progress[0].written_bytes
+        return self._storage.written_bytes - self._wal_marks[0].written_bytes
 
     def _is_disk_full(self) -> bool:
         return self.space.room() < 0
@@ -710,14 +736,14 @@ class Committer:
         quota_bytes = self._limits.quota_bytes or DEFAULT_QUOTA_BYTES
         return self._world.disk.open_backend(path, quota_bytes=quota_bytes)
 
-    def _adopt(self, loaded: LoadedState) -> None:
+    def _use_loaded_state(self, loaded: LoadedState) -> None:
         """Switch to a state that was loaded from ``backend``, from which its store then reads values."""
         self.machine = loaded.machine
         self._chunks = loaded.chunks
         self.meta = loaded.meta or _empty_meta()
         self._announced_base_index = self.meta.base_index
         self._loaded_index = self.meta.index
-        self._progress.clear()
+        self._wal_marks.clear()
         cache = self.machine.store.value_cache
         cache.limit = self._limits.value_cache_bytes
         reader = ValueReader(self.backend, self._chunks)
@@ -725,7 +751,7 @@ class Committer:
         cache.fetch_all = reader.fetch_all
         cache.scan = reader.scan
 
-    def _remove_leftovers(self) -> None:
+    def _remove_staging_files(self) -> None:
         """Remove the staging backend of an interrupted transfer and its LMDB lock file."""
         self._remove(f"{self._path}.new")
         self._remove(f"{self._path}.new-lock")
@@ -760,6 +786,14 @@ async def _run_in_steps(steps: Steps[None]) -> None:
         await trio.lowlevel.checkpoint()
 
 
+async def _mark_persisted(machine: Machine, records: list[Record]) -> None:
+    """Let the cache evict the values of records that are on disk now. Yield between batches."""
+    for start in range(0, len(records), _SETTLE_BATCH):
+        if start > 0:
+            await trio.lowlevel.checkpoint()
+        machine.store.mark_persisted(records[start : start + _SETTLE_BATCH])
+
+
 _COMPACTION_METRICS = "etcd_debugging_mvcc_db_compaction"
 
 
@@ -776,8 +810,8 @@ class CompactionRunner:
 
     def __init__(self, world: World, records: int) -> None:
         self._world = world
-        self._records = records
-        self._began: float | None = None  # monotonic time of the first step; None if idle
+        self._records_per_step = records
+        self._began_at: float | None = None  # monotonic time of the first step; None if idle
         self._revision = -1  # the compacted revision at the first step
         self._dropped = 0
 
@@ -787,7 +821,7 @@ class CompactionRunner:
         Cleaning does not wait for a slow reader or for a second compaction, which could delay it forever.
         """
         store = machine.store
-        has_started = machine.purging and self._began is not None
+        has_started = machine.purging and self._began_at is not None
         return has_started and store.compacted == self._revision and not store.compaction_blocked
 
     async def step(self, machine: Machine) -> None:
@@ -796,12 +830,12 @@ class CompactionRunner:
         probe = self._world.probe
         store = machine.store
         started = clock.monotonic()
-        if self._began is None:
-            self._began = started
+        if self._began_at is None:
+            self._began_at = started
             self._revision = store.compacted
             self._dropped = 0
         dropped_before = len(store.dropped)
-        machine.purge(self._records)
+        machine.purge(self._records_per_step)
         now = clock.monotonic()
         dropped = len(store.dropped) - dropped_before
         self._dropped += dropped
@@ -809,14 +843,14 @@ class CompactionRunner:
         probe.observe(f"{_COMPACTION_METRICS}_pause_duration_milliseconds", (now - started) * 1000)
         stall_seconds = probe.point("committer.purge.step" if machine.purging else "committer.purge.done")
         if not machine.purging:
-            self._finish(store.compacted, total_seconds=now - self._began)
+            self._finish(store.compacted, total_seconds=now - self._began_at)
         # This comes last, because another task may run a step meanwhile.
         await stall(self._world, stall_seconds)
 
     def _finish(self, revision: int, total_seconds: float) -> None:
         """Record the end of the compaction at ``revision``."""
         probe = self._world.probe
-        self._began = None
+        self._began_at = None
         probe.observe(f"{_COMPACTION_METRICS}_total_duration_milliseconds", total_seconds * 1000)
         probe.gauge(f"{_COMPACTION_METRICS}_last", float(int(self._world.clock.wall())))
         probe.log(
@@ -867,7 +901,7 @@ class LogRetention:
         """Track ``view``, a snapshot at ``index``. Closing the returned view marks the transfer's end."""
         # Transfers to one follower can fail for days while the log is too short for ``needed_from`` to run.
         now = self._clock.monotonic()
-        self._tracked = [earlier for earlier in self._tracked if earlier.until >= now]
+        self._tracked = [earlier for earlier in self._tracked if earlier.retain_until >= now]
         tracked = _TrackedView(member_id, view, index, self._clock)
         self._tracked.append(tracked)
         return tracked
@@ -879,7 +913,7 @@ class LogRetention:
         until = self._clock.monotonic() + LOADING_SECONDS
         for tracked in self._tracked:
             if any(peer.node_id == tracked.member_id and peer.active for peer in state.leadership.progress):
-                tracked.until = max(tracked.until, until)
+                tracked.retain_until = max(tracked.retain_until, until)
 
     def needed_from(self, state: RaftState, base_index: int, tail_index: int) -> int | None:
         """Return the index after which snapshots need the log, or None if unneeded or not the leader.
@@ -894,7 +928,7 @@ class LogRetention:
         now = self._clock.monotonic()
         needed: dict[_TrackedView, int] = {}
         for tracked in self._tracked:
-            if tracked.until < now or tracked.member_id not in match_indexes:
+            if tracked.retain_until < now or tracked.member_id not in match_indexes:
                 continue
             match_index = match_indexes[tracked.member_id]
             # A follower that has just loaded its snapshot still lacks all that was written meanwhile.
@@ -936,7 +970,7 @@ class _TrackedView:
         self._view = view
         self._clock = clock
         self.index = index
-        self.until = float("inf")  # a monotonic time; infinite until the view is closed
+        self.retain_until = float("inf")  # a monotonic time; infinite until the view is closed
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         return self._view.get(bucket, key)
@@ -951,4 +985,4 @@ class _TrackedView:
 
     def close(self) -> None:
         self._view.close()
-        self.until = min(self.until, self._clock.monotonic() + LOADING_SECONDS)
+        self.retain_until = min(self.retain_until, self._clock.monotonic() + LOADING_SECONDS)

@@ -37,12 +37,15 @@ def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
         return
     for name in disk.list(wal_dir):
         if name.endswith(".wal"):
-            path = posixpath.join(wal_dir, name)
-            file = disk.open(path)
-            try:
-                check_segment_format(path, file.read_at(0, HEADER_BYTES))
-            finally:
-                file.close()
+            _check_segment(disk, posixpath.join(wal_dir, name))
+
+
+def _check_segment(disk: Disk, path: str) -> None:
+    file = disk.open(path)
+    try:
+        check_segment_format(path, file.read_at(0, HEADER_BYTES))
+    finally:
+        file.close()
 
 
 def mark_directory(disk: Disk, data_dir: str) -> None:

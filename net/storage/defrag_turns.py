@@ -71,7 +71,10 @@ class DefragTurns:
         """
         only_this_member = [self._node.member_id]
         survey = await self._request_survey()
-        if survey is None or survey.busy or survey.waiting[:1] != only_this_member:
+        if survey is None or survey.busy:
+            return False
+        is_first_waiting = survey.waiting[:1] == only_this_member
+        if not is_first_waiting:
             return False
         # Another member may have received the same result, for example from the previous leader.
         with self.busy():

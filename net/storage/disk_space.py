@@ -52,7 +52,9 @@ def disk_room(space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: i
     if quota_bytes < 0:
         return room
     # Free pages may take the file beyond the quota only while the disk has room for the copy that frees them.
-    return min(room, max(quota_bytes - file_bytes, spare_bytes - used_bytes))
+    room_within_quota = quota_bytes - file_bytes
+    room_besides_copy = spare_bytes - used_bytes
+    return min(room, max(room_within_quota, room_besides_copy))
 
 
 def _reserve(space: DiskSpace) -> int:
@@ -88,8 +90,8 @@ class SpaceMonitor:
         self.backend_space: DiskSpace | None = None
         self.wal_space: DiskSpace | None = None
         # The free space plus the backend's file, when no temporary file existed. Commits do not change it.
-        self._available_bytes = inf
-        self._measured_room = inf  # the limit that does not depend on the backend's sizes
+        self._free_plus_file_bytes = inf
+        self._room_at_measurement = inf  # the limit that does not depend on the backend's sizes
         #: Names for the copies of the backend that exist now. Their space returns, so it raises no alarm.
         self.temporary_files: set[str] = set()
 
@@ -106,23 +108,23 @@ class SpaceMonitor:
         self.wal_space = wal_space
         spaces = [space for space in (backend_space, wal_space) if space is not None]
         if had_temporary_files or self.temporary_files:
-            # Their space returns, so ``_available_bytes`` keeps its value. They may use 75% of the reserve,
-            # but not all of it, because the log still grows while they exist.
+            # Their space returns, so ``_free_plus_file_bytes`` keeps its value. They may use 75% of the
+            # reserve, but not all of it, because the log still grows while they exist.
             rooms = [space.free_bytes - _reserve(space) // 4 for space in spaces]
         else:
             rooms = [] if wal_space is None else [wal_space.free_bytes - _reserve(wal_space)]
             if backend_space is not None:
-                self._available_bytes = backend_space.free_bytes + file_bytes
-        self._measured_room = min(rooms, default=inf)
+                self._free_plus_file_bytes = backend_space.free_bytes + file_bytes
+        self._room_at_measurement = min(rooms, default=inf)
 
     def free_bytes(self) -> float:
         """Return the free space on the backend's disk, including that of the temporary files."""
         file_bytes, _ = self._sizes()
-        return self._available_bytes - file_bytes
+        return self._free_plus_file_bytes - file_bytes
 
     def room(self) -> float:
         """Return the bytes that the member may still store. A negative result calls for the alarm."""
-        return min(self._backend_room(), self._measured_room)
+        return min(self._backend_room(), self._room_at_measurement)
 
     def has_room_for_views(self) -> bool:
         """Return whether open views may extend the file further with pages that it cannot reuse."""
@@ -148,11 +150,11 @@ class SpaceMonitor:
     def warn_if_too_small(self) -> None:
         """Log a warning if the backend's disk is too small for the quota."""
         needed_bytes = int(DISK_PER_QUOTA * self._quota_bytes)
-        if self._available_bytes < needed_bytes:
+        if self._free_plus_file_bytes < needed_bytes:
             self._world.probe.log(
                 "warn", "the disk is too small for the quota, so NOSPACE may be raised before the quota is "
                 "reached; enlarge the disk or lower --quota-backend-bytes",
-                path=self._backend_directory, available_bytes=self._available_bytes,
+                path=self._backend_directory, available_bytes=self._free_plus_file_bytes,
                 needed_bytes=needed_bytes, quota_bytes=self._quota_bytes,
             )  # fmt: skip
 
@@ -164,10 +166,10 @@ class SpaceMonitor:
 
     def _backend_room(self) -> float:
         """Return ``disk_room`` for the backend's current sizes; infinity if its disk is not measured."""
-        if self.backend_space is None or self._available_bytes == inf:
+        if self.backend_space is None or self._free_plus_file_bytes == inf:
             return inf
         file_bytes, used_bytes = self._sizes()
-        space = DiskSpace(self.backend_space.total_bytes, int(self._available_bytes) - file_bytes)
+        space = DiskSpace(self.backend_space.total_bytes, int(self._free_plus_file_bytes) - file_bytes)
         return disk_room(space, file_bytes, used_bytes, self._quota_bytes)
 
 

@@ -59,14 +59,14 @@ class Quota:
         self._member = member
         self.limit = limit or DEFAULT_QUOTA_BYTES
         self._admitted_bytes = 0  # bytes since the last commit
-        self._earlier_bytes = 0  # admitted before the last commit ended, which may not include them
+        self._previously_admitted_bytes = 0  # before the last commit ended, which may not include them
         self._size = 0.0  # the result of ``_counted_bytes`` at the last refresh
         self.near_limit = False
         self.refresh()
 
     def refresh(self) -> None:
         """Update the accounting after a commit or a defragmentation."""
-        self._earlier_bytes = self._admitted_bytes
+        self._previously_admitted_bytes = self._admitted_bytes
         self._admitted_bytes = 0
         self._size = self._counted_bytes()
         is_near_quota = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
@@ -129,7 +129,8 @@ class Quota:
         limit = committed_bytes + self._file_room()
         if self.limit >= 0:
             limit = min(limit, self.limit)
-        if committed_bytes + self._earlier_bytes + self._admitted_bytes + cost > limit * _V2_SHARE:
+        uncommitted_bytes = self._previously_admitted_bytes + self._admitted_bytes
+        if committed_bytes + uncommitted_bytes + cost > limit * _V2_SHARE:
             return False
         self._admitted_bytes += cost
         return True

@@ -80,11 +80,11 @@ class ValueReader:
         """Return the encoded values of ``records``, in their order. Raises like ``fetch``."""
         requested = [record.mod_revision << 32 | record.sub for record in records]
         positions = sorted(requested)
-        if not self._share_chunks(positions):
+        if not self._are_dense_in_chunks(positions):
             return [self.fetch(record.mod_revision, record.sub) for record in records]
         values: list[bytes] = []
         begin = 0
-        while begin < len(positions):
+        while begin < len(positions):  # each iteration reads the positions that are in one chunk
             first, end = self._chunks.run_of(positions, begin)
             row = None if first is None else self._backend.borrow(DATA_BUCKET, chunk_key(first))
             if row is None:
@@ -140,7 +140,7 @@ class ValueReader:
             list(compress(values, is_wanted)),
         )
 
-    def _share_chunks(self, positions: Sequence[RecordPosition]) -> bool:
+    def _are_dense_in_chunks(self, positions: Sequence[RecordPosition]) -> bool:
         """Estimate from the middle of sorted positions whether it pays to verify and scan whole chunks."""
         if len(positions) < _SHARED_RECORDS:
             return False
@@ -166,8 +166,8 @@ class ChunkCommit:
         # Records that were dropped before their first commit are written too. One of them may be the
         # tombstone that hides a put in a chunk that this commit does not clean.
         self._dropped_fresh: list[RecordPosition] = []
-        self._runs: list[list[Record]] = []  # the live records of consecutive removed chunks
-        self._run_end: RecordPosition | None = None  # the last chunk of the last run
+        self._runs_to_rewrite: list[list[Record]] = []  # the live records of consecutive removed chunks
+        self._last_removed: RecordPosition | None = None  # the last chunk of the last run
         self._removed: list[RecordPosition] = []
         self._gone_rows: dict[RecordPosition, bytes | None] = {}  # None deletes the row
         self._added: list[tuple[RecordPosition, list[int]]] = []  # new chunks, with the sizes of their values
@@ -187,20 +187,20 @@ class ChunkCommit:
         yield from self._enter_dropped()
         if not clean:
             return
-        budget = _REWRITES * _DELETES_PER_REWRITE  # in deletions of chunks
+        deletions_left = _REWRITES * _DELETES_PER_REWRITE  # a rewrite counts as several deletions
         pace = Pace()
-        while budget > 0 and repack_bytes > 0 and clean_bytes > 0 and self._chunks.has_dirty:
+        while deletions_left > 0 and repack_bytes > 0 and clean_bytes > 0 and self._chunks.has_dirty:
             first = self._chunks.take_dirty()
             info = self._chunks[first]
             if info.live_count:
                 self._clean(first)
-                budget -= _DELETES_PER_REWRITE
+                deletions_left -= _DELETES_PER_REWRITE
                 clean_bytes -= _stored_bytes(info.count, info.size)
                 if info.repack:
                     repack_bytes -= _stored_bytes(info.count, info.size)
             else:
                 self._remove(first, [])
-                budget -= 1
+                deletions_left -= 1
             if pace.add(info.count if info.live_count else 1):
                 yield
 
@@ -212,7 +212,7 @@ class ChunkCommit:
             yield DATA_BUCKET, key, None
         for first, row in self._gone_rows.items():
             yield GONE_BUCKET, chunk_key(first), row
-        for records in (*self._runs, self._fresh):
+        for records in (*self._runs_to_rewrite, self._fresh):
             for chunk in split_into_chunks(records):
                 first = position_of(chunk[0])
                 self._added.append((first, [len(record.data or b"") for record in chunk]))
@@ -259,15 +259,19 @@ class ChunkCommit:
         if not info.repack and _stored_bytes(len(live), live_bytes) >= half_bytes:
             self._gone_rows[first] = encode_gone(gone)
             return
-        # Merge a small predecessor into the new chunk, unless this commit already removes it.
-        previous = self._chunks.chunk_of(first - 1)
-        if previous is not None and previous != self._run_end:
-            merged_count = self._chunks[previous].count + len(live)
-            merged_bytes = self._chunks[previous].size + live_bytes
-            if fits_in_chunk(merged_count * _MERGE_FACTOR, merged_bytes * _MERGE_FACTOR):
-                previous_live, _ = self._live_records(previous)
-                self._remove(previous, previous_live)
+        self._merge_small_predecessor(first, len(live), live_bytes)
         self._remove(first, live)
+
+    def _merge_small_predecessor(self, first: RecordPosition, live_count: int, live_bytes: int) -> None:
+        """Rewrite the previous chunk together with the live records of this one, if the result is small."""
+        previous = self._chunks.chunk_of(first - 1)
+        if previous is None or previous == self._last_removed:
+            return
+        merged_count = self._chunks[previous].count + live_count
+        merged_bytes = self._chunks[previous].size + live_bytes
+        if fits_in_chunk(merged_count * _MERGE_FACTOR, merged_bytes * _MERGE_FACTOR):
+            previous_live, _ = self._live_records(previous)
+            self._remove(previous, previous_live)
 
     def _live_records(self, first: RecordPosition) -> tuple[Chunk, int]:
         """Return a chunk's live records without their values, and the size of those values."""
@@ -282,9 +286,9 @@ class ChunkCommit:
     def _remove(self, first: RecordPosition, live: Chunk) -> None:
         """Delete a chunk, and pack its ``live`` records with those of its predecessors that are deleted."""
         # Start a new run unless the previous chunk is deleted too. A new chunk must not span one that stays.
-        if self._run_end is None or self._chunks.chunk_of(first - 1) != self._run_end:
-            self._runs.append([])
-        self._run_end = first
+        if self._last_removed is None or self._chunks.chunk_of(first - 1) != self._last_removed:
+            self._runs_to_rewrite.append([])
+        self._last_removed = first
         self._removed.append(first)
         if self._chunks[first].gone:
             self._gone_rows[first] = None
@@ -297,7 +301,7 @@ class ChunkCommit:
         find_all(row, [record.mod_revision << 32 | record.sub for record in live], values)
         for record, data in zip(live, values, strict=True):
             restore_data(record, data)
-        self._runs[-1] += live
+        self._runs_to_rewrite[-1] += live
 
 
 def _stored_bytes(count: int, size: int) -> int:

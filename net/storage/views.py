@@ -43,56 +43,61 @@ class OpenViews:
     ) -> None:
         self._probe = probe
         self._sizes = sizes
-        self._quota = quota
+        self._quota_bytes = quota
         self._disk_has_room = disk_has_room
-        self._limits: dict[_RevocableView, float] = {}  # the file size up to which the quota allows a view
+        # For each open view, the size of the file up to which the quota lets it stay open.
+        self._file_bytes_limits: dict[_RevocableView, float] = {}
 
     def track(self, view: BackendView) -> BackendView:
         """Take ownership of a new view. Reads of the result raise ``ViewRevoked`` once it is revoked.
 
         ``enforce`` may revoke it once the file exceeds the view's limit, which is at least the current size.
         """
-        size, in_use = self._sizes()
-        tracked = _RevocableView(view, size, self._forget)
-        if self._quota < 0:
-            self._limits[tracked] = inf
-        elif size >= self._quota:
-            # No room is left, but the operator of a full backend needs a backup before the cleanup.
-            self._limits[tracked] = max(size, 2 * max(in_use, self._quota))
-        else:
-            self._limits[tracked] = max(size, self._halfway(in_use))
+        file_bytes, used_bytes = self._sizes()
+        tracked = _RevocableView(view, file_bytes, self._forget)
+        self._file_bytes_limits[tracked] = max(file_bytes, self._quota_limit(file_bytes, used_bytes))
         return tracked
+
+    def _quota_limit(self, file_bytes: int, used_bytes: int) -> float:
+        """Return the size to which the quota lets a view extend a file that has these sizes now."""
+        if self._quota_bytes < 0:
+            return inf
+        if file_bytes >= self._quota_bytes:
+            # No room is left, but the operator of a full backend needs a backup before the cleanup.
+            return 2 * max(used_bytes, self._quota_bytes)
+        return self._halfway_to_quota(used_bytes)
 
     def enforce(self) -> None:
         """Revoke the views that have used their share of the quota or disk. Call after each commit."""
-        if not self._limits:
+        if not self._file_bytes_limits:
             return
-        size, in_use = self._sizes()
+        file_bytes, used_bytes = self._sizes()
         if not self._disk_has_room():
             # Only a view that was opened when the file was smaller can have extended it.
-            extending_views = [view for view in self._limits if size > view.file_bytes]
+            extending_views = [view for view in self._file_bytes_limits if file_bytes > view.file_bytes]
             for view in extending_views:
                 view.revoke()
                 self._probe.log(
                     "warn", "ended a slow snapshot to keep free space on the disk",
-                    size_bytes=size, size_in_use_bytes=in_use,
+                    size_bytes=file_bytes, size_in_use_bytes=used_bytes,
                 )  # fmt: skip
-        if size <= self._halfway(in_use):  # the data has grown, so closing a view would free little
+        # If the file has grown because the data has, closing a view would free little.
+        if file_bytes <= self._halfway_to_quota(used_bytes):
             return
-        views_over_limit = [view for view, limit in self._limits.items() if size > limit]
+        views_over_limit = [view for view, limit in self._file_bytes_limits.items() if file_bytes > limit]
         for view in views_over_limit:
             view.revoke()
             self._probe.log(
                 "warn", "ended a slow snapshot to stay within the quota",
-                size_bytes=size, size_in_use_bytes=in_use, quota_bytes=self._quota,
+                size_bytes=file_bytes, size_in_use_bytes=used_bytes, quota_bytes=self._quota_bytes,
             )  # fmt: skip
 
-    def _halfway(self, in_use: int) -> int:
+    def _halfway_to_quota(self, used_bytes: int) -> int:
         """Return the file size that is halfway between the data and the quota."""
-        return (in_use + self._quota) // 2
+        return (used_bytes + self._quota_bytes) // 2
 
     def _forget(self, view: _RevocableView) -> None:
-        self._limits.pop(view, None)
+        self._file_bytes_limits.pop(view, None)
 
 
 class _RevocableView:
@@ -107,19 +112,19 @@ class _RevocableView:
         self._revoked = False
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        self._check()
+        self._check_not_revoked()
         return self._view.get(bucket, key)
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        self._check()
+        self._check_not_revoked()
         for row in self._view.scan(bucket, start, end, limit):
             yield row
-            self._check()  # the cursor must not advance in a closed transaction
+            self._check_not_revoked()  # the cursor must not advance in a closed transaction
 
     def buckets(self) -> tuple[str, ...]:
-        self._check()
+        self._check_not_revoked()
         return self._view.buckets()
 
     def close(self) -> None:
@@ -130,6 +135,6 @@ class _RevocableView:
         self._revoked = True
         self.close()
 
-    def _check(self) -> None:
+    def _check_not_revoked(self) -> None:
         if self._revoked:
             raise ViewRevoked(_REASON)

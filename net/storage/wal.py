@@ -50,6 +50,8 @@ _SMALL_RECORD = 16 << 10
 SLOW_SYNC_SECONDS = 1.0  # Fixed: only decides what is logged.
 #: Maximum size that a hard state adds to a record.
 _HARD_STATE_BYTES = 64
+#: The room for the record that restarts the log, besides its hard state. The record has no entries.
+_RESTART_RECORD_BYTES_MAX = HEADER_BYTES
 #: A new segment takes at most the free space divided by this, unless its first record is larger.
 _FREE_SPACE_DIVISOR = 8
 #: A segment is shortened or extended only in blocks of this size.
@@ -150,26 +152,14 @@ class Storage:
             raise ValueError(f"need segment_bytes >= 4096, got {segment_bytes}")
         directory = directory or default_wal_dir(data_dir)
         directories = (posixpath.join(data_dir, "member"), directory)
-        disk = world.disk
-        try:
-            for path in directories:
-                disk.make_dirs(path)
-            lock = disk.lock(posixpath.join(directory, "lock"))
-        except BlockingIOError as problem:
-            error = DirectoryLocked(f"the data directory {data_dir} is in use by another process")
-            for note in getattr(problem, "__notes__", ()):  # identifies the lock holder
-                error.add_note(note)
-            raise error from None
-        except OSError as problem:
-            raise failure("open", data_dir, problem) from problem
-
+        lock = _create_and_lock(world, data_dir, directories, directory)
         # From here on, ``storage`` owns the lock, so every failure must close it.
         storage = cls(world, directory, lock, identity, segment_bytes)
         storage._window_bytes = window_bytes
         try:
             # The previous process may have been killed before it synced these directories.
             for path in directories:
-                disk.sync_dir(path)
+                world.disk.sync_dir(path)
             recovered = await storage._recover()
         except OSError as problem:
             storage.close()
@@ -196,7 +186,7 @@ class Storage:
         names = [posixpath.basename(segment.path) for segment in self._segments]
         try:
             for name in names:
-                for entries in recovery.feed_in_steps(name, self._read(name), last=name == names[-1]):
+                for entries in recovery.feed_in_steps(name, self._read_segment(name), last=name == names[-1]):
                     yield from entries
         except OSError as problem:
             raise failure("recover", self._directory, problem) from problem
@@ -209,7 +199,7 @@ class Storage:
         Raises:
             StorageFailed: The disk failed. The node must stop without acknowledging anything else.
         """
-        self._begin()
+        self._begin_write()
         try:
             file, offset, data, position = self._encode(hard_state, entries)
             if position.offset > self._zeroed_to:  # the record does not fit
@@ -222,7 +212,7 @@ class Storage:
         except BaseException:
             self._failure = StorageFailed("an append was interrupted")
             raise
-        self._end(position, hard_state, entries, started, write_seconds)
+        self._finish_append(position, hard_state, entries, started, write_seconds)
 
     def start_append(
         self,
@@ -241,13 +231,13 @@ class Storage:
         file, offset, data, position = self._encode(hard_state, entries)
         if position.offset > self._zeroed_to:  # the record does not fit
             return False
-        self._begin()
+        self._begin_write()
         started = self._world.clock.monotonic()
 
         def on_persisted(result: float | OSError) -> None:
             if isinstance(result, OSError):
                 raise self._fail(result) from result
-            self._end(position, hard_state, entries, started, result)
+            self._finish_append(position, hard_state, entries, started, result)
             done()
 
         waker.start_persist(file, offset, data, on_persisted)
@@ -259,9 +249,9 @@ class Storage:
         Raises:
             StorageFailed: The disk failed. The next start finds either the old or the new log.
         """
-        self._begin()
+        self._begin_write()
         try:
-            await self._rotate(HEADER_BYTES)
+            await self._rotate(record_bytes=_RESTART_RECORD_BYTES_MAX)
             self._world.probe.point("wal.restart.rotated")
             file = self._file
             assert file is not None
@@ -315,7 +305,7 @@ class Storage:
             self._file = None
         self._lock.release()
 
-    def _begin(self) -> None:
+    def _begin_write(self) -> None:
         """Mark the start of a write. Raises ``StorageFailed`` if an earlier one has failed."""
         if self._failure is not None:
             raise StorageFailed(f"the log stopped earlier: {self._failure}", self._failure.errno)
@@ -323,7 +313,7 @@ class Storage:
         self._appending = True
         self._world.probe.point("wal.append.before")
 
-    def _end(
+    def _finish_append(
         self,
         position: Position,
         hard_state: HardState | None,
@@ -382,37 +372,52 @@ class Storage:
         if offset == HEADER_BYTES:  # every segment starts with the hard state
             hard_state = hard_state or self._hard_state
         data, position = encode_record(self._position, hard_state, entries)
-        if self._zeroed_to < position.offset <= header.capacity:
+        fits_in_segment = position.offset <= header.capacity
+        if fits_in_segment and position.offset > self._zeroed_to:
             zeroed_to = position.offset
-            if len(data) <= _SMALL_RECORD:
+            if len(data) <= _SMALL_RECORD:  # pad it up to the next multiple of ``_ZERO_AHEAD``
                 zeroed_to = min((position.offset // _ZERO_AHEAD + 1) * _ZERO_AHEAD, header.capacity)
                 data += bytes(zeroed_to - position.offset)
             self._zeroed_to = zeroed_to
         return file, offset, data, position
 
     async def _rotate(self, record_bytes: int) -> None:
-        """Continue in a new segment with room for a record of ``record_bytes``.
-
-        The segment gets its final name only after its header is durable.
-        """
+        """Continue in a new segment with room for a record of ``record_bytes``."""
         previous = self._header
-        needed_blocks = math.ceil((HEADER_BYTES + record_bytes + _HARD_STATE_BYTES) / _BLOCK_BYTES)
+        capacity = await self._new_segment_capacity(record_bytes)
+        header = SegmentHeader(
+            identity=self._identity,
+            sequence=0 if previous is None else previous.sequence + 1,
+            first_index=self._next_index,
+            capacity=capacity,
+            previous_crc=self._position.crc,
+            nonce=self._nonces.getrandbits(64),
+        )
+        path = self._path(header)
+        file = await self._create_segment(path, header)
+        if self._file is not None:
+            self._file.close()
+        self._file = file
+        self._header = header
+        self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
+        self._zeroed_to = HEADER_BYTES
+        self._segments.append(_Segment(path, highest_index=0))
+        self._world.probe.log("info", "created a WAL segment", path=path, bytes=header.capacity)
+
+    async def _new_segment_capacity(self, record_bytes: int) -> int:
+        """Return the configured capacity, or less on a nearly full disk, but always enough for the record."""
         capacity = self._capacity
         space = await self._world.disk.space(self._directory)
         if space is not None:
             # The log then takes the free space gradually, and NOSPACE is raised before an allocation fails.
             affordable_blocks = space.free_bytes // _FREE_SPACE_DIVISOR // _BLOCK_BYTES
             capacity = min(capacity, affordable_blocks * _BLOCK_BYTES)
-        header = SegmentHeader(
-            identity=self._identity,
-            sequence=0 if previous is None else previous.sequence + 1,
-            first_index=self._next_index,
-            capacity=max(capacity, needed_blocks * _BLOCK_BYTES),
-            previous_crc=self._position.crc,
-            nonce=self._nonces.getrandbits(64),
-        )
+        needed_blocks = math.ceil((HEADER_BYTES + record_bytes + _HARD_STATE_BYTES) / _BLOCK_BYTES)
+        return max(capacity, needed_blocks * _BLOCK_BYTES)
+
+    async def _create_segment(self, path: str, header: SegmentHeader) -> DiskFile:
+        """Create an empty segment, and return it open. It gets its name only once its header is durable."""
         disk = self._world.disk
-        path = self._path(header)
         file = await disk.offload(partial(disk.open, path + ".tmp", create=True))
         try:
             await disk.offload(partial(file.allocate, header.capacity))
@@ -424,33 +429,20 @@ class Storage:
         except BaseException:
             file.close()
             raise
-        if self._file is not None:
-            self._file.close()
-        self._file = file
-        self._header = header
-        self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
-        self._zeroed_to = HEADER_BYTES
-        self._segments.append(_Segment(path, highest_index=0))
-        self._world.probe.log("info", "created a WAL segment", path=path, bytes=header.capacity)
+        return file
 
     def _path(self, header: SegmentHeader) -> str:
         return posixpath.join(self._directory, segment_name(header))
 
     async def _recover(self) -> Recovered:
         """Read all segments, remove a torn tail, and prepare the log for appending."""
-        disk = self._world.disk
-        names = []
-        for name in disk.list(self._directory):
-            if name.endswith(".wal"):
-                names.append(name)
-            elif name.endswith(".tmp"):  # an incomplete segment without records
-                disk.remove(posixpath.join(self._directory, name))
+        names = self._list_segments_and_remove_incomplete()
         if not names:
             await self._rotate(record_bytes=0)
             return Recovered(HardState(), (), fresh=True, torn_bytes=0)
         recovery = Recovery(self._identity, self._window_bytes)
         for name in names:
-            recovery.feed(name, self._read(name), last=name == names[-1])
+            recovery.feed(name, self._read_segment(name), last=name == names[-1])
         tail = recovery.tail
         assert tail is not None
         self._world.probe.point("wal.recover.read")
@@ -472,7 +464,18 @@ class Storage:
             omitted=recovery.omitted,
         )
 
-    def _read(self, name: str) -> bytes:
+    def _list_segments_and_remove_incomplete(self) -> list[str]:
+        """Return the names of the segments, oldest first. Delete those whose creation was interrupted."""
+        disk = self._world.disk
+        names = []
+        for name in disk.list(self._directory):
+            if name.endswith(".wal"):
+                names.append(name)
+            elif name.endswith(".tmp"):  # it has no records
+                disk.remove(posixpath.join(self._directory, name))
+        return names
+
+    def _read_segment(self, name: str) -> bytes:
         file = self._world.disk.open(posixpath.join(self._directory, name))
         try:
             return file.read_at(0, file.size())
@@ -512,6 +515,21 @@ class Storage:
         except OSError:  # the zeros may not be durable, so make the next start truncate again
             file.write_at(torn.offset, torn_data)
             raise
+
+
+def _create_and_lock(world: World, data_dir: str, directories: tuple[str, ...], wal_dir: str) -> DiskLock:
+    """Create ``directories`` and lock the WAL. Raises ``DirectoryLocked`` or ``StorageFailed``."""
+    try:
+        for path in directories:
+            world.disk.make_dirs(path)
+        return world.disk.lock(posixpath.join(wal_dir, "lock"))
+    except BlockingIOError as problem:
+        error = DirectoryLocked(f"the data directory {data_dir} is in use by another process")
+        for note in getattr(problem, "__notes__", ()):  # identifies the lock holder
+            error.add_note(note)
+        raise error from None
+    except OSError as problem:
+        raise failure("open", data_dir, problem) from problem
 
 
 def failure(action: str, path: str, problem: OSError) -> StorageFailed:

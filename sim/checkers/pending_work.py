@@ -274,7 +274,9 @@ class _Member:
         if committer._waker.task is not None:
             machine = node.machine
             has_work = (
-                machine.applied_index != committer.meta.index or machine.purging or committer._discarded
+                machine.applied_index != committer.meta.index
+                or machine.purging
+                or committer._has_discarded_snapshot
             )
             if has_work and not committer._busy.locked():  # an installation wakes it when it ends
                 yield _in_component(

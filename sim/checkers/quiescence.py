@@ -58,10 +58,11 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "ProposalQueue": "entries changes held",
     "ReadIndexQueue": "_waiting _requested _rounds _confirmed _unconfirmed _held",
     # Storage and snapshots.
-    "Committer": "_busy _staging _discarded _compaction_waiters _chunks._dirty _chunks.repacking",
+    "Committer": "_busy _staging _has_discarded_snapshot _compaction_waiters _chunks._dirty "
+    "_chunks.repacking",
     "DefragTurns": "_is_busy",
     "DiskMonitor": "stalled_seconds",
-    "OpenViews": "_limits",
+    "OpenViews": "_file_bytes_limits",
     "Persister": "_next writing paused",
     "PlainIoWaker": "_write",
     "SnapshotInstaller": "_pending",
@@ -356,7 +357,10 @@ def _counters(member: Components) -> Iterator[tuple[str, object]]:
             for component in components:
                 yield f"{kind.__name__}.{attribute}", _amount_of_work(attrgetter(attribute)(component))
     views = member[Committer]._retention._tracked
-    yield "the number of views that are open for followers", sum(view.until == float("inf") for view in views)
+    yield (
+        "the number of views that are open for followers",
+        sum(view.retain_until == float("inf") for view in views),
+    )
 
 
 def _connections(member: Components) -> Iterator[tuple[str, object]]:

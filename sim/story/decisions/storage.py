@@ -35,7 +35,7 @@ def _hard_state(log: DecisionLog, state: HardState) -> str:
     return f"term {state.current_term}, {vote}, commit index {state.commit_index}"
 
 
-@_STORAGE.describes(Storage, "_end")
+@_STORAGE.describes(Storage, "_finish_append")
 def _wal_write(
     log: DecisionLog,
     storage: Storage,

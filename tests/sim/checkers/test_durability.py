@@ -42,13 +42,13 @@ def _without_sync(monkeypatch: pytest.MonkeyPatch) -> None:
         done(0.0)
 
     async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
-        self._begin()
+        self._begin_write()
         file, offset, data, position = self._encode(hard_state, entries)
         if position.offset > self._zeroed_to:
             await self._rotate(position.offset - offset)
             file, offset, data, position = self._encode(hard_state or self._hard_state, entries)
         file.write_at(offset, data)
-        self._end(position, hard_state, entries, self._world.clock.monotonic(), 0.0)
+        self._finish_append(position, hard_state, entries, self._world.clock.monotonic(), 0.0)
 
     monkeypatch.setattr(PlainIoWaker, "start_persist", start_persist)
     monkeypatch.setattr(Storage, "append", append)

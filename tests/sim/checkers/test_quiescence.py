@@ -25,9 +25,9 @@ from tests.support.sim.checkers.components import components_of, put_keys
 NOT_PENDING_WORK = {
     # Caches, statistics and settings.
     "Access": "_verified",
-    "AutoPromoter": "_commits",
+    "AutoPromoter": "_commit_samples",
     "Backlog": "_totals has_room",
-    "Committer": "_progress",
+    "Committer": "_wal_marks",
     "FlightRecorder": "_budget_left _cost _has_gap _recorded",
     "KeysHandler": "_files _reads",
     "LeaderChange": "_is_announced",
