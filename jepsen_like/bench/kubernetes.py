@@ -122,8 +122,8 @@ class _ProbingFraming(ClientFraming):
         if kind == FrameType.PING and flags & Flag.ACK:
             self._is_probing = False
         elif kind == FrameType.DATA and payload and not self._is_probing:
-            self._output.append(window_frame(0, self._received))
-            self._received = 0
+            self._output.append(window_frame(0, self._unacknowledged_bytes))
+            self._unacknowledged_bytes = 0
             self._is_probing = True
             self.ping()
 

@@ -126,7 +126,7 @@ async def _fetch_from_now_after_reconnect(self: Subscription[Any]) -> None:
 
 async def _fetch_and_acknowledge(self: NamedSubscription[Any]) -> None:
     if self._acknowledged < (self._after or 0):
-        self._acknowledged = await self._send(SubscriptionRequest.ACKNOWLEDGE, self._after)
+        self._acknowledged = await self._change_subscription(SubscriptionRequest.ACKNOWLEDGE, self._after)
     await Subscription._fetch(self)
 
 

@@ -169,7 +169,7 @@ class Client:
         conditions = [] if if_revision is None else [Compare.mod_revision(put.key, "=", if_revision)]
         may_retry = idempotent and not conditions
         revision = await write_if(self._client, conditions, [put], held, idempotent=may_retry)
-        if not revision:
+        if revision is None:
             raise Conflict(f"{decode(put.key)!r} is not at revision {if_revision}; read it again and retry")
         return revision
 

@@ -80,11 +80,11 @@ def connect(
     if urls is None:
         urls = [DEFAULT_ENDPOINT, *LOCAL_FALLBACKS]
         identity = ClusterIdentity(LOCAL_FALLBACKS)
-    tls = _tls(environment, cacert, cert, key, insecure_skip_tls_verify)
+    tls = _tls_settings(environment, cacert, cert, key, insecure_skip_tls_verify)
     # ``secure`` is False for an http URL, and None for an endpoint without a scheme.
     if tls is not None and any(read_url(url).secure is not False for url in urls):
         ClientCredentials(world, tls).context()  # report unusable files now instead of after the timeout
-    login = _login(environment, user, password)
+    login = _credentials(environment, user, password)
     keepalive = KeepaliveParams(wait_for_settings=True, probe=timeout * PROBE_FRACTION)
     client = RpcClient(
         world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive, identity=identity
@@ -102,15 +102,17 @@ def _endpoint_urls(
             texts.append(argument)
         else:
             texts.extend(argument)
-    if not endpoints or texts == [""]:
-        texts = [environment.get("ETCDCTL_ENDPOINTS", "")]
-        if texts == [""]:
+    is_omitted = not endpoints or texts == [""]
+    if is_omitted:
+        from_environment = environment.get("ETCDCTL_ENDPOINTS", "")
+        if not from_environment:
             return None
+        texts = [from_environment]
     addresses = [address.strip() for address in ",".join(texts).split(",")]
     return [address for address in addresses if address]
 
 
-def _tls(
+def _tls_settings(
     environment: Mapping[str, str], cacert: str, cert: str, key: str, skip_verify: bool | None
 ) -> ClientTls | None:
     """Return the TLS settings from the arguments and ``etcdctl``'s variables, or None if there are none."""
@@ -134,7 +136,7 @@ def _boolean_variable(environment: Mapping[str, str], name: str, *, default: boo
     return text.lower() in ("1", "t", "true")
 
 
-def _login(environment: Mapping[str, str], user: str, password: str) -> tuple[str, str] | None:
+def _credentials(environment: Mapping[str, str], user: str, password: str) -> tuple[str, str] | None:
     """Return the name and password. As in ``etcdctl``, ``ETCDCTL_USER`` may be ``name:password``."""
     password = password or environment.get("ETCDCTL_PASSWORD", "")
     if not user:

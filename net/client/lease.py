@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import Enum, auto
 from math import inf
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -37,6 +37,14 @@ class _Revocation(Enum):
     ENDED = auto()  # it succeeded, or failed in a way that says nothing about the lease
     NOT_FOUND = auto()  # the lease had expired or been revoked before
     TIMED_OUT = auto()  # there was no response within ``REVOKE_SECONDS``
+
+
+class _TimedGrant(NamedTuple):
+    """A granted lease, and the times that its renewals start from."""
+
+    grant: LeaseGrant
+    alive_until: float  # on the client's monotonic clock
+    latency: float  # of the last request, in seconds
 
 
 class LeaseLost(OutcomeUnknown):
@@ -104,24 +112,13 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     A loss cancels the body and raises ``LeaseLost``. Any other exit revokes the lease.
     """
     check_ttl(ttl)
-    clock = client.world.clock
     await client.wait_for_application()
-    requested_at = clock.monotonic()
-    granted = await _grant(client, ttl)
-    alive_until = trusted_until(requested_at, granted.ttl)
-    if alive_until <= clock.monotonic():
-        # The grant took so long that the lease may have expired. But it may have waited for a slow lookup
-        # before it was even sent, so try a renewal. If that fails too, ``KeepAlive`` reports the loss.
-        with suppress(TercetError), clock.timeout(granted.ttl):
-            requested_at = clock.monotonic()
-            renewed_ttl = await client.lease_keep_alive_once(granted.id)
-            alive_until = trusted_until(requested_at, renewed_ttl)
+    granted, alive_until, latency = await _grant_with_deadline(client, ttl)
     body_scope = trio.CancelScope()
-    latency = clock.monotonic() - requested_at
     keep_alive = KeepAlive(
         client, granted.id, alive_until=alive_until, latency=latency, on_lost=body_scope.cancel
     )
-    lease = Lease(granted.id, granted.ttl, clock, keep_alive)
+    lease = Lease(granted.id, granted.ttl, client.world.clock, keep_alive)
     revocation: _Revocation | None = None  # a lost lease is not revoked
     with body_scope:
         try:
@@ -209,8 +206,28 @@ def check_ttl(ttl: int) -> None:
         raise ValueError(f"ttl must be a whole number of seconds >= 1, got {ttl!r}")
 
 
+async def _grant_with_deadline(client: RpcClient, ttl: int) -> _TimedGrant:
+    """Grant a lease, and determine until when the client can rely on it."""
+    clock = client.world.clock
+    requested_at = clock.monotonic()
+    granted = await _grant(client, ttl)
+    alive_until = trusted_until(requested_at, granted.ttl)
+    if alive_until <= clock.monotonic():
+        # The grant took so long that the lease may have expired. But it may have waited for a slow lookup
+        # before it was even sent, so try a renewal. If that fails too, ``KeepAlive`` reports the loss.
+        with suppress(TercetError), clock.timeout(granted.ttl):
+            requested_at = clock.monotonic()
+            renewed_ttl = await client.lease_keep_alive_once(granted.id)
+            alive_until = trusted_until(requested_at, renewed_ttl)
+    return _TimedGrant(granted, alive_until, latency=clock.monotonic() - requested_at)
+
+
 async def _grant(client: RpcClient, ttl: int) -> LeaseGrant:
-    """Grant a lease. After a cancellation, take up to ``REVOKE_SECONDS`` to learn its ID and revoke it."""
+    """Grant a lease, and leave none behind if the caller is cancelled.
+
+    A cancelled request may still create the lease. This then waits for the response, which has the lease's
+    ID, and revokes the lease. Both steps together take at most ``REVOKE_SECONDS``.
+    """
     with LateResponse(GRANT_PATH) as late:
         try:
             return await client.lease_grant(ttl, idempotent=True)

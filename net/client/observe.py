@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError, Status
@@ -17,6 +17,13 @@ from .rpc.retry import RETRY_SECONDS
 __all__ = ["Observer", "is_transient"]
 
 View = TypeVar("View")
+
+
+class _LastRead(NamedTuple):
+    """The revision of a read, and the connection that was current before it."""
+
+    revision: int
+    connection: GrpcChannel
 
 
 class Observer(Generic[View]):
@@ -54,16 +61,17 @@ class Observer(Generic[View]):
         self._client = client
         self._span = span
         self._load = load
-        self._last: list[View] = []  # the last state returned; empty before the first
-        #: The revision of the last read and the connection that was current before it; None: read again.
-        self._read_at: tuple[int, GrpcChannel] | None = None
+        self._has_returned_state = False
+        self._returned_state: View | None = None  # the latest one; None can also be a state
+        #: The read after which to wait for a change. None: read again without a wait.
+        self._last_read: _LastRead | None = None
 
     def __aiter__(self) -> Observer[View]:
         return self
 
     async def __anext__(self) -> View:
         """Return the state once it differs from the last one returned. A cancelled call loses nothing."""
-        if self._last or self._waits_for_first_state:
+        if self._has_returned_state or self._waits_for_first_state:
             return await self._next_state()
         with self._client.opening("a watch"):
             return await self._next_state()
@@ -71,25 +79,26 @@ class Observer(Generic[View]):
     async def _next_state(self) -> View:
         """Wait for a change and load the state, until that is a new one. Retry transient errors.
 
-        ``_read_at`` records the progress, so a call that follows a cancelled one continues with the same wait
-        or read.
+        ``_last_read`` records the progress, so a call that follows a cancelled one continues with the same
+        wait or read.
         """
         while True:
             try:
-                if self._read_at is not None:
-                    await self._wait_for_change(*self._read_at)
-                    self._read_at = None
+                if self._last_read is not None:
+                    await self._wait_for_change(self._last_read.revision, self._last_read.connection)
+                    self._last_read = None
                 connection = await self._client.connection()
                 view, revision = await self._load()
             except TercetError as error:
-                self._read_at = None
+                self._last_read = None
                 if not is_transient(error):
                     raise
                 await self._client.world.clock.sleep(RETRY_SECONDS)
             else:
-                self._read_at = revision, connection
-                if self._last != [view]:
-                    self._last = [view]
+                self._last_read = _LastRead(revision, connection)
+                if not self._has_returned_state or view != self._returned_state:
+                    self._has_returned_state = True
+                    self._returned_state = view
                     return view
 
     async def _wait_for_change(self, revision: int, connection: GrpcChannel) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
@@ -70,45 +70,74 @@ async def call_machine(
     if held is not None or idempotency_key is not None or serializable:
         options = _options(held, idempotency_key, serializable)
 
-    outcome: str | rpc.CallFailure  # a str is the result as JSON
+    is_keyed = idempotency_key is not None
     try:
         if isinstance(method, Method):
-            function = method.function
-            # The cluster compares the arguments of calls with the same key, so their encoding must be stable.
-            arguments = encode_arguments(function, args, named, sort_sets=idempotency_key is not None)
-            if method.is_query:
-                outcome = await client.commands.query((method.machine, method.name), arguments, options)
-            else:
-                outcome = await client.commands.call((method.machine, method.name), arguments, options)
-            if isinstance(outcome, str):
-                try:
-                    decode_result = json_decoder_for(function, "return")
-                    return decode_result(outcome)
-                except msgspec.ValidationError as problem:
-                    raise _unreadable_result(method, problem) from None
-            module = function.__module__
+            outcome = await _send_typed(client, method, args, named, options, is_keyed=is_keyed)
         else:
-            name, _, method_name = method.partition(".")
-            if args and named:
-                raise TypeError(f"{method}: pass the arguments either all by name or all by position")
-            encode = arguments_to_json if idempotency_key is None else arguments_to_stable_json
-            arguments = encode(named or args).decode()
-            if serializable:  # the cluster rejects a command with this option, so a retry needs no session
-                outcome = await client.commands.query((name, method_name), arguments, options)
-            else:  # it may be a command or a query; a batch would give a query a needless log entry
-                outcome = await client.commands.call((name, method_name), arguments, options, batch=False)
-            if isinstance(outcome, str):
-                return msgspec.json.decode(outcome)
-            module = ""
+            outcome = await _send_by_name(client, method, args, named, options, is_keyed=is_keyed)
     except RpcRejected as error:
         if error.code == Status.FAILED_PRECONDITION and NOT_ANNOUNCED in error.message:
             raise Unreachable(error.message) from error
         raise
+    if isinstance(outcome, str):
+        return _decode_result(method, outcome)
 
-    # The call has failed. ``module`` is where the class of an error that the method has raised may be found.
     if held is not None and outcome.cause == rpc.CallFailure.NOT_HELD:
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
+    # The class of an error that the method has raised may be found in the method's module.
+    module = method.function.__module__ if isinstance(method, Method) else ""
     raise typed_error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
+
+
+def _send_typed(
+    client: RpcClient,
+    method: Method[..., Any],
+    args: Sequence[Any],
+    named: Mapping[str, Any],
+    options: rpc.CallRequest | None,
+    *,
+    is_keyed: bool,
+) -> Awaitable[str | rpc.CallFailure]:
+    """Encode the arguments by their declared types. Return the call, which gives JSON or a failure."""
+    # The cluster compares the arguments of calls with one idempotency key, so their encoding must be stable.
+    arguments = encode_arguments(method.function, args, named, sort_sets=is_keyed)
+    if method.is_query:
+        return client.commands.query((method.machine, method.name), arguments, options)
+    return client.commands.call((method.machine, method.name), arguments, options)
+
+
+def _send_by_name(
+    client: RpcClient,
+    name: str,
+    args: Sequence[Any],
+    named: Mapping[str, Any],
+    options: rpc.CallRequest | None,
+    *,
+    is_keyed: bool,
+) -> Awaitable[str | rpc.CallFailure]:
+    """Like ``_send_typed``, for a ``name`` such as "counter.add" and arguments that are plain JSON values."""
+    machine, _, method = name.partition(".")
+    if args and named:
+        raise TypeError(f"{name}: pass the arguments either all by name or all by position")
+    encode = arguments_to_stable_json if is_keyed else arguments_to_json
+    arguments = encode(named or args).decode()
+    if options is not None and options.serializable:
+        # The cluster rejects a command with this option, so a retry needs no session.
+        return client.commands.query((machine, method), arguments, options)
+    # The method may be a command or a query. A batch would give a query a needless log entry.
+    return client.commands.call((machine, method), arguments, options, batch=False)
+
+
+def _decode_result(method: Method[..., Any] | str, result_json: str) -> Any:
+    """Return a result as the method's declared type, or as plain JSON values if ``method`` is a name."""
+    if not isinstance(method, Method):
+        return msgspec.json.decode(result_json)
+    try:
+        decode_result = json_decoder_for(method.function, "return")
+        return decode_result(result_json)
+    except msgspec.ValidationError as problem:
+        raise _unreadable_result(method, problem) from None
 
 
 def _unreadable_result(method: Method[..., Any], problem: Exception) -> TercetError:
@@ -284,10 +313,11 @@ class Subscription(Generic[E]):
         response = await self._client.call(EVENTS, request, rpc.EventsResponse.FromString, idempotent=True)
         if after is None:
             after = response.last
-        # The next event, ``after + 1``, must be retained, or be the next one to be emitted.
-        if not response.first - 1 <= after <= response.last:
+        # The next event must be retained, or be the next one to be emitted.
+        next_number = after + 1
+        if not response.first <= next_number <= response.last + 1:
             raise EventsLost(self._machine, after, response.first, response.last)
-        for number, event in enumerate(response.events, after + 1):
+        for number, event in enumerate(response.events, next_number):
             if event.type in self._decoders:
                 self._fetched.append((number, event))
         self._after = after + len(response.events)
@@ -378,7 +408,7 @@ class NamedSubscription(Subscription[E]):
             self._was_cancelled = False
             try:
                 try:
-                    position = await self._send(rpc.SubscriptionRequest.OPEN, self._since)
+                    position = await self._change_subscription(rpc.SubscriptionRequest.OPEN, self._since)
                 except Conflict as error:
                     raise LeaseLost(str(error)) from error
                 self._after = self._delivered = self._acknowledged = position
@@ -415,13 +445,17 @@ class NamedSubscription(Subscription[E]):
             raise ValueError(
                 f"cannot acknowledge event {number}: the last delivered one is {self._delivered}"
             )
-        self._acknowledged = await self._send(rpc.SubscriptionRequest.ACKNOWLEDGE, number)
+        self._acknowledged = await self._change_subscription(rpc.SubscriptionRequest.ACKNOWLEDGE, number)
 
     async def _fetch(self) -> None:
         """Acknowledge the skipped events if all delivered ones are acknowledged, and then fetch more."""
         # Events of other classes are never delivered, and would otherwise count as a backlog forever.
-        if self._delivered <= self._acknowledged < (self._after or 0):
-            self._acknowledged = await self._send(rpc.SubscriptionRequest.ACKNOWLEDGE, self._after)
+        are_delivered_acknowledged = self._delivered <= self._acknowledged
+        has_skipped_events = self._acknowledged < (self._after or 0)
+        if are_delivered_acknowledged and has_skipped_events:
+            self._acknowledged = await self._change_subscription(
+                rpc.SubscriptionRequest.ACKNOWLEDGE, self._after
+            )
         await super()._fetch()
 
     def _require_turn(self) -> LockHandle:
@@ -432,7 +466,9 @@ class NamedSubscription(Subscription[E]):
             raise RuntimeError("use a named subscription inside `async with db.subscribe(...) as events:`")
         return self._held
 
-    async def _send(self, action: rpc.SubscriptionRequest.Action.ValueType, position: int | None) -> int:
+    async def _change_subscription(
+        self, action: rpc.SubscriptionRequest.Action.ValueType, position: int | None
+    ) -> int:
         """Change the subscription, and return its stored position.
 
         Transient errors are retried until the lock is lost, which raises ``LeaseLost``. Raise ``Conflict`` if

@@ -73,11 +73,14 @@ class Transaction:
         """
         (start, end), read = span_of(None, prefix)
         stored_prefix = encode(prefix)
-        stored = () if self._has_deleted_prefix(stored_prefix) else (await self._read(start, end)).kvs
+        stored: tuple[KeyValue[bytes], ...] = ()
+        if not self._has_deleted_prefix(stored_prefix):
+            stored = (await self._read(start, end)).kvs
+        # Leave out the keys that this attempt has overwritten or deleted, and then add its puts.
         rows = [
             row for row in stored if row.key not in self._writes and not self._has_deleted_prefix(row.key)
         ]
-        for put in self._puts(stored_prefix):
+        for put in self._puts_below(stored_prefix):
             rows.append(
                 KeyValue(put.key, put.value, create_revision=0, mod_revision=0, version=0, lease=put.lease)
             )
@@ -110,19 +113,23 @@ class Transaction:
     def _has_deleted_prefix(self, key: bytes) -> bool:
         return key.startswith(tuple(self._deleted_prefixes))
 
-    def _puts(self, prefix: bytes) -> list[Put]:
+    def _puts_below(self, prefix: bytes) -> list[Put]:
         """Return the buffered puts below a prefix, sorted by key."""
         writes = (self._writes[key] for key in sorted(self._writes) if key.startswith(prefix))
         return [write for write in writes if isinstance(write, Put)]
 
-    def _operations(self) -> Iterator[Operation]:
-        """Yield disjoint writes. etcd rejects a put inside a deleted range, so ranges are split at puts."""
+    def _disjoint_writes(self) -> Iterator[Operation]:
+        """Yield the buffered writes as operations that do not overlap.
+
+        etcd rejects a put inside a deleted range, so a deleted prefix is split around each put. After a
+        deletion of the prefix "a/" and a put of "a/5", one range ends at "a/5" and the next starts after it.
+        """
         for prefix in sorted(self._deleted_prefixes):
             start, end = prefix_span(prefix)
-            for put in self._puts(prefix):
+            for put in self._puts_below(prefix):
                 if start < put.key:
                     yield Delete(start, put.key)
-                start = put.key + b"\0"
+                start = put.key + b"\0"  # the lowest key above it
             yield Delete(start, end)
         for key, write in self._writes.items():
             if isinstance(write, Put) or not self._has_deleted_prefix(key):  # else a range above deletes it
@@ -131,12 +138,12 @@ class Transaction:
     async def _read(self, start: bytes, end: bytes) -> GetResult:
         """Read a range at the snapshot revision, which the first read sets. Record it for the commit."""
         while (start, end) not in self._reads:
-            revision = self._revision
-            result = await self._client.get(start, range_end=end, revision=revision)
+            is_first_read = self._revision == 0
+            result = await self._client.get(start, range_end=end, revision=self._revision)
             self._revision = self._revision or result.header.revision
             # If two first reads run concurrently, the earlier response sets the revision. The other read is
             # repeated unless it has seen the same one.
-            if revision or result.header.revision == self._revision:
+            if not is_first_read or result.header.revision == self._revision:
                 self._reads[start, end] = result
         return self._reads[start, end]
 
@@ -156,8 +163,8 @@ class Transaction:
         compares: list[Compare] = []
         for span, read in self._reads.items():
             compares += self._unchanged(span, read)
-        revision = await write_if(self._client, compares, list(self._operations()), self._held)
-        return revision > 0
+        revision = await write_if(self._client, compares, list(self._disjoint_writes()), self._held)
+        return revision is not None
 
     def _unchanged(self, span: tuple[bytes, bytes], read: GetResult) -> list[Compare]:
         """Return the conditions that no key in the range was created, modified or deleted since the read."""
@@ -165,7 +172,8 @@ class Transaction:
         per_key = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in read.kvs]
         if not end:  # a single key; if it was missing, it must still be
             return per_key or [Compare.mod_revision(start, "=", 0)]
-        return [*per_key, Compare.mod_revision(start, "<", self._revision + 1, end)]
+        no_newer_key = Compare.mod_revision(start, "<", self._revision + 1, end)
+        return [*per_key, no_newer_key]
 
 
 async def run_transaction(
@@ -191,5 +199,6 @@ async def run_transaction(
                 ) from error
             if error != COMPACTED:  # retry if the snapshot revision was compacted
                 raise
-        await clock.sleep(rng.random() * min(PAUSE_SECONDS_MAX, 0.001 * 2**attempt))
+        backoff_seconds = min(PAUSE_SECONDS_MAX, 0.001 * 2**attempt)
+        await clock.sleep(rng.random() * backoff_seconds)
     raise Conflict(f"the transaction conflicted with concurrent writes {ATTEMPTS_MAX} times in a row")

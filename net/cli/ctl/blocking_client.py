@@ -168,9 +168,9 @@ class BlockingClient:
             self._disconnect()
             unreachable = Unreachable(self._why_unreachable())
             # Report the error of the last attempt, if there was one. Dial errors since then become its cause.
-            if retry.last is None:
+            if retry.error_at_timeout is None:
                 raise unreachable from None
-            raise retry.last from (unreachable if self._dial_errors else None)
+            raise retry.error_at_timeout from (unreachable if self._dial_errors else None)
         # The first response determines the cluster to which later connections must lead.
         if self._identity is not None and not self._identity.cluster_id:
             self._identity.cluster_id = cluster_id_of(path, response)

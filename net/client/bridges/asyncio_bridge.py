@@ -71,15 +71,17 @@ def _on_asyncio(loop: asyncio.AbstractEventLoop, function: Callable[..., object]
         loop.call_soon_threadsafe(function, *arguments)
 
 
-def _call_for(loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+def _call_on_behalf_of(
+    loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[Any]]
+) -> Awaitable[Any]:
     """On Trio: call an async function for a task of ``loop``."""
     _CALLER_LOOP.set(loop)
     return function()
 
 
-def _resolve(slot: asyncio.Future[bool], woken: bool) -> None:
+def _resolve(slot: asyncio.Future[bool], was_woken: bool) -> None:
     if not slot.done():
-        slot.set_result(woken)
+        slot.set_result(was_woken)
 
 
 class _Slots:
@@ -103,9 +105,11 @@ class _Slots:
         """Return a new slot that expires after ``seconds``."""
         slot = self._loop.create_future() if is_cancellable else UncancellableFuture(loop=self._loop)
         now = self._loop.time()
-        self._expiries[slot] = now + seconds
-        if not now < self._timer_at <= now + seconds:  # no pending timer fires early enough
-            self._set_timer(now + seconds)
+        expiry = now + seconds
+        self._expiries[slot] = expiry
+        has_timer_before_expiry = now < self._timer_at <= expiry
+        if not has_timer_before_expiry:
+            self._set_timer(expiry)
         return slot
 
     def close(self, slot: asyncio.Future[bool]) -> None:
@@ -124,7 +128,7 @@ class _Slots:
         # Reset the flag first, so that a slot which Trio wakes after the loop below gets a new delivery.
         self._is_delivery_due = False
         while self._woken:
-            _resolve(self._woken.popleft(), True)
+            _resolve(self._woken.popleft(), was_woken=True)
 
     def _set_timer(self, time: float) -> None:
         self._loop.call_at(time, self._expire, time)
@@ -141,7 +145,7 @@ class _Slots:
         # Iterate over a copy, because the garbage collector may call ``close`` meanwhile.
         for slot, expiry in self._expiries.copy().items():
             if expiry <= now:
-                _resolve(slot, False)
+                _resolve(slot, was_woken=False)
             else:
                 next_expiry = min(next_expiry, expiry)
         if next_expiry < inf:
@@ -170,7 +174,12 @@ class _BridgeThread(TrioThread):
     ) -> None:
         """Wait until ``source`` makes ``condition`` true, and yield at least once. See ``Deadline``.
 
-        Cancellations are appended to ``deferred``. If that is None, a cancellation ends the wait.
+        Each iteration sleeps on a new slot. If the slot expires without a wake-up, the deadline checks that
+        the Trio loop still responds.
+
+        Args:
+            deferred: If this is a list, the wait continues after a cancellation, which is appended to the
+                list. None: a cancellation ends the wait.
         """
         loop = _running_loop()
         deadline = Deadline(self)
@@ -186,18 +195,18 @@ class _BridgeThread(TrioThread):
                 if condition():
                     # Resolve the slot in the next loop iteration, so that this task still yields once.
                     loop.call_soon(_resolve, slot, False)
-                woken = await slot
+                was_woken = await slot
             except asyncio.CancelledError as cancellation:
                 if deferred is None:
                     raise
                 deferred.append(cancellation)
-                woken = slot.result()  # an uncancellable slot raises only once it has its result
+                was_woken = slot.result()  # an uncancellable slot raises only once it has its result
             finally:
                 slots.close(slot)
                 source.waiters.pop(wake, None)
             if condition():
                 return
-            if not woken:
+            if not was_woken:
                 deadline.check(condition)
 
     async def wait_for_cleanup(self, is_complete: Callable[[], bool], source: Notifier) -> None:
@@ -228,7 +237,7 @@ class _BridgeThread(TrioThread):
         for scope in self.bodies.get(asyncio.current_task(loop), ()):
             if scope.lost:  # as on Trio, a body that is about to be cancelled sends no request
                 await scope.wait_for_cancellation()
-        operation = Operation(self, partial(_call_for, loop, function))
+        operation = Operation(self, partial(_call_on_behalf_of, loop, function))
         operation.start()
         await self.wait_for(operation, operation.is_done)
         return operation.result()
@@ -250,30 +259,32 @@ class _BridgeThread(TrioThread):
         """
         loop = _CALLER_LOOP.get()
         ended = trio.Event()
-        tasks: list[asyncio.Task[Any]] = []  # the only task, once ``begin`` has run on asyncio
+        task: asyncio.Task[Any] | None = None
 
         async def call() -> Any:
             return await function(*arguments)
 
-        def begin() -> None:
+        def start_task() -> None:
+            nonlocal task
             task = loop.create_task(call())
-            tasks.append(task)
             task.add_done_callback(lambda _: self.on_trio(ended.set))
 
-        def cancel() -> None:
-            [task] = tasks
+        def cancel_task() -> None:
+            assert task is not None  # asyncio runs callbacks in order, so ``start_task`` has run
             if task.cancel():
                 loop.call_later(CALLBACK_CLEANUP_SECONDS, RepeatedCancellation.of_whole_task(task).start)
 
-        _on_asyncio(loop, begin)
+        _on_asyncio(loop, start_task)
         try:
             await ended.wait()
         except trio.Cancelled:
-            _on_asyncio(loop, cancel)
-            with trio.move_on_after(self.timeout if loop.is_running() else 0, shield=True):
+            _on_asyncio(loop, cancel_task)
+            cleanup_seconds = self.timeout if loop.is_running() else 0
+            with trio.move_on_after(cleanup_seconds, shield=True):
                 await ended.wait()
             raise
-        return tasks[0].result()
+        assert task is not None
+        return task.result()
 
     async def ping(self) -> None:
         """On Trio: return once the caller's loop has run a callback; never, while it is blocked or closed."""
@@ -390,11 +401,13 @@ class _Scope(HeldScope):
 
     async def enter(self) -> Any:
         """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
-        self.waiters[partial(_on_asyncio, self._loop, self._cancel_body_if_lost)] = None
+        # After every change of the scope on Trio, the owner's loop checks whether the scope was lost.
+        check_for_loss = partial(_on_asyncio, self._loop, self._cancel_body_if_lost)
+        self.waiters[check_for_loss] = None
         self.start()
         await self.thread.wait_for(self, lambda: self.entered or self.is_done())
         if self.lost or self._is_closed_by_client:
-            # That has happened before this task could resume, so exit the scope without starting the body.
+            # The scope has ended before this task could resume, so exit it without starting the body.
             self.request_exit(ClientClosed())
             await self.thread.wait_for(self, self.is_done)
         if self.is_done():
@@ -471,8 +484,8 @@ class _Scope(HeldScope):
         self._is_leaving = True
         self.end_body()
         self.request_exit(error)
-        if error is not None and (self.thread.guard.forked or asyncio._get_running_loop() is None):
-            return  # the parent process holds the scope, or the garbage collector closes the body
+        if error is not None and not self._can_wait_for_exit():
+            return
         self.thread.guard.check()
         keeps_body_error = error is not None and self._takes_precedence(error)
         try:
@@ -485,10 +498,15 @@ class _Scope(HeldScope):
             pass  # it only stands for the body's ``error``, so the scope has no error of its own
         except (ClientClosed, Stalled):
             # These errors replace the error of a body only if the bridge has cancelled that body.
-            if not keeps_body_error and (self._cancellation.has_cancelled or error is None):
+            may_replace_error = self._cancellation.has_cancelled and not keeps_body_error
+            if error is None or may_replace_error:
                 raise
         if self._cancellation.has_cancelled and isinstance(error, asyncio.CancelledError):
             await asyncio.sleep(0)  # an AnyIO scope catches only a cancellation that it has raised itself
+
+    def _can_wait_for_exit(self) -> bool:
+        """Return False if a parent process holds the scope, or if the garbage collector closes the body."""
+        return not self.thread.guard.forked and asyncio._get_running_loop() is not None
 
     def _takes_precedence(self, error: BaseException) -> bool:
         """Return whether the body's ``error`` is passed on even if the scope has an error too."""
@@ -531,7 +549,8 @@ class AsyncioScope:
         """Exit the target, and end the Trio thread."""
         if self.thread.guard.forked:
             return  # the parent process closes the scope
-        # A task that closes the client is past every body, even one in an abandoned async generator.
+        # A task that closes the client has left the bodies of all its scopes. Some may still be recorded as
+        # running, such as a body in an async generator that the task has abandoned.
         if asyncio._get_running_loop() is not None:
             for scope in self.thread.bodies.get(asyncio.current_task(), []).copy():
                 scope.end_body()

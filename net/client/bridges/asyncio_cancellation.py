@@ -55,11 +55,11 @@ class RepeatedCancellation:
         self._message = f"cancelled by Tercet ({id(self):x})"
         self._is_started = False
         self._is_stopped = False
-        self._left_in_burst = CANCELLATIONS_PER_BURST
+        self._cancellations_left_in_burst = CANCELLATIONS_PER_BURST
         self._timer: asyncio.TimerHandle | None = None
-        #: ``_after_step`` is scheduled, or is a callback of ``_watched``.
-        self._is_step_awaited = False
-        self._watched: asyncio.Future[Any] | None = None
+        #: ``_after_step`` is scheduled, or is a callback of ``_watched_future``.
+        self._is_after_step_pending = False
+        self._watched_future: asyncio.Future[Any] | None = None
         self._children: set[asyncio.Task[Any]] = set()
 
     @classmethod
@@ -91,13 +91,17 @@ class RepeatedCancellation:
 
     def has_other_cause(self, error: asyncio.CancelledError) -> bool:
         """After ``stop``: return whether other code has also cancelled the task, and expects ``error``."""
-        count = self._task.cancelling()
-        if count <= self._count_at_creation:
+        request_count = self._task.cancelling()
+        if request_count <= self._count_at_creation:
             return False  # ``stop`` has withdrawn this object's request, and no other one was added
-        if not self.has_cancelled or count > self._count_before_cancelling:
+        if not self.has_cancelled or request_count > self._count_before_cancelling:
             return True  # the other request is the only one, or came after this object's first
         # The other request came first, and may be obsolete: before Python 3.13, a ``TaskGroup`` whose child
         # fails leaves its request in the count. A request that is still in effect has raised an error too.
+        return self._contains_foreign_cancellation(error)
+
+    def _contains_foreign_cancellation(self, error: BaseException) -> bool:
+        """Return whether ``error`` or its chain of contexts has a cancellation with another message."""
         chained_error: BaseException | None = error
         while chained_error is not None:
             if isinstance(chained_error, asyncio.CancelledError) and chained_error.args != (self._message,):
@@ -110,7 +114,7 @@ class RepeatedCancellation:
         if self._task.done():
             return
         self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
-        self._left_in_burst = CANCELLATIONS_PER_BURST
+        self._cancellations_left_in_burst = CANCELLATIONS_PER_BURST
         children = self._anyio_children() if self.is_shielded() else _awaited_tasks(self._task)
         self._cancel_and_await_step()
         # A child can miss its one cancellation. A ``TaskGroup`` would then wait for it without a limit, and
@@ -118,7 +122,7 @@ class RepeatedCancellation:
         for child in children:
             if child not in self._children:
                 self._children.add(child)
-                self._for_child(child).start()
+                self._cancellation_for_child(child).start()
 
     def _anyio_children(self) -> list[asyncio.Task[Any]]:
         """Return the tasks of the AnyIO task groups that the code to be cancelled has opened.
@@ -128,9 +132,11 @@ class RepeatedCancellation:
         """
         inner_scopes = {scope for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes}
         other_tasks = asyncio.all_tasks(self._task.get_loop()) - {self._task}
-        return _by_name([task for task in other_tasks if not inner_scopes.isdisjoint(_anyio_scopes(task))])
+        return _sorted_by_name(
+            [task for task in other_tasks if not inner_scopes.isdisjoint(_anyio_scopes(task))]
+        )
 
-    def _for_child(self, child: asyncio.Task[Any]) -> RepeatedCancellation:
+    def _cancellation_for_child(self, child: asyncio.Task[Any]) -> RepeatedCancellation:
         """Return a cancellation that also respects the AnyIO shields that ``child`` has entered already."""
         cancellation = RepeatedCancellation(child)
         cancellation._outer_scopes = self._outer_scopes
@@ -139,36 +145,39 @@ class RepeatedCancellation:
     def _after_pause(self) -> None:
         """Begin the next burst, even if the task has not run since its last cancellation."""
         # Stop waiting for the future of the last burst. The new burst looks up what the task awaits now.
-        if self._watched is not None and self._watched.remove_done_callback(self._after_step):
-            self._is_step_awaited = False
+        if self._watched_future is not None:
+            removed_count = self._watched_future.remove_done_callback(self._after_step)
+            if removed_count:
+                self._is_after_step_pending = False
         self._begin_burst()
 
     def _cancel_and_await_step(self) -> None:
         """Cancel the task unless it is shielded, and call ``_after_step`` once the task has run again."""
         if not self.is_shielded():
-            self._left_in_burst -= 1
+            self._cancellations_left_in_burst -= 1
             self._cancel()
-        if self._is_step_awaited:
+        if self._is_after_step_pending:
             return
         # The task is either scheduled to run, or awaits a future. In both cases, its own callback was added
         # first, so ``_after_step`` runs right after it.
-        self._is_step_awaited = True
-        self._watched = _awaited_future(self._task)
-        if self._watched is None:
+        self._is_after_step_pending = True
+        self._watched_future = _awaited_future(self._task)
+        if self._watched_future is None:
             self._task.get_loop().call_soon(self._after_step)
         else:
-            self._watched.add_done_callback(self._after_step)
+            self._watched_future.add_done_callback(self._after_step)
 
     def _after_step(self, _: object = None) -> None:
         """Continue the burst after the task has run and suspended again."""
-        self._is_step_awaited = False
-        if self._left_in_burst > 0 and not self._is_stopped and not self._task.done():
+        self._is_after_step_pending = False
+        if self._cancellations_left_in_burst > 0 and not self._is_stopped and not self._task.done():
             self._cancel_and_await_step()
 
     def _cancel(self) -> None:
         """Cancel the task once. Only the first cancellation stays in its count of requests."""
         task = self._task
-        if getattr(task, "_must_cancel", False):
+        has_undelivered_cancellation = getattr(task, "_must_cancel", False)
+        if has_undelivered_cancellation:
             return  # a second request would replace the message by which AnyIO recognizes its own
         is_already_counted = self.has_cancelled and task.cancelling() > self._count_at_creation
         if not self.has_cancelled:
@@ -226,17 +235,17 @@ def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
     # The future of ``wait_for`` or of a ``TaskGroup`` does not name its tasks, but their callbacks name it.
     for other in asyncio.all_tasks(task.get_loop()):
         callbacks = getattr(other, "_callbacks", None) or ()
-        if any(_resolves(callback, future) for callback, _ in callbacks):
+        if any(_would_resolve(callback, future) for callback, _ in callbacks):
             children.append(other)
-    return _by_name(children)
+    return _sorted_by_name(children)
 
 
-def _by_name(tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
+def _sorted_by_name(tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
     """Sort tasks, Task-9 before Task-10. ``all_tasks`` is ordered by address, which no run can replay."""
     return sorted(tasks, key=lambda task: (len(task.get_name()), task.get_name()))
 
 
-def _resolves(callback: object, future: asyncio.Future[Any]) -> bool:
+def _would_resolve(callback: object, future: asyncio.Future[Any]) -> bool:
     """Return whether a task's callback belongs to a ``wait_for`` or ``TaskGroup`` that awaits ``future``."""
     if isinstance(callback, partial):  # ``wait_for`` runs its argument in a task only on Python 3.11
         return callback.func is getattr(asyncio.tasks, "_release_waiter", None) and callback.args == (future,)

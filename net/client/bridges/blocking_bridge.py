@@ -60,11 +60,13 @@ def _in_asyncio_service() -> bool:
     asyncio = sys.modules.get("asyncio")  # no loop runs unless the application has imported it
     if asyncio is None or asyncio._get_running_loop() is None:
         return False
-    return not ("ipykernel" in sys.modules or "marimo" in sys.modules or hasattr(sys, "ps1"))
+    is_notebook = "ipykernel" in sys.modules or "marimo" in sys.modules
+    is_interactive_shell = hasattr(sys, "ps1")
+    return not (is_notebook or is_interactive_shell)
 
 
 @cache
-def _async_callbacks(function: Callable[..., Any]) -> set[int | str]:
+def _async_callback_parameters(function: Callable[..., Any]) -> set[int | str]:
     """Return the names and positions of a method's parameters that are annotated with an ``Awaitable``."""
     module_globals = inspect.unwrap(function).__globals__
     parameters = inspect.signature(function).parameters.values()
@@ -137,21 +139,25 @@ class _Session(TrioThread):
     async def call_back(self, wait: BlockingWait, function: Callable[[], Any]) -> Any:
         """On Trio: run a function in the thread that waits. A cancellation abandons the function."""
         ended = trio.Event()
-        pending = [function]  # emptied by a cancellation, so that the function does not start afterward
-        results = list[outcome.Outcome[Any]]()
+        is_abandoned = False
+        result: outcome.Outcome[Any] | None = None
 
         def run() -> None:
-            results.extend(map(outcome.capture, pending[:]))  # at most one function
-            if self.guard.forked and results:  # the function forked: the child may be raising SystemExit
-                results[0].unwrap()
+            nonlocal result
+            if not is_abandoned:
+                result = outcome.capture(function)
+            # If the function has forked, the child has no Trio thread to pass on an error such as SystemExit.
+            if self.guard.forked and result is not None:
+                result.unwrap()
             self.on_trio(ended.set)
 
         wait.post(run)
         try:
             await ended.wait()
         finally:
-            pending.clear()
-        return results[0].unwrap()
+            is_abandoned = True  # after a cancellation, the function must not start
+        assert result is not None
+        return result.unwrap()
 
 
 class Connector(Unpicklable):
@@ -211,7 +217,7 @@ class _Scope(HeldScope):
         self.session = session
         self.owner = threading.get_ident()
         self.in_body = False
-        self._lists: list[list[_Scope]] = []  # the open scopes of its proxy and of its thread
+        self._containing_lists: list[list[_Scope]] = []  # the open scopes of its proxy and of its thread
         #: Calls ``release`` when the ``with`` statement ends; see ``_Exit``.
         self.statement_end: weakref.ref[Any] | None = None
 
@@ -220,8 +226,8 @@ class _Scope(HeldScope):
         self.session.start_and_wait(self, self.is_decided)
         if self.is_done():
             self.result()  # raises the error that has ended the scope
-        self._lists = [scopes, self.session.local.scopes]
-        for open_scopes in self._lists:
+        self._containing_lists = [scopes, self.session.local.scopes]
+        for open_scopes in self._containing_lists:
             open_scopes.append(self)
         self.in_body = True
 
@@ -241,9 +247,12 @@ class _Scope(HeldScope):
             if error is None:
                 raise
             return
-        ignored = () if error is None else (ClientClosed, Stalled)  # they must not replace the body's error
-        with suppress(*ignored):
-            BlockingWait(self.session).run(self, lambda: None, self.is_done)  # the operation runs already
+        try:
+            # The operation runs already, so there is nothing to begin.
+            BlockingWait(self.session).run(self, begin=lambda: None, condition=self.is_done)
+        except (ClientClosed, Stalled):
+            if error is None:  # they must not replace the body's error
+                raise
         self.statement_end = None
         if error is None:
             self.result()
@@ -256,7 +265,7 @@ class _Scope(HeldScope):
     def _unlist(self) -> None:
         """Record that the body has ended. An interrupt may have left the scope in only one of its lists."""
         self.in_body = False
-        for open_scopes in self._lists:
+        for open_scopes in self._containing_lists:
             with suppress(ValueError):
                 open_scopes.remove(self)
 
@@ -268,8 +277,12 @@ class _Statement:
     scope: _Scope | None = None
 
     def bind(self, scope: _Scope) -> None:
-        """Release ``scope`` at the end of the statement. Do nothing if the lookup had another purpose."""
-        if self.exit_method() is not None:  # no variable, which the traceback of an interrupt would keep
+        """Release ``scope`` when the statement drops its ``__exit__``, unless it has done so already.
+
+        That is the case if ``__exit__`` was looked up for another purpose than a ``with`` statement.
+        """
+        # Do not store the method in a variable, because the traceback of an interrupt would keep it alive.
+        if self.exit_method() is not None:
             scope.statement_end = weakref.ref(self.exit_method(), scope.release)
             self.scope = scope
 
@@ -325,15 +338,15 @@ class BlockingProxy:
         if not needs_proxy(value.__class__):
             return value
 
-        def bound(current: _Session) -> Any:
+        def only_in_this_session(current: _Session) -> Any:
             if current is not session:
                 session.guard.check()
                 raise session.closed_error()
             return value
 
         if hasattr(value, "__anext__"):
-            return _BlockingIterator(self._connector, bound)
-        return BlockingProxy(self._connector, build or bound)
+            return _BlockingIterator(self._connector, only_in_this_session)
+        return BlockingProxy(self._connector, build or only_in_this_session)
 
     def __repr__(self) -> str:
         return f"<blocking {self._target(self._connector.session())!r}>"
@@ -379,7 +392,7 @@ class BlockingProxy:
             return partial(method, *arguments, **options)
 
         def convert(parameter: int | str, value: Any) -> Any:
-            if callable(value) and parameter in _async_callbacks(method.__func__):
+            if callable(value) and parameter in _async_callback_parameters(method.__func__):
                 return self._to_async(session, wait, value)
             return value._target(session) if isinstance(value, BlockingProxy) else value
 

@@ -154,10 +154,10 @@ class TrioThread(Notifier, Unpicklable):
         self._jobs: deque[Callable[[], object]] = deque()
         self._sockets: _WakeupSockets | None = None
         #: A value of ``responses`` after which a wake-up was sent. One is enough for all jobs until the next.
-        self._woken_after = -1
+        self._responses_at_last_wakeup = -1
         self._nursery: trio.Nursery
         self._cancel_scope = trio.CancelScope()
-        self._launched = threading.Lock()  # acquired once and never waited for
+        self._launch_claim = threading.Lock()  # acquired once and never waited for
         self._thread: threading.Thread | None = None
 
     def __enter__(self) -> Self:
@@ -176,14 +176,16 @@ class TrioThread(Notifier, Unpicklable):
             Unreachable: The process cannot create a thread. The call can be repeated.
             RuntimeError: gevent or eventlet has replaced threads.
         """
-        if self._launched.locked():
+        if self._launch_claim.locked():
             return
         check_interpreter()
         require_native_threads()
         try:  # unlike ``Thread.start``, this is one step, which a signal handler cannot interrupt
             _thread.start_new_thread(self._launch, ())
         except RuntimeError as error:
-            if error.__traceback__ and error.__traceback__.tb_next:  # raised by a signal handler
+            # ``start_new_thread`` has no Python frame, so a deeper frame is that of a signal handler.
+            is_from_signal_handler = bool(error.__traceback__ and error.__traceback__.tb_next)
+            if is_from_signal_handler:
                 raise
             raise _not_started(error) from error
 
@@ -214,7 +216,7 @@ class TrioThread(Notifier, Unpicklable):
         """Cancel all tasks and let the loop end, without waiting for it."""
         self.on_trio(self._cancel)
         self.stopping = True
-        if self._launched.acquire(blocking=False):
+        if self._launch_claim.acquire(blocking=False):
             # The thread was never launched, and now never will be, so no loop could record the end.
             self._end(None)
 
@@ -254,13 +256,13 @@ class TrioThread(Notifier, Unpicklable):
         responses = self.responses
         sockets = self._sockets
         # No wake-up is needed before the loop has started, or if one was sent since it last ran its jobs.
-        if sockets is None or responses == self._woken_after:
+        if sockets is None or responses == self._responses_at_last_wakeup:
             return
         try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
             sockets.writer.send(b"\0")
         except BlockingIOError:
             pass  # the socket is full of unread wake-ups
-        self._woken_after = responses  # only now, because a signal handler may prevent the send
+        self._responses_at_last_wakeup = responses  # only now, because a signal handler may prevent the send
 
     def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
         """Start a background task, unless the loop is stopping. If the task raises, the loop fails."""
@@ -282,7 +284,7 @@ class TrioThread(Notifier, Unpicklable):
 
     def _launch(self) -> None:
         """Start the loop's thread, unless another call or ``request_stop`` came first."""
-        if self._launched.acquire(blocking=False):
+        if self._launch_claim.acquire(blocking=False):
             try:
                 self._thread = threading.Thread(target=self._run, name="tercet", daemon=True)
                 self._thread.start()
@@ -295,9 +297,10 @@ class TrioThread(Notifier, Unpicklable):
             self._sockets = _WakeupSockets()
             trio.run(self._main, self._sockets.reader)
         except BaseException as error:
-            self._end(error if self.ready else _not_started(error))
             if self.ready:
+                self._end(error)
                 raise  # ``threading.excepthook`` reports it
+            self._end(_not_started(error))
         finally:
             self._sockets = None
 
@@ -378,8 +381,10 @@ class Operation(Notifier):
         """Queue the function. Raise ``CannotWait`` if the loop cannot run it."""
         self.thread.check_alive()
         self.thread.on_trio(self._spawn)
-        if self.thread.stopping and self.cancel():  # the loop may never get to the job
-            raise self.thread.closed_error()
+        if self.thread.stopping:  # the loop may never get to the job
+            was_withdrawn = self.cancel()
+            if was_withdrawn:
+                raise self.thread.closed_error()
 
     def is_done(self) -> bool:
         """Return whether the function has ended, or will never run."""
@@ -409,7 +414,10 @@ class Operation(Notifier):
 
     def _spawn(self) -> None:
         """On Trio: start the function's task, unless a caller has withdrawn it or the loop is stopping."""
-        if self._claim.acquire(blocking=False) and not self.thread.spawn(self._run):
+        if not self._claim.acquire(blocking=False):
+            return
+        has_started = self.thread.spawn(self._run)
+        if not has_started:
             self._error = self.thread.closed_error()
             self._done = True
             self.notify()
@@ -421,8 +429,8 @@ class Operation(Notifier):
                 await trio.lowlevel.checkpoint_if_cancelled()
                 self._value = await self._function()
         except BaseException as error:  # also a cancellation or an interrupt of a callback
-            closed = self.thread.stopping or isinstance(error, trio.Cancelled)
-            self._error = self.thread.closed_error() if closed else error
+            is_client_closed = self.thread.stopping or isinstance(error, trio.Cancelled)
+            self._error = self.thread.closed_error() if is_client_closed else error
         self._done = True
         self.notify()
 
@@ -436,10 +444,10 @@ class Deadline:
 
     def __init__(self, thread: TrioThread) -> None:
         self._thread = thread
-        self._responses = thread.responses
+        self._responses_at_last_check = thread.responses
         self._silent_seconds = 0.0
-        self._limit = max(thread.timeout, STALL_SECONDS_MIN)
-        self.interval = min(self._limit / 4, CHECK_SECONDS_MAX)
+        self._silent_seconds_max = max(thread.timeout, STALL_SECONDS_MIN)
+        self.interval = min(self._silent_seconds_max / 4, CHECK_SECONDS_MAX)
 
     def check(self, condition: Callable[[], bool]) -> None:
         """Ping the loop. Raise ``CannotWait`` or ``Stalled`` if ``condition`` is false and may remain so.
@@ -454,13 +462,13 @@ class Deadline:
             if condition():  # the loop has ended normally since the waiter evaluated it
                 return
             raise
-        if thread.responses != self._responses:
+        if thread.responses != self._responses_at_last_check:
             # The loop has run jobs since the last check. They need not include the ping of this wait.
-            self._responses = thread.responses
+            self._responses_at_last_check = thread.responses
             self._silent_seconds = 0.0
             return
         self._silent_seconds += self.interval
-        if self._silent_seconds >= self._limit and not condition():
+        if self._silent_seconds >= self._silent_seconds_max and not condition():
             raise Stalled(
                 f"the client's background thread has not responded for {self._silent_seconds:g} s: a callback"
                 " or a finalizer may be blocking it"
@@ -488,6 +496,7 @@ class BlockingWait:
             for source in sources:
                 source.waiters[wake] = None
             while not condition():
+                # Run the next posted function. A wake-up posts one that does nothing.
                 try:
                     function = self._slot.get(timeout=deadline.interval)
                 except Empty:

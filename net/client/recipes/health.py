@@ -109,7 +109,7 @@ class HealthMonitor:
         self._timeout = timeout
         self._rise = rise
         self._fall = fall
-        self._due = self._clock.monotonic()
+        self._next_check_at = self._clock.monotonic()
         self._problem = ""  # the result of the last check
 
     async def wait_healthy(self, report: Callable[[str], object]) -> None:
@@ -119,7 +119,7 @@ class HealthMonitor:
             previous_problem = self._problem
             await self._run_check()
             successes = 0 if self._problem else successes + 1
-            if self._problem not in ("", previous_problem):
+            if self._problem and self._problem != previous_problem:
                 report(f"waiting for the check to pass: {self._problem}")
 
     async def wait_unhealthy(self) -> str:
@@ -132,8 +132,8 @@ class HealthMonitor:
 
     async def _run_check(self) -> None:
         """Wait until the check is due, and run it. Set ``_problem`` to one line, or to "" if it passed."""
-        await self._clock.sleep(max(0.0, self._due - self._clock.monotonic()))
-        self._due = self._clock.monotonic() + self._interval
+        await self._clock.sleep(max(0.0, self._next_check_at - self._clock.monotonic()))
+        self._next_check_at = self._clock.monotonic() + self._interval
         self._problem = f"no result within {self._timeout:g} s"  # remains if the check times out
         self._output.clear()
         with self._clock.timeout(self._timeout):
@@ -141,7 +141,7 @@ class HealthMonitor:
                 result = await self._check()
                 self._problem = "the check returned False" if result is False else ""
             except Exception as error:
-                self._problem = _describe(error)
+                self._problem = _describe_error(error)
         if self._problem and self._output.strip():
             self._problem += f": {self._output.decode(errors='replace')}"
         self._problem = _printable_line(self._problem)
@@ -159,7 +159,7 @@ def _printable_line(text: str) -> str:
     return " ".join(printable.split())
 
 
-def _describe(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return str(error).strip() or type(error).__name__
@@ -177,29 +177,38 @@ def _build_check(world: World, check: HealthCheck, on_output: Callable[[bytes], 
         from tercet.net.real.exec_check import exec_check
 
         return exec_check(check.target.partition(":")[2], on_output)
-    url = urlsplit(check.target)
-    is_known_scheme = scheme in ("http", "https", "grpc", "grpcs", "tcp")
-    if not (
-        is_known_scheme and url.hostname and _port(url) and url.netloc.isascii() and " " not in url.netloc
-    ):
-        raise ValueError(
-            "a check must be http[s]://HOST[:PORT]/PATH, grpc[s]://HOST:PORT[/SERVICE], tcp://HOST:PORT or "
-            f"exec:COMMAND, got {check.target!r}"
-        )
+    url = _parse_target(check.target, scheme)
     if scheme == "tcp":
-        return partial(_check_tcp, world, _origin(url))
+        return partial(_check_tcp, world, _url_to_dial(url))
     headers = _headers(check, url)
-    if "host" in headers and not tls.server_name:
+    if "host" in headers and not tls.server_name:  # a virtual host's certificate has the name of that host
         tls = tls._replace(server_name=urlsplit(f"//{headers['host']}").hostname or "")
     if check.cacert or check.cert or check.key:
-        try:
-            # Load the files now, so that a mistake is reported before the first check.
-            ClientCredentials(world, tls).context()
-        except (OSError, TlsError) as problem:
-            raise ValueError(f"invalid TLS files of the check: {_describe(problem)}") from None
-    if scheme in _DEFAULT_PORTS:
+        _validate_tls_files(world, tls)
+    if scheme in ("http", "https"):
         return _HttpCheck(world, url, headers, tls, on_output).run
     return partial(_check_grpc, world, Dialer(world, tls, protocols=("h2",)), url, headers)
+
+
+def _parse_target(target: str, scheme: str) -> SplitResult:
+    """Return the URL of a check that connects to a service. Raise ``ValueError`` if it is invalid."""
+    url = urlsplit(target)
+    if scheme in ("http", "https", "grpc", "grpcs", "tcp"):
+        has_address = url.hostname and _port(url)
+        if has_address and url.netloc.isascii() and " " not in url.netloc:
+            return url
+    raise ValueError(
+        "a check must be http[s]://HOST[:PORT]/PATH, grpc[s]://HOST:PORT[/SERVICE], tcp://HOST:PORT or "
+        f"exec:COMMAND, got {target!r}"
+    )
+
+
+def _validate_tls_files(world: World, tls: ClientTls) -> None:
+    """Load the files, so that a mistake raises ``ValueError`` before the first check."""
+    try:
+        ClientCredentials(world, tls).context()
+    except (OSError, TlsError) as problem:
+        raise ValueError(f"invalid TLS files of the check: {_describe_error(problem)}") from None
 
 
 def _headers(check: HealthCheck, url: SplitResult) -> dict[str, str]:
@@ -221,10 +230,11 @@ def _port(url: SplitResult) -> int | None:
     return url.port or _DEFAULT_PORTS.get(url.scheme)
 
 
-def _origin(url: SplitResult) -> str:
-    """Return the URL to dial."""
+def _url_to_dial(url: SplitResult) -> str:
+    """Return ``http[s]://HOST:PORT``, which also stands for a gRPC or TCP address."""
     host = f"[{url.hostname}]" if ":" in (url.hostname or "") else url.hostname
-    return f"{'https' if url.scheme in ('https', 'grpcs') else 'http'}://{host}:{_port(url)}"
+    scheme = "https" if url.scheme in ("https", "grpcs") else "http"
+    return f"{scheme}://{host}:{_port(url)}"
 
 
 async def _check_tcp(world: World, origin: str) -> None:
@@ -239,8 +249,9 @@ async def _check_grpc(world: World, dialer: Dialer, url: SplitResult, headers: M
 
     request = HealthCheckRequest(service=unquote(url.path.removeprefix("/"))).SerializeToString()
     metadata = tuple((name, value) for name, value in headers.items() if name != "host")
-    with closing(await dialer.dial(_origin(url))) as connection:
-        channel = GrpcConnection(world, connection, headers.get("host") or read_url(_origin(url)).authority)
+    with closing(await dialer.dial(_url_to_dial(url))) as connection:
+        authority = headers.get("host") or read_url(_url_to_dial(url)).authority
+        channel = GrpcConnection(world, connection, authority)
         async with in_background(channel.run):
             await channel.wait_for_settings()
             try:
@@ -286,40 +297,40 @@ class _HttpCheck:
             except OSError as error:
                 if url is self._url:
                     raise
-                raise OSError(f"redirected to {_origin(url)}{url.path[:100]}: {_describe(error)}") from None
+                destination = f"{_url_to_dial(url)}{url.path[:100]}"
+                raise OSError(f"redirected to {destination}: {_describe_error(error)}") from None
             if not location:
                 return
-            url = self._follow(url, location)
+            url = self._redirect_target(url, location)
         raise OSError(f"more than {REDIRECTS_MAX} redirects")
 
-    def _follow(self, url: SplitResult, location: str) -> SplitResult:
+    def _redirect_target(self, url: SplitResult, location: str) -> SplitResult:
         """Return the URL to request after ``url`` has redirected to ``location``. Raises ``OSError``."""
         destination = urlsplit(urljoin(url.geturl(), location))
         if destination.scheme not in _DEFAULT_PORTS or not destination.hostname:
             raise OSError(f"cannot follow the redirect to {location[:100]!r}")
-        if destination.hostname == self._url.hostname or destination.hostname not in self._service_names:
+        is_checked_host = destination.hostname == self._url.hostname
+        is_other_service = destination.hostname not in self._service_names
+        if is_checked_host or is_other_service:
             return destination
         # The service uses its public name, which would lead to a load balancer instead of this instance.
+        # Replace that name with the address of the instance.
         instance = self._url
         keeps_port = destination.scheme == instance.scheme and not destination.port
         port = _port(instance) if keeps_port else _port(destination)
-        address = read_url(_origin(instance))._replace(port=port or 0)
+        address = read_url(_url_to_dial(instance))._replace(port=port or 0)
         return destination._replace(netloc=address.authority)
 
     async def _get(self, url: SplitResult) -> str:
         """Send one request. Return the location of a redirect, or "" after a 2xx status.
 
-        Raise ``OSError`` for any other status. Only the checked host receives the configured headers.
+        Raise ``OSError`` for any other status.
         """
         is_checked_host = url.hostname == self._url.hostname
-        headers = {"host": url.netloc.rpartition("@")[2], "user-agent": _USER_AGENT, "accept": "*/*"}
-        headers["connection"] = "close"
-        if is_checked_host:
-            headers.update(self._headers)
+        fields = self._header_fields(url, is_checked_host=is_checked_host)
         target = quote(f"{url.path or '/'}?{url.query}".removesuffix("?"), safe="%/?:@!$&'()*+,;=[]")
-        fields = [(name.title(), value) for name, value in headers.items()]
         dialer = self._dialer if is_checked_host else self._foreign_dialer
-        with closing(await dialer.dial(_origin(url))) as connection:
+        with closing(await dialer.dial(_url_to_dial(url))) as connection:
             exchange = HttpExchange(connection, "GET", target, fields, head_bytes_max=HEAD_BYTES_MAX)
             await exchange.send()
             try:
@@ -327,12 +338,22 @@ class _HttpCheck:
             except OSError:
                 if not exchange.status:  # otherwise an invalid body has arrived together with the head
                     raise
-            location = exchange.headers.get(b"location", b"") if exchange.status // 100 == 3 else b""
-            is_page = b"html" in exchange.headers.get(b"content-type", b"")  # too noisy for a message
-            await self._read_body(exchange, keep=not (location or is_page))
-        if not location and exchange.status // 100 != 2:
+            is_redirect = 300 <= exchange.status < 400
+            location = exchange.headers.get(b"location", b"") if is_redirect else b""
+            is_html = b"html" in exchange.headers.get(b"content-type", b"")  # too noisy for a message
+            await self._read_body(exchange, keep=not (location or is_html))
+        is_success = 200 <= exchange.status < 300
+        if not location and not is_success:
             raise OSError(f"HTTP status {exchange.status}")
         return quote(location, safe=string.punctuation)  # the bytes need not be UTF-8
+
+    def _header_fields(self, url: SplitResult, *, is_checked_host: bool) -> list[tuple[str, str]]:
+        """Return the headers of a request. Only the checked host receives the configured ones."""
+        _credentials, _, host = url.netloc.rpartition("@")
+        headers = {"host": host, "user-agent": _USER_AGENT, "accept": "*/*", "connection": "close"}
+        if is_checked_host:
+            headers.update(self._headers)
+        return [(name.title(), value) for name, value in headers.items()]
 
     async def _read_body(self, exchange: HttpExchange, *, keep: bool) -> None:
         """Read the start of the body. The check's timeout no longer applies, and neither does an error."""

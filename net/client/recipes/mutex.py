@@ -254,6 +254,7 @@ class WaitQueue:
         own_result, older_result = (
             response for response in result.responses if isinstance(response, GetResult)
         )
-        if not any(map(owned_key(held).matches, own_result.kvs)):
+        is_still_in_queue = any(map(owned_key(held).matches, own_result.kvs))
+        if not is_still_in_queue:
             raise owned_key(held).lost()
         return older_result.kvs, result.header.revision

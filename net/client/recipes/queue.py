@@ -66,8 +66,8 @@ class Queue(Generic[AnyStr]):
     def __init__(self, client: RpcClient, name: AnyStr) -> None:
         self._client = client
         self._name = encode(name)
-        self._jobs = self._name + b"/jobs/"
-        self._claims = self._name + b"/claims/"
+        self._jobs_prefix = self._name + b"/jobs/"
+        self._claims_prefix = self._name + b"/claims/"
         self._read: Reader[AnyStr] = reader_of(name)
 
     async def put(self, value: str | bytes) -> None:
@@ -78,14 +78,14 @@ class Queue(Generic[AnyStr]):
         """
         # This write only allocates a revision, which becomes the job's number.
         ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
-        await self._client.put(self._jobs + b"%016x" % ticket.header.revision, encode(value))
+        await self._client.put(self._jobs_prefix + b"%016x" % ticket.header.revision, encode(value))
 
     async def size(self, *, serializable: bool = False) -> int:
         """Return the number of unfinished jobs, including those that are claimed.
 
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
-        start, end = prefix_span(self._jobs)
+        start, end = prefix_span(self._jobs_prefix)
         result = await self._client.get(start, range_end=end, count_only=True, serializable=serializable)
         return result.count
 
@@ -107,16 +107,21 @@ class Queue(Generic[AnyStr]):
         async with hold_by_lease(self._client, ttl, self._claim) as job:
             async with guard_key(self._client, owned_key(job)):
                 yield job
-            job_key = self._jobs + job.key[len(self._claims) :]
-            result = await self._client.txn(
-                job.conditions(),
-                [Delete(job_key), Delete(job.key)],
-                [Get(job_key, count_only=True)],
-                idempotent=True,
-            )
-            # A retry of a successful attempt also fails the comparison, but then the job is gone.
-            if any(isinstance(response, GetResult) and response.count for response in result.responses):
-                raise owned_key(job).lost()
+            await self._remove(job)
+
+    async def _remove(self, job: Job[AnyStr]) -> None:
+        """Delete a finished job together with its claim. Raise ``LeaseLost`` if the claim was lost."""
+        job_key = self._jobs_prefix + job.key.removeprefix(self._claims_prefix)
+        result = await self._client.txn(
+            job.conditions(),
+            [Delete(job_key), Delete(job.key)],
+            [Get(job_key, count_only=True)],
+            idempotent=True,
+        )
+        # A retry of a successful attempt also fails the comparison, but then the job is gone.
+        job_remains = any(isinstance(response, GetResult) and response.count for response in result.responses)
+        if job_remains:
+            raise owned_key(job).lost()
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait for an unclaimed job and claim it. Retry if another worker claims it first."""
@@ -131,33 +136,36 @@ class Queue(Generic[AnyStr]):
 
     async def _load_backlog(self) -> tuple[_Backlog, int]:
         """Find the oldest job without a leased claim. Also return the revision of the first read."""
-        start, end = prefix_span(self._claims)
+        start, end = prefix_span(self._claims_prefix)
         claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
-        taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}
-        start, end = prefix_span(self._jobs)
-        # The claims cover at most ``len(taken)`` jobs, so one more includes the oldest unclaimed job, if any.
-        jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(taken) + 1)
-        numbers = (row.key[len(self._jobs) :] for row in jobs.kvs)
+        claimed = {row.key.removeprefix(self._claims_prefix) for row in claims.kvs if row.lease}
+        start, end = prefix_span(self._jobs_prefix)
+        # Reading one more job than there are claims includes the oldest unclaimed job, if there is one.
+        jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(claimed) + 1)
+        numbers = (row.key.removeprefix(self._jobs_prefix) for row in jobs.kvs)
         # The observer watches from the earlier of the two reads, so it misses no change between them.
         revision = claims.header.revision
-        first_unclaimed = next((number for number in numbers if number not in taken), None)
+        first_unclaimed = next((number for number in numbers if number not in claimed), None)
         return _Backlog(first_unclaimed, revision), revision
 
     async def _try_claim(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
         """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
-        job_key = self._jobs + number
-        claim_key = self._claims + number
+        job_key = self._jobs_prefix + number
+        claim_key = self._claims_prefix + number
         is_unclaimed = [Compare.create_revision(job_key, ">", 0), Compare.create_revision(claim_key, "=", 0)]
         reads: list[Operation] = [Get(job_key), Get(claim_key)]
         result = await self._client.txn(
             is_unclaimed, [Put(claim_key, b"", lease.id), *reads], reads, idempotent=True
         )
         jobs, claims = (response for response in result.responses if isinstance(response, GetResult))
-        if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
-            unchanged = Compare.mod_revision(claim_key, "=", claims.kvs[0].mod_revision)
+        if not claims.kvs:  # the job is done
+            return None
+        claim = claims.kvs[0]
+        if not claim.lease:  # it was overwritten, and would never expire
+            unchanged = Compare.mod_revision(claim_key, "=", claim.mod_revision)
             await self._client.txn([unchanged], [Delete(claim_key)], idempotent=True)
         # The lease decides, and not ``result.succeeded``: a retry finds the claim of its own first attempt.
-        if not claims.kvs or claims.kvs[0].lease != lease.id:
+        if claim.lease != lease.id:
             return None
-        held = LockHandle(claim_key, claims.kvs[0].create_revision, lease)
+        held = LockHandle(claim_key, claim.create_revision, lease)
         return Job(held, self._read(jobs.kvs[0].value))

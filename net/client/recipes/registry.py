@@ -144,6 +144,7 @@ class Registration:
         self._report = report
         self._written = trio.Event()  # at least once
         self._lease: Lease | None = None  # of the last write, which may have an unknown outcome
+        self._reported_error: TercetError | None = None  # the last report of the current outage
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[None]:
@@ -194,31 +195,40 @@ class Registration:
         Until the first write has succeeded, an error is raised, unless there is a health check and the error
         is transient.
         """
-        client = self._client
-        reported: TercetError | None = None  # the last report of the current outage
+        self._reported_error = None
         while True:
             try:
-                async with open_lease(client, self._ttl) as lease:
-                    self._lease = lease
-                    with first_write(lease):
-                        result = await client.txn(
-                            (), [Put(self._key, self._value, lease.id)], idempotent=True
-                        )
-                    self._written.set()
-                    reported = None
-                    self._report("registered")
-                    await watch_while(client, self._key, result.header.revision, lease.ttl)
-            except TercetError as error:  # once registered, retry even after a rejection such as a full quota
-                may_retry = self._monitor is not None and is_transient(error)
-                if not (may_retry or self._written.is_set()):
+                await self._register_until_deleted()
+            except TercetError as error:
+                # Once registered, retry even after a rejection such as a full quota.
+                may_retry = self._written.is_set() or (self._monitor is not None and is_transient(error))
+                if not may_retry:
                     raise
-                # Report only the first error of an outage. The exception is a ``ClusterMismatch``: a restored
-                # cluster starts during an outage, and the user must act on that error.
-                is_replaced = isinstance(error, ClusterMismatch) and not isinstance(reported, ClusterMismatch)
-                if reported is None or is_replaced:
-                    reported = error
-                    self._report(f"retrying: {error}")
-            await client.world.clock.sleep(PAUSE_SECONDS)
+                self._report_outage(error)
+            await self._client.world.clock.sleep(PAUSE_SECONDS)
+
+    async def _register_until_deleted(self) -> None:
+        """Write the entry with a new lease, and keep that lease alive until the entry disappears."""
+        client = self._client
+        async with open_lease(client, self._ttl) as lease:
+            self._lease = lease
+            with first_write(lease):
+                result = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
+            self._written.set()
+            self._reported_error = None
+            self._report("registered")
+            await watch_while(client, self._key, result.header.revision, lease.ttl)
+
+    def _report_outage(self, error: TercetError) -> None:
+        """Report the first error of an outage, and its first ``ClusterMismatch``.
+
+        A restored cluster starts during an outage, and the user must act on that error.
+        """
+        reported = self._reported_error
+        is_first_mismatch = isinstance(error, ClusterMismatch) and not isinstance(reported, ClusterMismatch)
+        if reported is None or is_first_mismatch:
+            self._reported_error = error
+            self._report(f"retrying: {error}")
 
 
 def check_weight(weight: int) -> None:

@@ -98,7 +98,7 @@ class _Batch:
         """Create an empty batch, whose first caller enforces ``deadline``."""
         self._session = session
         self.session_id = session_id  # of all calls; 0: none
-        #: The arguments of each call, by (machine, method) and then by slot, which is its sequence number.
+        #: The arguments of each call, by (machine, method) and then by sequence number.
         self.calls: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
         self.call_count = 0  # including the calls that were cancelled
         self.size = 0  # of the arguments and the expected results, in bytes
@@ -110,23 +110,23 @@ class _Batch:
         self.is_first_caller_waiting = True  # so the other callers need no timers
         self.has_ended = False
         self.error: TercetError | None = None
-        self.results: dict[int, str | rpc.CallFailure] = {}  # by slot
+        self.results: dict[int, str | rpc.CallFailure] = {}  # by sequence number
         self._request: _Call | None = None
 
-    def join(self, command: tuple[str, str], slot: int, arguments: str, metadata: Metadata) -> None:
+    def join(self, command: tuple[str, str], sequence: int, arguments: str, metadata: Metadata) -> None:
         """Add a call."""
         self.call_count += 1
-        self.calls[command][slot] = arguments
+        self.calls[command][sequence] = arguments
         self.size += len(arguments)
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
 
-    def leave(self, command: tuple[str, str], slot: int) -> None:
+    def leave(self, command: tuple[str, str], sequence: int) -> None:
         """Remove a cancelled call. If the request has not been sent yet, it omits the call.
 
         If it has been sent, the last call that leaves cancels it.
         """
         calls = self.calls[command]
-        del calls[slot]
+        del calls[sequence]
         if not calls:
             del self.calls[command]
         if not self.calls and self._request is not None:
@@ -134,65 +134,68 @@ class _Batch:
 
     def send(self, connection: _Connection) -> None:
         """Send the request, unless all its calls were cancelled."""
-        slots_by_command = [list(arguments_by_slot) for arguments_by_slot in self.calls.values()]
-        if not slots_by_command:
+        if not self.calls:
             self.end(None)
             return
-        message: rpc.CallRequest | rpc.CallManyRequest
-        if len(slots_by_command) == len(slots_by_command[0]) == 1:  # a single call
-            [(machine, method)] = self.calls
-            [arguments] = self.calls[machine, method].values()
-            path = CALL
-            message = rpc.CallRequest(
-                machine=machine, method=method, arguments=arguments, inline_failure=True
-            )
-            self._session.identify(message.session, self.session_id, slots_by_command[0])
-        else:
-            path = CALL_MANY
-            message = rpc.CallManyRequest()
-            for (machine, method), arguments_by_slot in self.calls.items():
-                group = message.calls.add(
-                    machine=machine, method=method, arguments=list(arguments_by_slot.values())
-                )
-                self._session.identify(group.session, self.session_id, list(arguments_by_slot))
+        sequences_by_command = [list(arguments_by_sequence) for arguments_by_sequence in self.calls.values()]
+        is_single_call = len(sequences_by_command) == 1 and len(sequences_by_command[0]) == 1
+        path = CALL if is_single_call else CALL_MANY
+        message = self._call_request() if is_single_call else self._call_many_request()
         try:
             self._request = request = connection.start(path, self.metadata)
         except TercetError as error:
             self.end(error)
             return
-        request.on_end = partial(self._on_response, request, slots_by_command)
+        request.on_end = partial(self._on_response, request, sequences_by_command)
         request.send(message.SerializeToString(), end=True)
 
-    def _on_response(self, request: _Call, slots: list[list[int]]) -> None:
+    def _call_request(self) -> rpc.CallRequest:
+        """Return the request for a batch with exactly one call."""
+        [(machine, method)] = self.calls
+        [(sequence, arguments)] = self.calls[machine, method].items()
+        message = rpc.CallRequest(machine=machine, method=method, arguments=arguments, inline_failure=True)
+        self._session.identify(message.session, self.session_id, [sequence])
+        return message
+
+    def _call_many_request(self) -> rpc.CallManyRequest:
+        """Return the request for several calls, with one group for each command."""
+        message = rpc.CallManyRequest()
+        for (machine, method), arguments_by_sequence in self.calls.items():
+            arguments = list(arguments_by_sequence.values())
+            group = message.calls.add(machine=machine, method=method, arguments=arguments)
+            self._session.identify(group.session, self.session_id, list(arguments_by_sequence))
+        return message
+
+    def _on_response(self, request: _Call, sequences_by_command: list[list[int]]) -> None:
         """Handle the end of the request. Must not raise: it runs in the connection's shared reader.
 
-        ``slots`` has the sequence numbers of the calls as they were sent, one list for each command. It
-        includes the calls that were cancelled since.
+        ``sequences_by_command`` has the sequence numbers of the calls as they were sent, including the calls
+        that were cancelled since.
         """
         self._request = request.on_end = None  # break the reference cycle
         error = request.error
         if error is None:
-            count = sum(map(len, slots))
+            count = sum(map(len, sequences_by_command))
             try:
                 (message,) = request.messages
                 self.result_bytes = len(message) // count
                 if count == 1:
                     response = rpc.CallResponse.FromString(message)
-                    self.results[slots[0][0]] = (
-                        response.failure if response.HasField("failure") else response.result
-                    )
+                    [[sequence]] = sequences_by_command
+                    has_failed = response.HasField("failure")
+                    self.results[sequence] = response.failure if has_failed else response.result
                 else:
-                    self._read(rpc.CallManyResponse.FromString(message), slots)
+                    self._store_results(rpc.CallManyResponse.FromString(message), sequences_by_command)
             except (DecodeError, ValueError, IndexError):
                 error = rpc_error(Code.INTERNAL, f"expected one message with results for {count} calls")
         self.end(error)
 
-    def _read(self, response: rpc.CallManyResponse, slots: list[list[int]]) -> None:
-        """Store each call's result or failure. ``slots`` has one list for each group of the request."""
-        for group_results, group_slots in zip(response.groups[:], slots, strict=True):
-            self.results.update(zip(group_slots, group_results.results[:], strict=True))
+    def _store_results(self, response: rpc.CallManyResponse, sequences_by_command: list[list[int]]) -> None:
+        """Store each call's result or failure. The response has one group for each command of the request."""
+        for group_results, group_sequences in zip(response.groups[:], sequences_by_command, strict=True):
+            self.results.update(zip(group_sequences, group_results.results[:], strict=True))
             for failure in group_results.failures[:]:
-                self.results[group_slots[failure.position]] = failure
+                self.results[group_sequences[failure.position]] = failure
 
     def end(self, error: TercetError | None) -> None:
         """Wake all callers, which then read ``results`` or raise ``error``."""
@@ -226,7 +229,7 @@ class CallBatcher:
     def __init__(self, connection: _Connection, clock: Clock) -> None:
         self._connection = connection
         self._clock = clock
-        self._pending: _Batch | None = None
+        self._open_batch: _Batch | None = None  # not sent yet, so calls can join it
         self._last_sent: _Batch | None = None
         self._result_bytes = RESULT_BYTES  # per call, in the last successful response
 
@@ -238,7 +241,7 @@ class CallBatcher:
         timeout: float,
         session: ClientSession,
         session_id: int,
-        slot: int,
+        sequence: int,
     ) -> str | rpc.CallFailure | None:
         """Call a command as part of a batch.
 
@@ -251,7 +254,7 @@ class CallBatcher:
             timeout: The timeout in seconds.
             session: The client's sequence numbers.
             session_id: The ID of the session; 0: none.
-            slot: The call's sequence number.
+            sequence: The call's sequence number.
 
         Returns:
             The result as JSON, or the command's failure. None: the call had no effect and must be sent
@@ -262,24 +265,25 @@ class CallBatcher:
         """
         if len(arguments) > BYTES_MAX:
             return None
-        if self._pending is not None and self._pending.session_id != session_id:
-            self._send(self._pending)  # all calls of a batch must belong to one session
-        batch = self._pending
+        if self._open_batch is not None and self._open_batch.session_id != session_id:
+            self._send_if_open(self._open_batch)  # all calls of a batch must belong to one session
+        batch = self._open_batch
         is_first = batch is None
         if batch is None:
             batch = _Batch(self._clock.monotonic() + timeout, session, session_id)
-            self._pending = batch
-        batch.join(command, slot, arguments, metadata)
+            self._open_batch = batch
+        batch.join(command, sequence, arguments, metadata)
         batch.size += self._result_bytes  # an estimate of this call's result, to bound the response too
 
         try:
             if is_first:
                 await self._wait_for_others()
-                self._send(batch)
+                self._send_if_open(batch)
                 await batch.wait(self._clock)
             else:
-                if batch.call_count == BATCH_CALLS_MAX or batch.size > BYTES_MAX:
-                    self._send(batch)  # it is full
+                is_full = batch.call_count == BATCH_CALLS_MAX or batch.size > BYTES_MAX
+                if is_full:
+                    self._send_if_open(batch)
                 # While the first caller enforces the deadline, this one needs no timer of its own.
                 if batch.is_first_caller_waiting and not batch.has_ended:
                     await batch.callers.sleep()
@@ -289,26 +293,17 @@ class CallBatcher:
                     await batch.wait(self._clock)
         finally:
             if not batch.has_ended:  # this caller was cancelled
-                batch.leave(command, slot)
+                batch.leave(command, sequence)
             if is_first:
-                self._send(batch)  # send it for the other callers even if this one was cancelled
+                self._send_if_open(batch)  # send it for the other callers even if this one was cancelled
                 batch.share_deadline()
 
-        if batch.error is not None:
-            self._raise_batch_error(batch, batch.error)
-            return None  # another call may have caused the error, so this one must be sent on its own
-        self._result_bytes = batch.result_bytes
-        return batch.results[slot]
-
-    def _raise_batch_error(self, batch: _Batch, error: TercetError) -> None:
-        """Raise the error of a whole batch, unless another call in the batch may have caused it.
-
-        In that case, return, so that the caller sends its call individually.
-        """
-        if not isinstance(error, RpcError):
-            raise type(error)(*error.args)  # each caller gets its own exception object
-        if batch.call_count == 1 or error.code not in _PER_CALL_CODES:
-            raise rpc_error(error.code, error.message)
+        if batch.error is None:
+            self._result_bytes = batch.result_bytes
+            return batch.results[sequence]
+        if batch.call_count > 1 and _may_be_caused_by_one_call(batch.error):
+            return None  # the cause may be another call, so this one must be sent on its own
+        raise _copy_of(batch.error)
 
     async def _wait_for_others(self) -> None:
         """Wait for the previous request, so that concurrent calls can join the batch."""
@@ -320,9 +315,20 @@ class CallBatcher:
                 await previous_batch.callers.sleep()
         await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
 
-    def _send(self, batch: _Batch) -> None:
+    def _send_if_open(self, batch: _Batch) -> None:
         """Send ``batch``, unless another of its callers has sent it already."""
-        if batch is self._pending:
-            self._pending = None
+        if batch is self._open_batch:
+            self._open_batch = None
             self._last_sent = batch
             batch.send(self._connection)
+
+
+def _may_be_caused_by_one_call(error: TercetError) -> bool:
+    return isinstance(error, RpcError) and error.code in _PER_CALL_CODES
+
+
+def _copy_of(error: TercetError) -> TercetError:
+    """Return an equal error, so that each caller of a batch raises its own exception object."""
+    if isinstance(error, RpcError):
+        return rpc_error(error.code, error.message)
+    return type(error)(*error.args)

@@ -92,6 +92,17 @@ class _DialKey(NamedTuple):
     is_second: bool  # an older attempt on that URL was still running
 
 
+class _Dial(NamedTuple):
+    """One attempt to connect."""
+
+    key: _DialKey
+    authority: str
+    rotation: int  # the value of ``RpcClient._rotation`` that selected the endpoint
+    lap: int  # how often the client had gone through all endpoints before
+    scope: trio.CancelScope
+    ended: trio.Event
+
+
 def open_client(
     world: World,
     endpoints: Sequence[str],
@@ -431,8 +442,10 @@ class RpcClient(LeaseCalls):
                     urls.append(url)
         if not urls:
             return
-        if self.current_connection is not None:  # it may be the only address that this host can reach
-            urls.append(self.endpoints[self._rotation % len(self._endpoints)])
+        if self.current_connection is not None:
+            # Keep the connected endpoint, which may be the only address that this host can reach.
+            connected_url = self.endpoints[self._rotation % len(self._endpoints)]
+            urls.append(connected_url)
         self._set_endpoints(urls)
 
     def _set_endpoints(self, urls: Sequence[str]) -> None:
@@ -448,9 +461,8 @@ class RpcClient(LeaseCalls):
             return
         lap, index = divmod(self._rotation, len(self._endpoints))
         current_address = _address_of(self.endpoints[index])
-        self._rotation = lap * len(endpoints)
-        if current_address in by_address:
-            self._rotation += list(by_address).index(current_address)
+        new_index = list(by_address).index(current_address) if current_address in by_address else 0
+        self._rotation = lap * len(endpoints) + new_index
         self._endpoints = endpoints
         self.world.probe.log("info", "updated the endpoints", endpoints=self.endpoints)
 
@@ -545,8 +557,8 @@ class RpcClient(LeaseCalls):
         # Another call may have left this connection already, and found a working one.
         if connection is not None:
             self.rotate_from(connection)
-        if retry.last is not None:
-            raise retry.last
+        if retry.error_at_timeout is not None:
+            raise retry.error_at_timeout
         raise self._unreachable()
 
     @contextmanager
@@ -639,61 +651,61 @@ class RpcClient(LeaseCalls):
         passed. If there is still no connection, this pauses. It also calls ``on_unreachable`` once per
         outage, when all endpoints have been tried.
         """
-        assert self._tasks is not None, "the client must be entered first"
         previous_connection = self._current
-        position = self._rotation
-        self._rotation += 1  # if the caller times out here, the next call starts elsewhere
-        lap, index = divmod(position, len(self._endpoints))
-        url, authority = self._endpoints[index]
-        # An error message shows this cause until the attempt has a result.
-        self._dial_errors.setdefault(url, TimeoutError("no response"))
-        ended = self._dial_ended = trio.Event()
-        # The first attempt may be waiting for a host that is gone, so a second one runs next to it.
-        key = _DialKey(url, is_second=_DialKey(url, is_second=False) in self._dials)
-        if key in self._dials:
-            self._dials[key].cancel()  # both are running, so the new attempt replaces the second
-        scope = self._dials[key] = trio.CancelScope()
-        self._tasks.start_soon(self._run_dial, key, scope, authority, lap, position, ended)
+        dial = self._start_dial()
         with self.world.clock.timeout(self._keepalive.dial):
-            await ended.wait()
+            await dial.ended.wait()
         if self.current_connection is not None:
             return
         if self._current is not previous_connection:  # the endpoint has closed the new connection at once
             self.rotate()
-        if not self._outage_reported and self._dial_errors.keys() >= set(self.endpoints):
+        has_tried_all_endpoints = self._dial_errors.keys() >= set(self.endpoints)
+        if has_tried_all_endpoints and not self._outage_reported:
             self._outage_reported = True
             self.on_unreachable(f"cannot connect to {self._describe_endpoints()}")
         await self.world.clock.sleep(RETRY_SECONDS)
 
-    async def _run_dial(
-        self,
-        key: _DialKey,
-        scope: trio.CancelScope,
-        authority: str,
-        lap: int,
-        position: int,
-        ended: trio.Event,
-    ) -> None:
-        """Make one attempt of ``_dials``. ``position`` is the value of ``_rotation`` that selected it.
+    def _start_dial(self) -> _Dial:
+        """Start an attempt on the next endpoint in a background task, and advance the rotation."""
+        assert self._tasks is not None, "the client must be entered first"
+        rotation = self._rotation
+        self._rotation += 1  # if the caller times out during the attempt, the next call starts elsewhere
+        lap, index = divmod(rotation, len(self._endpoints))
+        url, authority = self._endpoints[index]
+        # An error message shows this cause until the attempt has a result.
+        self._dial_errors.setdefault(url, TimeoutError("no response"))
+        # An earlier attempt may be waiting for a host that is gone, so a second one runs next to it.
+        is_first_running = _DialKey(url, is_second=False) in self._dials
+        key = _DialKey(url, is_second=is_first_running)
+        if key in self._dials:
+            self._dials[key].cancel()  # both are running, so the new attempt replaces the second
+        dial = _Dial(key, authority, rotation, lap, scope=trio.CancelScope(), ended=trio.Event())
+        self._dials[key] = dial.scope
+        self._dial_ended = dial.ended
+        self._tasks.start_soon(self._run_dial, dial)
+        return dial
 
-        A success becomes the current connection, and a failure is recorded in ``_dial_errors``. In any case,
-        ``ended`` is set.
+    async def _run_dial(self, dial: _Dial) -> None:
+        """Make one attempt to connect, and then remove it from ``_dials`` and set its ``ended``.
+
+        A success becomes the current connection, and a failure is recorded in ``_dial_errors``. The result of
+        an attempt that was cancelled is ignored.
         """
-        url = key.url
+        url = dial.key.url
         try:
-            with scope, self.world.clock.timeout(max(DIAL_SECONDS_MAX, self.request_timeout)):
-                channel = await self._dial(url, authority, lap)
-                if scope.cancel_called:
+            with dial.scope, self.world.clock.timeout(max(DIAL_SECONDS_MAX, self.request_timeout)):
+                channel = await self._dial(url, dial.authority, dial.lap)
+                if dial.scope.cancel_called:
                     channel.close("another attempt has replaced it")
                 else:
-                    self._adopt(channel, url, position)
+                    self._adopt(channel, url, dial.rotation)
         except OSError as error:
-            if not scope.cancel_called:
+            if not dial.scope.cancel_called:
                 self._record_dial_error(url, error)
         finally:
-            if self._dials.get(key) is scope:  # otherwise a newer attempt may have this key
-                del self._dials[key]
-            ended.set()
+            if self._dials.get(dial.key) is dial.scope:  # otherwise a newer attempt may have this key
+                del self._dials[dial.key]
+            dial.ended.set()
 
     def _record_dial_error(self, url: str, error: OSError) -> None:
         """Remember why ``url`` failed, and log when it first turns out to belong to another cluster."""

@@ -35,6 +35,9 @@ OPEN_SESSION: Final = "/tercetpb.Machines/OpenSession"
 #: The share of the timeout after which an attempt without a response is repeated on the next member. A
 #: proposal that was forwarded to a failed leader gets no response.
 ATTEMPT_SHARE: Final = 0.4
+#: The share for the first attempt to open a session. That is longer than a member waits for a majority to
+#: announce the state machine's class.
+_OPEN_ATTEMPT_SHARE: Final = ATTEMPT_SHARE * 1.25
 
 
 Response = TypeVar("Response")
@@ -85,7 +88,8 @@ class CommandSender:
             return await self._attempt(method, arguments, options, sequence=sequence)
         except TercetError as error:
             seconds_left = deadline - client.world.clock.monotonic()
-            if seconds_left <= 0 or not (isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED):
+            is_transient = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
+            if seconds_left <= 0 or not is_transient:
                 raise
         return await self._attempt(
             method, arguments, options, sequence=sequence, timeout=seconds_left, idempotent=True
@@ -163,34 +167,17 @@ class CommandSender:
         # to its batch was full. ``_send`` makes the retries after an unknown outcome.
         while True:
             if not session.id:
-                await self._open(command, deadline, options.idempotency_key if options else "")
+                await self._open_session(command, deadline, options.idempotency_key if options else "")
                 seconds_left = deadline - client.world.clock.monotonic()
             session_id = session.id  # still 0 for a query; another call may reset ``session.id`` meanwhile
             sequence = session.begin()
             try:
                 outcome: str | rpc.CallFailure | None = None
                 unknown_outcome: TercetError | None = None  # the error of an attempt that may have applied
-                # First try a batch, unless the last call of this method got no response.
-                connection = client.current_connection
-                if (
-                    may_batch
-                    and self.batches
-                    and connection is not None
-                    and command not in self._unanswered_methods
-                ):
-                    # Only a session makes a retry safe, so only then is time reserved for one.
-                    timeout = seconds_left * ATTEMPT_SHARE if session_id else seconds_left
-                    had_token = bool(client.metadata)
-                    try:
-                        outcome = await connection.batcher.call(
-                            command, arguments, client.metadata, timeout, session, session_id, sequence
-                        )
-                    except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                        gives_up = self._on_batch_error(error, connection, had_token)
-                        if session_id and isinstance(error, OutcomeUnknown):
-                            unknown_outcome = error
-                        elif gives_up:
-                            raise
+                if may_batch:
+                    outcome, unknown_outcome = await self._try_in_batch(
+                        command, arguments, session_id, sequence, seconds_left
+                    )
                 if outcome is None:
                     outcome, unknown_outcome = await self._send(
                         command, arguments, session_id, sequence, deadline, unknown_outcome, options
@@ -200,21 +187,46 @@ class CommandSender:
 
             if isinstance(outcome, str):
                 return outcome
-            if may_batch and outcome.code == Status.RESOURCE_EXHAUSTED and outcome.message == RESPONSE_FULL:
+            is_response_full = outcome.code == Status.RESOURCE_EXHAUSTED and outcome.message == RESPONSE_FULL
+            if may_batch and is_response_full:
                 may_batch = False  # the caller did not choose the batch, so it must not fail because of it
             elif self._is_final(outcome, session_id, unknown_outcome):
                 return outcome
 
-    def _on_batch_error(self, error: TercetError, connection: GrpcChannel, had_token: bool) -> bool:
-        """Switch to another member if a batch's error calls for it. Return whether the error ends the call.
+    async def _try_in_batch(
+        self, command: tuple[str, str], arguments: str, session_id: int, sequence: int, seconds_left: float
+    ) -> tuple[str | rpc.CallFailure | None, TercetError | None]:
+        """Make a command's first attempt in a batch, if that is possible. Raise an error that is final.
 
-        The decision is that for the first attempt of any RPC that is not idempotent.
+        There is no attempt without an open connection, or if the last call of this method got no response.
+
+        Returns:
+            The command's outcome, or None if the caller must send it individually. Then the error of an
+            attempt that may have applied the command, or None if there was no such attempt.
         """
-        retry = RetryState(CALL, message=b"", idempotent=False)
-        decision = retry.decide(error, had_token, self._client.has_login)
-        if decision.switch_endpoint:
-            self._client.rotate_from(connection)
-        return decision.give_up
+        client = self._client
+        connection = client.current_connection
+        if not self.batches or connection is None or command in self._unanswered_methods:
+            return None, None
+        # Only a session makes a retry safe, so only then is time reserved for one.
+        timeout = seconds_left * ATTEMPT_SHARE if session_id else seconds_left
+        had_token = bool(client.metadata)
+        try:
+            outcome = await connection.batcher.call(
+                command, arguments, client.metadata, timeout, self._session, session_id, sequence
+            )
+        except (RpcError, NotProcessed, OutcomeUnknown) as error:
+            # Decide as for the first attempt of any RPC that is not idempotent.
+            retry = RetryState(CALL, message=b"", idempotent=False)
+            decision = retry.decide(error, had_token, client.has_login)
+            if decision.switch_endpoint:
+                client.rotate_from(connection)
+            if session_id and isinstance(error, OutcomeUnknown):  # the session makes a retry safe
+                return None, error
+            if decision.give_up:
+                raise
+            return None, None
+        return outcome, None
 
     def _is_final(
         self, failure: rpc.CallFailure, session_id: int, unknown_outcome: TercetError | None
@@ -224,13 +236,13 @@ class CommandSender:
         Forget an expired session. Raise ``SessionExpired`` if an earlier attempt may have been applied and
         its outcome is no longer stored.
         """
+        if failure.cause not in (rpc.CallFailure.SESSION_EXPIRED, rpc.CallFailure.RESULT_DROPPED):
+            return True
         if failure.cause == rpc.CallFailure.SESSION_EXPIRED:
             if self._session.id == session_id:  # otherwise another call has dealt with the expiry
                 self._session.id = 0
             if unknown_outcome is None:
                 return False  # no attempt has run the command
-        elif failure.cause != rpc.CallFailure.RESULT_DROPPED:
-            return True
         raise SessionExpired(
             f"a retried command may have been applied: {failure.message}. Calling it again can apply it "
             "twice: read the state to learn its outcome. Later commands are not affected"
@@ -278,25 +290,27 @@ class CommandSender:
             reserves_retry = False
             await clock.sleep(min(RETRY_SECONDS, max(0.0, deadline - clock.monotonic())))
 
-    async def _open(self, command: tuple[str, str], deadline: float, idempotency_key: str) -> None:
-        """Open a session, unless the method is a query. Raises only ``Rejected``: no command was sent yet."""
+    async def _open_session(self, command: tuple[str, str], deadline: float, idempotency_key: str) -> None:
+        """Open a session in at most two attempts. If the method is a query, the session's ID stays 0.
+
+        This raises only ``Rejected``, because no command was sent yet.
+        """
         clock = self._client.world.clock
         machine, method = command
         request = rpc.CallRequest(machine=machine, method=method, idempotency_key=idempotency_key)
         read = rpc.OpenSessionResponse.FromString
         async with self._opening_session:
-            # The first attempt gets half of the remaining time, and the second all the rest. That half is
-            # longer than a member waits for a majority to announce the state machine's class.
-            for share in (ATTEMPT_SHARE * 1.25, 1.0):
+            for is_last_attempt in (False, True):
                 if self._session.id:  # another call has opened it
                     return
-                timeout = max(0.0, deadline - clock.monotonic()) * share
+                seconds_left = max(0.0, deadline - clock.monotonic())
+                timeout = seconds_left if is_last_attempt else seconds_left * _OPEN_ATTEMPT_SHARE
                 try:
                     response = await self._client.call(OPEN_SESSION, request, read, timeout, idempotent=True)
-                except ClusterMismatch:
+                except ClusterMismatch:  # a subclass of ``Unreachable`` that is final
                     raise
                 except (OutcomeUnknown, Unreachable, NotProcessed) as error:
-                    if share == 1:  # the last attempt
+                    if is_last_attempt:
                         raise Unreachable(f"{'.'.join(command)} was not sent: {error}") from error
                 else:
                     self._session.id = response.id

@@ -102,13 +102,14 @@ class GrpcConnection(GrpcChannel):
         self._received_at = world.clock.monotonic()
         self._opened_at = self._received_at
         #: An upper bound of the round trip in seconds, from SETTINGS and probed calls; 0 before SETTINGS.
-        self._round_trip = 0.0
+        self._round_trip_seconds = 0.0
         self._handshake_ended = trio.Event()  # the server's SETTINGS arrived, or the connection closed
         self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
         #: Called once, with the first cluster ID in a response, before the response's caller runs.
         self.on_cluster_id: Callable[[int], None] | None = None
-        self._paths: dict[Call, str] = {}  # the methods of the open calls, while ``on_cluster_id`` is set
+        #: The methods of the open calls, while ``on_cluster_id`` is set.
+        self._paths_for_cluster_id: dict[Call, str] = {}
         self._flush()
 
     async def wait_for_settings(self) -> None:
@@ -136,7 +137,7 @@ class GrpcConnection(GrpcChannel):
             raise NotProcessed("the connection has reached its stream limit")
         call = self._calls[stream_id] = Call(self, stream_id)
         if self.on_cluster_id is not None:
-            self._paths[call] = path
+            self._paths_for_cluster_id[call] = path
         return call
 
     def pump(self, call: Call) -> None:
@@ -163,7 +164,7 @@ class GrpcConnection(GrpcChannel):
 
     def cancel(self, call: Call) -> None:
         """Reset a call's stream."""
-        self._reset(call, ConnectionLost("the call was cancelled"))
+        self._reset_call(call, ConnectionLost("the call was cancelled"))
 
     def probe_during(self, call: Call, path: str) -> None:
         """See ``GrpcChannel``. One task serves all calls, because a timer for each would be expensive."""
@@ -174,12 +175,12 @@ class GrpcConnection(GrpcChannel):
             self._is_probing = True
             self._nursery.start_soon(self._probe, self._keepalive.probe)
 
-    def _reset(self, call: Call, error: TercetError) -> None:
+    def _reset_call(self, call: Call, error: TercetError) -> None:
         """Send RST_STREAM and fail the call with ``error``, unless it has ended."""
         if call.ended:
             return
         self._framing.reset(call.stream_id, ErrorCode.CANCEL)
-        self._drop(call, error)
+        self._end_call(call, error)
         self._flush()
 
     async def run(self) -> None:
@@ -206,7 +207,7 @@ class GrpcConnection(GrpcChannel):
         for event in self._framing.receive(data):
             self._handle_event(event)
         if self._framing.has_settings and not self._handshake_ended.is_set():
-            self._round_trip = self._received_at - self._opened_at
+            self._round_trip_seconds = self._received_at - self._opened_at
             self._handshake_ended.set()
         self._flush()
         return self.usable or not self.idle
@@ -233,7 +234,7 @@ class GrpcConnection(GrpcChannel):
         self._handshake_ended.set()
         self._connection.close()
         self._probed.clear()
-        self._paths.clear()
+        self._paths_for_cluster_id.clear()
         calls = self._calls
         self._calls = {}
         for call in calls.values():
@@ -258,14 +259,14 @@ class GrpcConnection(GrpcChannel):
         if kind == "data":
             call.feed(cast("bytes", value))
             self._framing.replenish_window(stream_id, call.unread)
-            if self._paths and call.messages:
+            if self._paths_for_cluster_id and call.messages:
                 self._report_cluster_id(call)
             if call.abandoned:
                 self.cancel(call)
         elif kind == "headers":
             call.read_fields(cast("list[Field]", value))
         elif kind == "end":
-            self._drop(call, call.outcome())
+            self._end_call(call, call.outcome())
         elif kind == "reset":
             self._handle_reset(call, cast("int", value))
         else:  # "window"
@@ -273,35 +274,35 @@ class GrpcConnection(GrpcChannel):
 
     def _report_cluster_id(self, call: Call) -> None:
         """Call ``on_cluster_id`` if the call's newest message has a cluster ID."""
-        cluster_id = cluster_id_of(self._paths[call], call.messages[-1])
+        cluster_id = cluster_id_of(self._paths_for_cluster_id[call], call.messages[-1])
         report = self.on_cluster_id
         if cluster_id and report is not None:
             self.on_cluster_id = None
-            self._paths.clear()
+            self._paths_for_cluster_id.clear()
             report(cluster_id)
 
     def _handle_reset(self, call: Call, code: int) -> None:
         if code == ErrorCode.REFUSED_STREAM:
-            self._drop(call, NotProcessed("the server refused the stream"))
+            self._end_call(call, NotProcessed("the server refused the stream"))
         else:
-            self._drop(call, ConnectionLost(f"the server reset the stream with code {code}"))
+            self._end_call(call, ConnectionLost(f"the server reset the stream with code {code}"))
 
     def _handle_goaway(self, last_stream_id: int) -> None:
         """Fail the calls that the server will not process. The others continue."""
         self._stop_accepting_calls()
         for call in list(self._calls.values()):
             if call.stream_id > last_stream_id:
-                self._drop(call, NotProcessed("the server is going away"))
+                self._end_call(call, NotProcessed("the server is going away"))
 
-    def _drop(self, call: Call, error: TercetError | None) -> None:
+    def _end_call(self, call: Call, error: TercetError | None) -> None:
         """Forget a call and end it with ``error``, or None. The last call closes an unusable connection."""
         self._calls.pop(call.stream_id, None)
-        if self._paths:
-            self._paths.pop(call, None)
+        if self._paths_for_cluster_id:
+            self._paths_for_cluster_id.pop(call, None)
         request = self._probed.pop(call, None)
         if request is not None and error is None:
             # A member that is starting delays its SETTINGS, so a response may give a better estimate.
-            self._round_trip = min(self._round_trip, self._received_at - request.started_at)
+            self._round_trip_seconds = min(self._round_trip_seconds, self._received_at - request.started_at)
         call.finish(error)
         if not self.usable and not self._calls:
             self._connection.close()
@@ -342,7 +343,7 @@ class GrpcConnection(GrpcChannel):
         pinged_at = clock.monotonic()
         self._framing.ping()
         self._flush()
-        await clock.sleep(max(seconds, 2 * self._round_trip))
+        await clock.sleep(max(seconds, 2 * self._round_trip_seconds))
         return self._received_at < pinged_at
 
     async def _probe(self, seconds: float) -> None:
@@ -357,7 +358,7 @@ class GrpcConnection(GrpcChannel):
                 continue
             if await self._is_silent_after_ping(seconds):
                 for call, request in list(self._probed.items()):
-                    self._reset(call, timeout_error(request.path))
+                    self._reset_call(call, timeout_error(request.path))
             else:
                 # The server is only slow. Pause before the next PING, because a Go server closes the
                 # connection at the fourth early PING without a response in between.
@@ -374,6 +375,6 @@ class GrpcConnection(GrpcChannel):
         while self._retryable_calls():
             if await self._is_silent_after_ping(RETIRED_PING_TIMEOUT):
                 for call in self._retryable_calls():
-                    self._reset(call, ConnectionLost("the member does not respond"))
+                    self._reset_call(call, ConnectionLost("the member does not respond"))
                 return
             await clock.sleep(RETIRED_PING_PAUSE)

@@ -71,8 +71,9 @@ class ClientFraming:
         self._initial_window = DEFAULT_WINDOW
         self._frame_bytes = 16384  # the server's maximum frame size
         self._streams_max = 100  # until the server's SETTINGS name a limit
-        self._received = 0  # bytes received on the connection since the last WINDOW_UPDATE
-        self._received_by_stream: dict[int, int] = {}
+        #: The bytes received since the last WINDOW_UPDATE: on the connection, and on each stream.
+        self._unacknowledged_bytes = 0
+        self._unacknowledged_by_stream: dict[int, int] = {}
         self._output: list[bytes] = [
             PREFACE,
             settings_frame(
@@ -156,9 +157,9 @@ class ClientFraming:
         self._buffer = data[position:]
         # Return the connection's credit in large steps, whether or not the data has been read. The window of
         # each stream limits what a slow reader buffers.
-        if self._received >= CONNECTION_WINDOW // 4:
-            self._output.append(window_frame(0, self._received))
-            self._received = 0
+        if self._unacknowledged_bytes >= CONNECTION_WINDOW // 4:
+            self._output.append(window_frame(0, self._unacknowledged_bytes))
+            self._unacknowledged_bytes = 0
         return events
 
     # Frames.
@@ -178,14 +179,14 @@ class ClientFraming:
             self._block = block
             self._block_stream = stream_id
             self._block_ends_stream = bool(flags & Flag.END_STREAM)
-            self._end_block(flags, events)
+            self._finish_block_if_complete(flags, events)
         elif kind == FrameType.CONTINUATION:
             if stream_id != self._block_stream or not stream_id:
                 raise FramingError("CONTINUATION without a preceding HEADERS frame")
             self._block += payload
             if len(self._block) > BLOCK_BYTES_MAX:
                 raise FramingError("a header block is too long")
-            self._end_block(flags, events)
+            self._finish_block_if_complete(flags, events)
         elif kind == FrameType.WINDOW_UPDATE:
             self._handle_window_update(stream_id, payload, events)
         elif kind == FrameType.SETTINGS:
@@ -211,8 +212,8 @@ class ClientFraming:
         """Count a DATA frame against the receive windows, and report its data if the stream is open."""
         size = len(payload)
         # The connection's window also counts padding, and the frames of streams that are closed.
-        self._received += size
-        if self._received > CONNECTION_WINDOW:
+        self._unacknowledged_bytes += size
+        if self._unacknowledged_bytes > CONNECTION_WINDOW:
             raise FramingError("the server exceeded the connection's flow-control window")
         if stream_id not in self._stream_windows:
             return
@@ -223,21 +224,21 @@ class ClientFraming:
             self._drop_stream(stream_id)
             events.append(("end", stream_id, None))
             return
-        self._received_by_stream[stream_id] = self._received_by_stream.get(stream_id, 0) + size
+        self._unacknowledged_by_stream[stream_id] = self._unacknowledged_by_stream.get(stream_id, 0) + size
 
     def replenish_window(self, stream_id: int, unread: int) -> bool:
         """Queue a WINDOW_UPDATE if the reader has consumed enough of the stream. Return whether it did.
 
         ``unread`` is the number of received bytes that the reader has not consumed. They get no credit yet.
         """
-        consumed = self._received_by_stream.get(stream_id, 0) - unread
+        consumed = self._unacknowledged_by_stream.get(stream_id, 0) - unread
         if consumed < STREAM_WINDOW // 4:
             return False
         self._output.append(window_frame(stream_id, consumed))
-        self._received_by_stream[stream_id] = unread
+        self._unacknowledged_by_stream[stream_id] = unread
         return True
 
-    def _end_block(self, flags: int, events: list[Event]) -> None:
+    def _finish_block_if_complete(self, flags: int, events: list[Event]) -> None:
         """If ``flags`` has END_HEADERS, decode the header block and report it.
 
         A server repeats the same few blocks, so their fields are cached until the HPACK table changes.
@@ -290,7 +291,7 @@ class ClientFraming:
                     self._stream_windows[stream_id] += value - self._initial_window
                 self._initial_window = value
             elif key == Setting.MAX_FRAME_SIZE:
-                if not 16384 <= value < 1 << 24:
+                if not 16384 <= value < 2**24:
                     raise FramingError(f"maximum frame size must be >= 16384 and < 2**24, got {value}")
                 self._frame_bytes = value
             elif key == Setting.MAX_CONCURRENT_STREAMS:
@@ -300,7 +301,7 @@ class ClientFraming:
 
     def _drop_stream(self, stream_id: int) -> bool:
         """Drop a stream's state. Return False if the stream was already closed."""
-        self._received_by_stream.pop(stream_id, None)
+        self._unacknowledged_by_stream.pop(stream_id, None)
         return self._stream_windows.pop(stream_id, None) is not None
 
     def _request_block(self, path: str, metadata: tuple[tuple[str, str], ...]) -> bytes:

@@ -207,8 +207,9 @@ class KeepAlive:
         """Sleep until the next renewal is due, but not beyond the lease's deadline."""
         clock = self._client.world.clock
         seconds_left = max(0.0, self.alive_until - clock.monotonic())
-        # The interval counts from the last request, as the TTL does.
-        pause = min(self._ttl / 3, RENEWAL_SECONDS_MAX) - self._latencies[-1]
+        interval = min(self._ttl / 3, RENEWAL_SECONDS_MAX)
+        # The interval counts from the moment when the last request was sent, as the TTL does.
+        pause = interval - self._latencies[-1]
         await clock.sleep(max(0.0, min(pause, seconds_left)))
 
     def _mark_lost(self) -> None:
@@ -226,10 +227,8 @@ class KeepAlive:
         """
         clock = self._client.world.clock
         seconds_left = self.alive_until - clock.monotonic()
-        # Wait longer on a slow link. One slow response may be due to an election, so the faster of the last
-        # two counts.
-        hedge_delay = max(_HEDGE_SECONDS_MIN, seconds_left / 4, 2 * min(self._latencies))
-        self._ttl = 0.0  # until an attempt succeeds
+        hedge_delay = self._hedge_delay(seconds_left)
+        self._ttl = 0.0  # it stays 0 unless ``_attempt`` stores the TTL of a successful renewal
         with clock.timeout(seconds_left):
             async with trio.open_nursery() as attempts:
                 while not attempts.cancel_scope.cancel_called:  # the first response cancels it
@@ -246,6 +245,15 @@ class KeepAlive:
                         self._client.rotate_from(connection)
                     await clock.sleep(RETRY_SECONDS)
         return self._ttl > 0
+
+    def _hedge_delay(self, seconds_left: float) -> float:
+        """Return the seconds to wait for a renewal's response before another request is sent.
+
+        That is 25% of the lease's remaining time, but at least two round trips, for the sake of slow links.
+        """
+        # One slow response may be due to an election, so the faster of the last two counts.
+        round_trip = min(self._latencies)
+        return max(_HEDGE_SECONDS_MIN, seconds_left / 4, 2 * round_trip)
 
     async def _attempt(self, timeout: float, failed: trio.Event, attempts: trio.CancelScope) -> None:
         """Send one renewal. Record its response and cancel ``attempts``, or set ``failed``.

@@ -49,12 +49,15 @@ class RetryDecision(NamedTuple):
 
 
 class RetryState:
-    """The retry state of one call. ``last`` is the latest attempt's error, or None if nothing was sent.
+    """The retry state of one call.
 
     Args:
         path: The gRPC service and method.
         message: The serialized request.
         idempotent: Whether the request is safe to apply twice.
+
+    Attributes:
+        error_at_timeout: The error to raise if the call's timeout expires now. None: nothing was sent.
     """
 
     __slots__ = (
@@ -63,8 +66,8 @@ class RetryState:
         "_previous_error",
         "_stale_auth_retries",
         "_unknown_write",
+        "error_at_timeout",
         "idempotent",
-        "last",
         "message",
         "path",
     )
@@ -72,7 +75,7 @@ class RetryState:
     def __init__(self, path: str, message: bytes, idempotent: bool) -> None:
         self.path = path
         self.message = message
-        self.last: TercetError | None = None
+        self.error_at_timeout: TercetError | None = None
         self.idempotent = idempotent
         self._previous_error: TercetError | None = None
         self._unknown_write: OutcomeUnknown | None = None  # the error of an attempt that may have applied
@@ -82,8 +85,8 @@ class RetryState:
 
     def begin(self) -> None:
         """Record that the request is about to be sent, which makes its outcome unknown."""
-        self._previous_error = self.last
-        self.last = timeout_error(self.path)
+        self._previous_error = self.error_at_timeout
+        self.error_at_timeout = timeout_error(self.path)
 
     def check_definite(self, rejection: Rejected) -> None:
         """Raise ``OutcomeUnknown`` if an earlier attempt may have applied the write that is now rejected."""
@@ -100,24 +103,30 @@ class RetryState:
         if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
             self._unknown_write = error  # for ``check_definite``
         if isinstance(error, NotProcessed):
-            self.last = self._previous_error or error  # an earlier unknown outcome must not become definite
+            # An earlier unknown outcome must not become definite.
+            self.error_at_timeout = self._previous_error or error
             return RetryDecision(switch_endpoint=True)
-        if isinstance(error, RpcError):
-            is_token_invalid = error.message == INVALID_TOKEN and has_token
-            is_token_missing = error.message == EMPTY_USER and has_login
-            if (is_token_invalid or is_token_missing) and not self._has_renewed_token:
-                self._has_renewed_token = True
-                return RetryDecision(log_in=True)
-            if error.message == OLD_REVISION and self._stale_auth_retries < STALE_AUTH_RETRIES_MAX:
-                self._stale_auth_retries += 1
-                return RetryDecision(log_in=True)
-        self.last = error
-        # An error without a gRPC status is a timeout or a lost connection.
-        is_member_unavailable = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
+        if isinstance(error, RpcError) and self._claim_token_renewal(error, has_token, has_login):
+            return RetryDecision(log_in=True)
+        self.error_at_timeout = error
         if isinstance(error, RpcError) and error.message == NOT_SUPPORTED_FOR_LEARNER.message:
             self._learner_rejections += 1  # the request was not processed, and a voter can serve it
             return RetryDecision(switch_endpoint=True, give_up=self._learner_rejections > LEARNERS_MAX)
+        # An error without a gRPC status is a timeout or a lost connection.
+        is_member_unavailable = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
         # etcd fails a read with LEADER_CHANGED if an election happens while it waits.
         is_transient = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
         may_retry = is_member_unavailable and self.idempotent and is_transient
         return RetryDecision(switch_endpoint=is_member_unavailable, give_up=not may_retry)
+
+    def _claim_token_renewal(self, error: RpcError, has_token: bool, has_login: bool) -> bool:
+        """Return whether a new token may fix ``error`` and the call may still get one. Count that renewal."""
+        is_token_invalid = error.message == INVALID_TOKEN and has_token
+        is_token_missing = error.message == EMPTY_USER and has_login
+        if (is_token_invalid or is_token_missing) and not self._has_renewed_token:
+            self._has_renewed_token = True
+            return True
+        if error.message == OLD_REVISION and self._stale_auth_retries < STALE_AUTH_RETRIES_MAX:
+            self._stale_auth_retries += 1
+            return True
+        return False

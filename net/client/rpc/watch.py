@@ -55,6 +55,10 @@ def orders_requested_progress(version: str) -> bool:
     return release >= (3, 5, 13) or (3, 4, 31) <= release < (3, 5, 0)
 
 
+def _lacks_quorum(response: rpc.WatchResponse) -> bool:
+    return response.cancel_reason.startswith(_UNAVAILABLE)
+
+
 class Watch:
     """One watch on its own stream; a context manager and an iterator over ``WatchBatch``.
 
@@ -90,7 +94,7 @@ class Watch:
         self._seen_revision = seen_revision  # the cluster has reached this revision
         self._replay_from = start_revision  # the start revision of a new stream
         self._last_events: tuple[Event, ...] = ()  # those delivered at ``_replay_from``
-        self._restored = ""  # the evidence of a restore, once there is any
+        self._restore_evidence = ""  # empty until a restore is detected
         # The current stream.
         self._connection: GrpcChannel
         self._call: Call | None = None
@@ -98,8 +102,8 @@ class Watch:
         self._revision_call: Call | None = None  # a linearizable read, while the member seems to lag
         self._fragments: list[Event] = []
         # The delivered puts that a new stream has yet to repeat (check 3); None: that replay is over.
-        self._unrepeated: set[KeyValue[bytes]] | None = None
-        self._progress_at = inf  # on the monotonic clock
+        self._puts_to_replay: set[KeyValue[bytes]] | None = None
+        self._next_progress_request_at = inf  # on the monotonic clock; inf: never
 
     async def __aenter__(self) -> Watch:
         """Create the watch. Raises the errors of ``receive``; then, or if cancelled, no stream stays open."""
@@ -138,25 +142,28 @@ class Watch:
             if self._call is None:
                 await self._open()
                 continue
-            try:
-                message = await self._next_message(self._call)
-            except ClusterRestored:
-                raise
-            except TercetError:
-                message = None
-            response = None if message is None else rpc.WatchResponse.FromString(message)
-            if (
-                response is None
-                or response.cancel_reason.startswith(_UNAVAILABLE)
-                or (response.canceled and self._client.lacks_token(response.cancel_reason))
-            ):
-                # The stream has ended, the member has no quorum, or the token must be renewed, which
-                # ``_open`` does.
+            response = await self._next_response(self._call)
+            # ``_open`` renews an expired token, and moves to a member that may have a quorum.
+            if response is None or _lacks_quorum(response) or self._is_cancelled_for_token(response):
                 await self._reconnect()
                 continue
             batch = self._read(response)
             if batch is not None:
                 return batch
+
+    async def _next_response(self, call: Call) -> rpc.WatchResponse | None:
+        """Return the stream's next response, or None if the stream has ended or failed."""
+        try:
+            message = await self._next_message(call)
+        except ClusterRestored:
+            raise
+        except TercetError:
+            return None
+        return None if message is None else rpc.WatchResponse.FromString(message)
+
+    def _is_cancelled_for_token(self, response: rpc.WatchResponse) -> bool:
+        """Return whether the server has cancelled the watch for a reason that a new token can fix."""
+        return response.canceled and self._client.lacks_token(response.cancel_reason)
 
     async def request_progress(self) -> None:
         """Request a progress notification, a batch without events; see ``orders_requested_progress``."""
@@ -170,18 +177,18 @@ class Watch:
     async def _next_message(self, call: Call) -> bytes | None:
         """Return the stream's next message, or None at its end. Request progress while it is idle.
 
-        If ``_created`` has started a linearizable read, first wait for that, so that no message of a restored
-        cluster is delivered.
+        If ``_on_created`` has started a linearizable read, first wait for that, so that no message of a
+        restored cluster is delivered.
         """
         if self._revision_call is not None:
             await self._check_revision(self._revision_call)
         clock = self._client.world.clock
-        while not call.messages and self._progress_at < inf:
-            with clock.timeout(self._progress_at - clock.monotonic()) as idle:
+        while not call.messages and self._next_progress_request_at < inf:
+            with clock.timeout(self._next_progress_request_at - clock.monotonic()) as idle:
                 message = await call.receive()
             if not idle.cancelled_caught:
                 return message
-            self._progress_at = clock.monotonic() + PROGRESS_SECONDS
+            self._next_progress_request_at = clock.monotonic() + PROGRESS_SECONDS
             if self._may_request_progress():
                 self._request_progress()
         return await call.receive()
@@ -213,11 +220,12 @@ class Watch:
         Transient errors are retried without a limit, unless ``resume`` is false. If the first response makes
         the watch close its stream, this returns without one, and ``receive`` calls it again.
         """
-        if self._restored:
-            raise ClusterRestored(self._restored)
+        if self._restore_evidence:
+            raise ClusterRestored(self._restore_evidence)
         needs_new_token = False
         renewals = 0
         while True:
+            message: bytes | None = None  # stays None after an error that another endpoint may not have
             try:
                 if needs_new_token:
                     await self._client.renew_token()
@@ -226,13 +234,12 @@ class Watch:
             except RpcError as error:
                 if not self._client.stream_may_reopen(error):
                     raise
-                message = None
             except ClusterMismatch:
                 raise
             except TercetError:
-                message = None
+                pass
             response = None if message is None else rpc.WatchResponse.FromString(message)
-            if response is None or response.cancel_reason.startswith(_UNAVAILABLE):
+            if response is None or _lacks_quorum(response):
                 await self._reconnect()
                 continue
             if self._client.lacks_token(response.cancel_reason) and renewals < _RENEWALS_MAX:
@@ -240,7 +247,7 @@ class Watch:
                 renewals += 1
                 self.close_stream()
                 continue
-            if not response.created and not response.canceled:
+            if not response.created and not response.canceled:  # no valid response to a create request
                 self._raise_cancelled(response)
             self._read(response)
             return
@@ -258,7 +265,7 @@ class Watch:
         self._fragments.clear()
         # Expect only the puts again: some releases of etcd drop a deletion at the compaction revision (etcd
         # issue 19179).
-        self._unrepeated = {event.kv for event in self._last_events if event.kind == "put"}
+        self._puts_to_replay = {event.kv for event in self._last_events if event.kind == "put"}
         request = rpc.WatchCreateRequest(
             key=self._key,
             range_end=self._range_end,
@@ -284,44 +291,56 @@ class Watch:
         return call
 
     def _read(self, response: rpc.WatchResponse) -> WatchBatch | None:
-        """Process a response. Return its batch, or None if it contains nothing for the caller.
-
-        A new stream repeats the last delivered events (check 3). They are checked and left out. A batch
-        advances the resume revision.
-        """
+        """Process a response. Return its batch, or None if it contains nothing for the caller."""
         self._check_cluster(response.header.cluster_id)
         if response.canceled:
-            if self._replay_from < response.compact_revision <= self.next_revision:
-                # Only delivered revisions were compacted: replay what remains of them.
-                self._replay_from = response.compact_revision
-                self._last_events = ()
-                self.close_stream()
-            else:
-                self._raise_cancelled(response)
+            self._on_cancelled(response)
             return None
-        revision = response.header.revision
         if response.created:  # also reached from ``receive``, after a cancelled ``_open``
-            self._created(revision)
+            self._on_created(response.header.revision)
             return None
         self._fragments += [event_of(event) for event in response.events]
         if response.fragment:
             return None
         received = self._fragments
         self._fragments = []
-        # The stream has sent all events up to this revision. A response without events reports progress.
-        complete_through = received[-1].kv.mod_revision if received else revision
+        return self._deliver(received, response.header.revision)
+
+    def _on_cancelled(self, response: rpc.WatchResponse) -> None:
+        """Raise the error of a cancelled watch, unless only delivered revisions were compacted.
+
+        In that case, close the stream. The next one replays what remains of those revisions.
+        """
+        is_only_replay_compacted = self._replay_from < response.compact_revision <= self.next_revision
+        if is_only_replay_compacted:
+            self._replay_from = response.compact_revision
+            self._last_events = ()
+            self.close_stream()
+        else:
+            self._raise_cancelled(response)
+
+    def _deliver(self, received: list[Event], header_revision: int) -> WatchBatch | None:
+        """Return the batch for the events of a whole response, and advance the resume revision past it.
+
+        A new stream repeats the last delivered events (check 3). They are checked and left out. A response
+        without events is a progress notification. Return None if the response has nothing new.
+        """
+        # The stream has sent all events up to this revision.
+        complete_through = received[-1].kv.mod_revision if received else header_revision
         self._check_replay(received, complete_through)
         events = tuple(event for event in received if event.kv.mod_revision >= self.next_revision)
-        if not events and (received or complete_through + 1 < self.next_revision):
-            return None  # a replay, or the progress of a member that lags
+        is_only_replay = bool(received) and not events
+        is_progress_of_lagging_member = not received and complete_through < self.next_revision - 1
+        if is_only_replay or is_progress_of_lagging_member:
+            return None
         if events:
             self._replay_from = complete_through
             self._last_events = tuple(event for event in events if event.kv.mod_revision == complete_through)
         self.next_revision = max(self.next_revision, complete_through + 1)
         self._seen_revision = max(self._seen_revision, complete_through)
-        return WatchBatch(revision, events)
+        return WatchBatch(header_revision, events)
 
-    def _created(self, revision: int) -> None:
+    def _on_created(self, revision: int) -> None:
         """Handle the creation of the watch on a member that is at ``revision``.
 
         A watch without a start revision starts after it. If the member is below a revision that the watch has
@@ -330,9 +349,12 @@ class Watch:
         if not self.next_revision:
             self.next_revision = self._replay_from = revision + 1
         if self._track_progress:
-            self._progress_at = self._client.world.clock.monotonic() + PROGRESS_SECONDS
+            self._next_progress_request_at = self._client.world.clock.monotonic() + PROGRESS_SECONDS
         if revision >= self._seen_revision:
-            self._seen_revision = max(self._seen_revision, min(revision, self.next_revision - 1))
+            # A revision counts as seen only if the member has it and the watch has no more events to
+            # deliver for it.
+            passed_revision = min(revision, self.next_revision - 1)
+            self._seen_revision = max(self._seen_revision, passed_revision)
             return
         # The member either lags or was restored. A linearizable read tells which; see ``_check_revision``.
         request = rpc.RangeRequest(key=self._key or b"\0", count_only=True)
@@ -364,22 +386,21 @@ class Watch:
         The stream is complete up to the revision ``complete_through``, and ``received`` are its newest
         events.
         """
-        if self._unrepeated is None:
+        if self._puts_to_replay is None:
             return
         replayed = {event.kv for event in received if event.kv.mod_revision < self.next_revision}
-        self._unrepeated -= replayed
-        unexpected = replayed - {event.kv for event in self._last_events}
-        # The history differs if the stream has an old event that was not delivered, or has passed the
-        # revision of the last delivered events without repeating their puts.
-        if unexpected or (self._unrepeated and complete_through >= self._replay_from):
+        self._puts_to_replay -= replayed
+        never_delivered = replayed - {event.kv for event in self._last_events}
+        has_skipped_puts = bool(self._puts_to_replay) and complete_through >= self._replay_from
+        if never_delivered or has_skipped_puts:
             self._fail_restored(f"the events before revision {self.next_revision} have changed")
         if complete_through >= self.next_revision - 1:
-            self._unrepeated = None  # the stream has reached the resume revision
+            self._puts_to_replay = None  # the stream has reached the resume revision
 
     def _fail_restored(self, evidence: str) -> NoReturn:
         """End the watch permanently with ``ClusterRestored``."""
         self.close_stream()
-        self._restored = evidence
+        self._restore_evidence = evidence
         raise ClusterRestored(evidence)
 
     def close_stream(self) -> None:
@@ -388,7 +409,7 @@ class Watch:
             if call is not None:
                 call.cancel()
         self._call = self._status_call = self._revision_call = None
-        self._progress_at = inf
+        self._next_progress_request_at = inf
 
     def _raise_cancelled(self, response: rpc.WatchResponse) -> None:
         self.close_stream()

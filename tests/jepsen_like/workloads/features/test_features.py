@@ -242,7 +242,7 @@ def test_watch_that_forgets_its_start_before_its_first_event_is_found(
     def created(own: watch.Watch, revision: int) -> None:
         own.next_revision = own.next_revision or revision + 1
 
-    monkeypatch.setattr(watch.Watch, "_created", created)
+    monkeypatch.setattr(watch.Watch, "_on_created", created)
     plans = (
         Plan(seed=seed, nodes=1, seconds=1, workloads=("watch",), faults="none") for seed in scan(range(30))
     )

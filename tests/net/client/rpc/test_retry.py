@@ -74,11 +74,11 @@ def test_stale_auth_revision_is_retried_up_to_a_limit() -> None:
 
 def test_sent_request_has_unknown_outcome_unless_reported_not_processed() -> None:
     state = RetryState("/a/B", b"", False)
-    assert state.last is None
+    assert state.error_at_timeout is None
     state.begin()
-    assert isinstance(state.last, RequestTimedOut)
+    assert isinstance(state.error_at_timeout, RequestTimedOut)
     state.decide(NotProcessed("refused"), has_token=False)
-    assert isinstance(state.last, NotProcessed)
+    assert isinstance(state.error_at_timeout, NotProcessed)
 
 
 def test_write_with_unknown_outcome_is_not_retried_even_if_an_earlier_attempt_was_rejected() -> None:
