@@ -105,13 +105,16 @@ class _LockCall(NamedTuple):
 
 
 class _Topic(NamedTuple):
-    """The subject of a call."""
+    """The subject of a call, and whether the call can change it."""
 
     pattern: str  # see ``ProgramCallEvent``
     files: Collection[str] = ()  # their names
     lock: _LockCall | None = None
     tables: Collection[ObjectId] = ()
     is_incidental: bool = False
+    is_minor: bool = False  # the call uses a thread's lock, or changes no file
+    file_name: str = ""  # of a minor call's file, without its directory
+    is_read: bool = False  # the call certainly changes nothing
 
 
 class CallLog:
@@ -129,7 +132,7 @@ class CallLog:
         #: The starts and ends of calls.
         self._calls: deque[_Entry] = deque(maxlen=_CALLS_MAX)
         #: The names, without directories, of the files that programs have changed or locked.
-        self._changed_names: set[str] = set()
+        self._changed_file_names: set[str] = set()
         #: Numbers the moments.
         self._order = count()
         #: The bytes of the programs' connections.
@@ -149,7 +152,7 @@ class CallLog:
         #: A short number for each inode that has been shown.
         self._inodes: dict[int, int] = {}
         #: Each thread's last call, if that is a query which has not yet returned a row.
-        self._queries: dict[HostThread | None, ProgramCallEvent] = {}
+        self._unfetched_queries: dict[HostThread | None, ProgramCallEvent] = {}
 
     def merged(self, cluster_clients: Collection[str] = ()) -> list[TimelineEvent]:
         """Return the events of the timeline with the calls and requests between them, after the run.
@@ -168,18 +171,7 @@ class CallLog:
         entries += [_Entry(moment, event) for moment, event in requests]
         entries += self._wrong_addresses.values()
         entries.sort(key=lambda entry: entry.moment)
-
-        # A moment's ``position`` is the number of timeline events before it. Copy those, and then add the
-        # entry.
-        events: list[TimelineEvent] = []
-        copied_count = 0
-        for entry in entries:
-            events += timeline[copied_count : entry.moment.position]
-            copied_count = entry.moment.position
-            if events and _is_start_of(events[-1], entry.event):  # nothing has happened in between
-                events.pop()
-            events.append(entry.event)
-        events += timeline[copied_count:]
+        events = _interleave(timeline, entries)
         if self.traffic.dropped:
             text = f"there was too much traffic, so {self.traffic.dropped:,} connections are not shown"
             events.append(NoteEvent(at=self._ended_at, text=text))
@@ -212,7 +204,7 @@ class CallLog:
             for call in self._calls
             if not call.is_routine
             or call.event.host not in networked_hosts
-            or call.file_name in self._changed_names
+            or call.file_name in self._changed_file_names
             or (call.event.lock_use is not None and call.event.lock_use.lock in contended_locks)
         ]
 
@@ -296,19 +288,19 @@ class CallLog:
         text = f"{call}({', '.join([subject, *options])})"
         describe = partial(self._describe_file_result, name, args, subject)
         files = args[:2] if name in ("rename", "replace", "link", "symlink") else args[:1]
-        file_names = [file_name for file_name in map(self._name_of, files) if file_name]
+        file_names = [file_name for file_name in map(self._file_name_of, files) if file_name]
         pattern = without_ids(" ".join([call, *file_names]))
         topic = _Topic(pattern, file_names, lock=self._file_lock(name, args[0], options))
-        # A call that changes no file is minor. Any other call marks its files as changed, which also keeps
-        # the routine reads of those files in the report.
-        if call in _READING_CALLS or (name == "open" and options in _READING_MODES):
-            file_name = self._name_of(args[0])
-            topic = topic._replace(is_incidental=call in ("open", "close"))
-            is_read = call != "close"  # which releases locks
-            return self._record(
-                text, perform, describe, topic, is_minor=True, file_name=file_name, is_read=is_read
+        changes_no_file = call in _READING_CALLS or (name == "open" and options in _READING_MODES)
+        if changes_no_file:
+            topic = topic._replace(
+                is_minor=True,
+                file_name=self._file_name_of(args[0]),
+                is_incidental=call in ("open", "close"),
+                is_read=call != "close",  # closing a file releases its locks
             )
-        self._changed_names.update(file_names)
+        else:  # the report keeps even the routine reads of these files
+            self._changed_file_names.update(file_names)
         return self._record(text, perform, describe, topic)
 
     def _describe_options(self, name: str, args: tuple[Any, ...]) -> list[str] | None:
@@ -359,21 +351,21 @@ class CallLog:
         flags = {flag for option in options for flag in option.split("|")}
         # Creating a file exclusively takes a lock file, and deleting it releases that lock.
         if name == "open" and not flags.isdisjoint(("O_EXCL", "'x'", "'xb'")):
-            return _LockCall(self._name_of(file), is_release=False)
+            return _LockCall(self._file_name_of(file), is_release=False)
         if name in ("unlink", "remove"):
-            return _LockCall(self._name_of(file), is_release=True)
+            return _LockCall(self._file_name_of(file), is_release=True)
         # The other calls lock an inode. Closing the file counts as a release.
-        description = self._description_of(file) if name in ("flock", "lockf", "fcntl", "close") else None
+        description = self._open_file_of(file) if name in ("flock", "lockf", "fcntl", "close") else None
         if description is None:
             return None
         lock = f"{description.node.name} {self._describe_inode(description.node.number)}"
         return _LockCall(lock, is_release=name == "close" or not flags.isdisjoint(("LOCK_UN", "F_UNLCK")))
 
-    def _name_of(self, file: Any) -> str:
+    def _file_name_of(self, file: Any) -> str:
         """Return the last part of the path of a file, which may be open."""
         if isinstance(file, str | bytes | PurePath | os.DirEntry):
             return os.path.basename(os.fsdecode(file))
-        description = self._description_of(file)
+        description = self._open_file_of(file)
         return "" if description is None else description.node.name
 
     def _describe_file(self, file: Any) -> str | None:
@@ -385,7 +377,7 @@ class CallLog:
             return repr(file.path)
         return self._describe_descriptor(file)
 
-    def _description_of(self, file: Any) -> NodeDescription | None:
+    def _open_file_of(self, file: Any) -> NodeDescription | None:
         """Return the open file behind a descriptor or a file object, or None if it is not on the disk."""
         if type(file).__module__ in ("_io", "tempfile"):
             try:
@@ -397,7 +389,7 @@ class CallLog:
 
     def _describe_descriptor(self, file: Any) -> str | None:
         """Return text such as "<lock #7>". The number distinguishes a file from its replacement."""
-        description = self._description_of(file)
+        description = self._open_file_of(file)
         if description is None:
             return None
         node = description.node
@@ -424,52 +416,58 @@ class CallLog:
         subject = args[0]
         if name == "connect":
             return self._record(
-                f"SQL connect({_describe_value(args[1])})", perform, lambda _: "", _Topic("connect")
+                f"SQL connect({_describe_value(args[1])})", perform, _no_outcome, _Topic("connect")
             )
         if name in _FETCHES:
-            return self._fetch(name, perform)
+            return self._record_fetch(name, perform)
         if name in _STATEMENTS and len(args) > 1 and type(args[1]) is str:
-            # Use the descriptors of the real classes, because a program's subclass could override the
-            # attributes, and the log must run none of its code.
-            connection = _Cursor.connection.__get__(subject)
-            call = abbreviate(" ".join(args[1].split()), _SQL_CHARS)
-            if len(args) > 2 and (parameters := _describe_value(args[2])) not in ("()", "[]"):
+            return self._record_statement(name, args, perform)
+        if isinstance(subject, _Connection) and _is_in_transaction(subject):
+            commit_or_rollback = _end_of_transaction(name, args)
+            if commit_or_rollback:
+                topic = _Topic(without_ids(commit_or_rollback))
+                return self._record(f"SQL {commit_or_rollback}", perform, _no_outcome, topic)
+        return perform()
+
+    def _record_statement(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any:
+        """Return ``perform()``, and record it. ``args`` are a cursor, its SQL, and perhaps parameters."""
+        cursor = args[0]
+        sql = args[1]
+        # Use the descriptors of the real classes, because a program's subclass could override the
+        # attributes, and the log must run none of its code.
+        connection = _Cursor.connection.__get__(cursor)
+        call = abbreviate(" ".join(sql.split()), _SQL_CHARS)
+        if len(args) > 2:
+            parameters = _describe_value(args[2])
+            if parameters not in ("()", "[]"):
                 call += f" with {parameters}"
-        elif isinstance(subject, _Connection) and _is_in_transaction(subject):
-            connection = subject
-            call = _end_of_transaction(name, args)
-            if not call:
-                return perform()
-        else:
-            return perform()
-        # A statement runs on a cursor, and the end of a transaction on the connection itself.
-        is_statement = connection is not subject
         was_in_transaction = _is_in_transaction(connection)
 
         def describe(_: object) -> str:
             parts = []
-            if is_statement:
-                rows = _Cursor.rowcount.__get__(subject)
-                if rows >= 0:
-                    parts.append("1 row changed" if rows == 1 else f"{rows} rows changed")
-                if not was_in_transaction:
-                    parts.append("begins a transaction" if _is_in_transaction(connection) else "autocommit")
+            rows = _Cursor.rowcount.__get__(cursor)
+            if rows >= 0:
+                parts.append("1 row changed" if rows == 1 else f"{rows} rows changed")
+            if not was_in_transaction:
+                parts.append("begins a transaction" if _is_in_transaction(connection) else "autocommit")
             return ", ".join(parts)
 
         previous_entry = self._calls[-1] if self._calls else None
         is_query = name == "execute" and call.upper().startswith("SELECT")
-        statement = args[1] if name in _STATEMENTS else call
-        topic = _Topic(without_ids(statement[:_SQL_CHARS]), tables=tables_in(call))
-        result = self._record(f"SQL {call}", perform, describe, topic, is_read=is_query)
-        # ``_record`` skips some calls. If it has recorded this one, let ``_fetch`` add the rows to its event.
+        topic = _Topic(without_ids(sql[:_SQL_CHARS]), tables=tables_in(call), is_read=is_query)
+        result = self._record(f"SQL {call}", perform, describe, topic)
+        # ``_record`` skips some calls. If it has recorded this one, a later fetch adds its rows to the event.
         was_recorded = bool(self._calls) and self._calls[-1] is not previous_entry
-        if is_statement and was_recorded:
-            self._queries[self._kernel.running_thread] = self._calls[-1].event
+        if was_recorded:
+            self._unfetched_queries[self._kernel.running_thread] = self._calls[-1].event
         return result
 
-    def _fetch(self, name: str, perform: Callable[[], Any]) -> Any:
-        """Add the first rows that a thread fetches to its query. SQLite has begun to read them there."""
-        query = self._queries.pop(self._kernel.running_thread, None)
+    def _record_fetch(self, name: str, perform: Callable[[], Any]) -> Any:
+        """Return ``perform()``, which fetches rows. Show a query's first fetch in the event of that query.
+
+        The rows belong there, because SQLite has begun to read them when it executed the query.
+        """
+        query = self._unfetched_queries.pop(self._kernel.running_thread, None)
         if query is None:
             return perform()
         rows = "no row"
@@ -490,28 +488,28 @@ class CallLog:
         # ``with condition:`` takes the lock inside ``threading``, so the program's frame is one further out.
         is_condition = caller.f_code.co_qualname in ("Condition.__enter__", "Condition.__exit__")
         user_frame = caller.f_back if is_condition else caller
-        locks = current_locks()
         thread = self._kernel.running_thread
         may_be_contended = thread is not None and self._kernel.preemptor.has_threads
-        if (
-            not may_be_contended
-            or user_frame is None
-            or ORIGINS[user_frame.f_globals.get("__name__")] != TESTED
-        ):
+        if not may_be_contended or user_frame is None:
             return perform()
-        # Locks that one line creates have the same name, so number them from the second on.
-        if lock not in self._lock_names:
-            assert locks is not None
-            lock_name = locks.name_of(lock)
-            self._lock_count_by_name[lock_name] += 1
-            number = self._lock_count_by_name[lock_name]
-            self._lock_names[lock] = lock_name if number == 1 else f"{lock_name} #{number}"
-        call = f"{name} {self._lock_names[lock]}"
-        topic = _Topic(call, lock=_LockCall(self._lock_names[lock], is_release=name == "release"))
+        if ORIGINS[user_frame.f_globals.get("__name__")] != TESTED:
+            return perform()
+        lock_name = self._unique_lock_name(lock)
+        call = f"{name} {lock_name}"
+        topic = _Topic(call, lock=_LockCall(lock_name, is_release=name == "release"), is_minor=True)
         # The only result worth showing is the False of an ``acquire`` that has failed.
-        return self._record(
-            call, perform, lambda result: "False" if result is False else "", topic, is_minor=True
-        )
+        return self._record(call, perform, lambda result: "False" if result is False else "", topic)
+
+    def _unique_lock_name(self, lock: Any) -> str:
+        """Return a lock's name. Locks that one line creates share one, so later ones get a number too."""
+        if lock not in self._lock_names:
+            locks = current_locks()
+            assert locks is not None
+            name = locks.name_of(lock)
+            self._lock_count_by_name[name] += 1
+            number = self._lock_count_by_name[name]
+            self._lock_names[lock] = name if number == 1 else f"{name} #{number}"
+        return self._lock_names[lock]
 
     # -- events -----------------------------------------------------------------------------------
 
@@ -519,15 +517,7 @@ class CallLog:
         return Moment(len(self._timeline.events), next(self._order), self._timeline.now())
 
     def _record(
-        self,
-        call: str,
-        perform: Callable[[], Any],
-        describe: Callable[[Any], str],
-        topic: _Topic,
-        *,
-        is_minor: bool = False,
-        file_name: str = "",
-        is_read: bool = False,
+        self, call: str, perform: Callable[[], Any], describe: Callable[[Any], str], topic: _Topic
     ) -> Any:
         """Return ``perform()``, and record its start and its end.
 
@@ -537,9 +527,6 @@ class CallLog:
         Args:
             call: The text of the call.
             describe: Turns the result into the text of the outcome.
-            is_minor: The call uses a thread's lock, or changes no file.
-            file_name: The file of a minor call, without its directory.
-            is_read: The call certainly changes nothing.
         """
         thread = self._kernel.running_thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
@@ -550,9 +537,11 @@ class CallLog:
         event = self._describe_start(process, call)
         _add_topic(event, topic)
         is_by_library = event.line is None or event.library_line is not None
-        start = _Entry(self._moment(), event, is_minor and is_by_library, file_name)
+        start = _Entry(
+            self._moment(), event, is_routine=topic.is_minor and is_by_library, file_name=topic.file_name
+        )
         # A fetch is added to its query only if the thread has made no other call in between.
-        self._queries.pop(thread, None)
+        self._unfetched_queries.pop(thread, None)
         self._calls.append(start)
         self._threads_in_call.add(thread)
         try:
@@ -561,12 +550,15 @@ class CallLog:
             # Libraries often look for files that do not exist, and a kill interrupts any call. Such an error
             # leaves a call routine.
             is_usual = isinstance(error, FileNotFoundError | NotADirectoryError | ProcessDied)
-            self._finish(start, _describe_error(error), has_failed=True, is_refused=True, is_usual=is_usual)
+            self._record_end(
+                start, _describe_error(error), has_failed=True, is_refused=True, is_usual=is_usual
+            )
             raise
         finally:
             self._threads_in_call.discard(thread)
-        event.is_read = is_read or (is_minor and result is False)  # such a call has not acquired its lock
-        self._finish(start, describe(result), has_failed=False, is_refused=result is False)
+        has_missed_lock = topic.is_minor and result is False
+        event.is_read = topic.is_read or has_missed_lock
+        self._record_end(start, describe(result), has_failed=False, is_refused=result is False)
         return result
 
     def _describe_start(self, process: Process, call: str) -> ProgramCallEvent:
@@ -574,10 +566,10 @@ class CallLog:
         line = responsible_line(self._kernel)
         # If no frame belongs to the code under test, ``tested_frame`` returns this method's own frame.
         caller = source_line(tested_frame(sys._getframe()))
+        has_tested_frame = caller.function != "_describe_start"
         # Below a Trio task without a line of the user's, the stack continues into the test runner.
-        has_caller = caller.function != "_describe_start" and (
-            self._kernel.running_thread is not None or line is not None
-        )
+        may_be_test_runner = self._kernel.running_thread is None and line is None
+        is_library_line = has_tested_frame and not may_be_test_runner and caller != line
         return ProgramCallEvent(
             at=self._timeline.now(),
             host=process.host.name,
@@ -586,10 +578,10 @@ class CallLog:
             call=call,
             is_start=True,
             line=line,
-            library_line=caller if has_caller and caller != line else None,
+            library_line=caller if is_library_line else None,
         )
 
-    def _finish(
+    def _record_end(
         self, start: _Entry, outcome: str, *, has_failed: bool, is_refused: bool, is_usual: bool = True
     ) -> None:
         """Add the end of a call. Its start stays only if something else has happened in between.
@@ -601,15 +593,15 @@ class CallLog:
             is_usual: The outcome is no reason to show a routine call. A long wait still is one.
         """
         moment = self._moment()
-        if self._calls[-1] is start and start.moment.position == moment.position:
+        is_uninterrupted = self._calls[-1] is start and start.moment.position == moment.position
+        if is_uninterrupted:
             self._calls.pop()
         end = replace(start.event, at=moment.at, is_start=False, outcome=outcome, has_failed=has_failed)
         if end.lock_use is not None and end.lock_use.state == LockState.AWAITED:
             end.lock_use = LockUse(end.lock_use.lock, LockState.REFUSED if is_refused else LockState.TAKEN)
         has_waited = moment.at - start.moment.at >= _LOCK_WAIT_SECONDS
-        self._calls.append(
-            _Entry(moment, end, start.is_routine and is_usual and not has_waited, start.file_name)
-        )
+        is_routine = start.is_routine and is_usual and not has_waited
+        self._calls.append(_Entry(moment, end, is_routine, start.file_name))
 
 
 def name_of_caller(kernel: Kernel) -> str:
@@ -624,6 +616,20 @@ def name_of_caller(kernel: Kernel) -> str:
     if task is None:
         return thread
     return f"{thread}/{abbreviate(task.get_name(), _TASK_NAME_CHARS)}"
+
+
+def _interleave(timeline: list[TimelineEvent], entries: list[_Entry]) -> list[TimelineEvent]:
+    """Insert sorted entries into a timeline. A request's start is dropped if its end follows directly."""
+    events: list[TimelineEvent] = []
+    copied_count = 0
+    for entry in entries:
+        # A moment's ``position`` is the number of timeline events before it.
+        events += timeline[copied_count : entry.moment.position]
+        copied_count = entry.moment.position
+        if events and _is_start_of(events[-1], entry.event):
+            events.pop()
+        events.append(entry.event)
+    return events + timeline[copied_count:]
 
 
 def _add_topic(start: ProgramCallEvent, topic: _Topic) -> None:
@@ -651,6 +657,10 @@ def _end_of_transaction(name: str, args: tuple[Any, ...]) -> str:
     if name == "commit":
         return "COMMIT"
     return "ROLLBACK" if name in ("rollback", "close") else ""
+
+
+def _no_outcome(result: object) -> str:
+    return ""
 
 
 def _open_flags(flags: int) -> list[str]:

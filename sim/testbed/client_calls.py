@@ -56,7 +56,8 @@ def _text_of(value: object, convert: Callable[[object], str]) -> str:
 
 def format_call(name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Format a call as source code. A state machine call is shown as ``counter.add(1)``."""
-    if name == "call" and args and isinstance(method := args[0], Method | str):
+    if name == "call" and args and isinstance(args[0], Method | str):
+        method = args[0]
         name = method if isinstance(method, str) else f"{method.machine}.{method.name}"
         args = args[1:]
     named = (f"{key}={format_value(value)}" for key, value in kwargs.items())
@@ -157,21 +158,21 @@ class _Scope:
         self._text = text
         self._lock = lock
 
-    def _note(self, event: CallEvent | None, state: LockState) -> None:
+    def _set_lock_state(self, event: CallEvent | None, state: LockState) -> None:
         if event is not None:
             event.lock_use = LockUse(self._lock, state)
 
     async def __aenter__(self) -> Any:
         with _reported(self._text) as (event, finish):
-            self._note(event, LockState.AWAITED)
+            self._set_lock_state(event, LockState.AWAITED)
             handle = await self._inner.__aenter__()
-            self._note(event, LockState.TAKEN)
+            self._set_lock_state(event, LockState.TAKEN)
             finish("acquired")
             return handle
 
     async def __aexit__(self, *error: Any) -> bool | None:
         with _reported(f"end of {self._text}") as (event, finish):
-            self._note(event, LockState.RELEASED)
+            self._set_lock_state(event, LockState.RELEASED)
             suppress = await self._inner.__aexit__(*error)
             finish("released")
             return suppress

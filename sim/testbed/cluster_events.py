@@ -42,49 +42,62 @@ def merge_cluster_events(log: CallLog, recorded: Sequence[TimelineEvent]) -> lis
     duplicate_ids: set[int] = set()
     for position, event in enumerate(events):
         if isinstance(event, CallEvent):
-            parts = _requests_during(event, foreground_requests)
-            events[position] = _with_objects(event, parts)
-            # The only request of a call adds nothing to the call's own error.
-            duplicate_ids.update(id(part) for part in parts if not part.has_failed or len(parts) == 1)
+            call_requests = _requests_during(event, foreground_requests)
+            events[position] = _with_objects(event, call_requests)
+            for request in call_requests:
+                # The only request of a call adds nothing to the call's own error.
+                if not request.has_failed or len(call_requests) == 1:
+                    duplicate_ids.add(id(request))
         elif isinstance(event, FaultEvent) and not isinstance(event, PreemptionEvent):
-            _note_hit_request(event, requests)
+            _add_hit_request(event, requests)
     for event in recorded:
         if isinstance(event, CommandEvent):
             event.objects += values_in(f"{event.arguments} {event.outcome}")
-    absorbed_ids = _absorb_calls(events, recorded)
+    absorbed_ids: set[int] = set()
+    for call, command in _calls_with_own_command(events, recorded):
+        command.client = call.host
+        absorbed_ids.add(id(call))
     events = [event for event in events if id(event) not in absorbed_ids]
     cluster_events = (event for event in recorded if id(event) not in duplicate_ids)
     return list(heapq.merge(events, cluster_events, key=lambda event: event.at))
 
 
-def _absorb_calls(events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]) -> set[int]:
-    """Name the client in each command of a state machine that only one call can have caused.
+def _calls_with_own_command(
+    events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]
+) -> list[tuple[CallEvent, CommandEvent]]:
+    """Return each uneventful call of a state machine with its command, if they can only belong together.
 
-    Return the ``id`` of each such call, which then needs no line of its own. A call keeps its line if it is
-    slow, has not succeeded, or is part of a violation.
+    A call is uneventful if it has succeeded promptly, and is no part of a violation.
     """
-    commands_by_call: dict[str, list[CommandEvent]] = defaultdict(list)
+    candidates = _commands_during_calls(events, recorded)
+    caller_counts = Counter(id(command) for _, commands in candidates for command in commands)
+    pairs = []
+    for call, commands in candidates:
+        is_prompt = call.end is not None and call.end - call.at < _PROMPT_SECONDS
+        is_uneventful = is_prompt and call.has_returned and not call.is_suspect
+        is_unambiguous = len(commands) == 1 and caller_counts[id(commands[0])] == 1
+        if is_uneventful and is_unambiguous:
+            pairs.append((call, commands[0]))
+    return pairs
+
+
+def _commands_during_calls(
+    events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]
+) -> list[tuple[CallEvent, list[CommandEvent]]]:
+    """Pair each call with the commands of the same text that were executed while it lasted."""
+    commands_by_text: dict[str, list[CommandEvent]] = defaultdict(list)
     for event in recorded:
         if isinstance(event, CommandEvent) and not event.timer:
-            commands_by_call[event.call].append(event)
-    # Pair each call with the commands of the same text that were executed while it lasted.
-    candidates: list[tuple[CallEvent, list[CommandEvent]]] = []
+            commands_by_text[event.call].append(event)
+    candidates = []
     for event in events:
-        if isinstance(event, CallEvent) and event.call in commands_by_call:
-            equal_commands = commands_by_call[event.call]
+        if isinstance(event, CallEvent) and event.call in commands_by_text:
+            equal_commands = commands_by_text[event.call]
             end = inf if event.end is None else event.end
             first = bisect_left(equal_commands, event.at, key=lambda command: command.at)
             last = bisect_right(equal_commands, end, key=lambda command: command.at)
             candidates.append((event, equal_commands[first:last]))
-    caller_counts = Counter(id(command) for _, during in candidates for command in during)
-    absorbed = set()
-    for call, during in candidates:
-        is_prompt = call.end is not None and call.end - call.at < _PROMPT_SECONDS
-        is_plain = is_prompt and call.has_returned and not call.is_suspect
-        if is_plain and len(during) == 1 and caller_counts[id(during[0])] == 1:
-            during[0].client = call.host
-            absorbed.add(id(call))
-    return absorbed
+    return candidates
 
 
 def _requests_during(call: CallEvent, requests: Sequence[RpcEvent]) -> list[RpcEvent]:
@@ -95,23 +108,36 @@ def _requests_during(call: CallEvent, requests: Sequence[RpcEvent]) -> list[RpcE
     return [item for item in requests[first:last] if item.host == call.host and item.at != call.end]
 
 
-def _with_objects(call: CallEvent, parts: Sequence[RpcEvent]) -> CallEvent:
-    """Return a copy, because the plain timeline must stay equal to that of a run without a recorder."""
-    objects = [item for part in parts for item in part.objects if item.kind != ObjectKind.CLIENT]
+def _with_objects(call: CallEvent, call_requests: Sequence[RpcEvent]) -> CallEvent:
+    """Return a copy of a call that also has the objects of its requests and of its arguments.
+
+    The original must not change, because the plain timeline must equal that of a run without a recorder.
+    """
+    objects = [
+        item for request in call_requests for item in request.objects if item.kind != ObjectKind.CLIENT
+    ]
     objects += values_in(call.call)
     return replace(call, objects=tuple(dict.fromkeys(objects)))
 
 
-def _note_hit_request(fault: FaultEvent, requests: Sequence[RpcEvent]) -> None:
+def _add_hit_request(fault: FaultEvent, requests: Sequence[RpcEvent]) -> None:
     """Add the request to a fault's details that was sent or responded to on its hosts when it began."""
     for request in reversed(requests):
         if not fault.targets or not set(fault.targets) <= {request.host, request.server}:
             continue
-        # A fault on one direction of a link can hit only a message that its first target has sent.
-        sides = [(request.host, request.at, "at"), (request.server, request.responded, "at the response to")]
-        for sender, time, preposition in sides:
-            is_other_direction = fault.is_directed and fault.targets[0] != sender
-            if time is not None and not is_other_direction and 0 <= fault.at - time <= _SAME_TIME_SECONDS:
-                fault.details += (f"{preposition} {abbreviate(request.call, _HIT_CHARS)}",)
-                fault.objects = request.objects
-                return
+        if _hits_message(fault, request.host, request.at):
+            preposition = "at"
+        elif request.responded is not None and _hits_message(fault, request.server, request.responded):
+            preposition = "at the response to"
+        else:
+            continue
+        fault.details += (f"{preposition} {abbreviate(request.call, _HIT_CHARS)}",)
+        fault.objects = request.objects
+        return
+
+
+def _hits_message(fault: FaultEvent, sender: str, sent_at: float) -> bool:
+    """Return whether a fault began just when ``sender`` sent a message."""
+    # A fault on one direction of a link can hit only a message that its first target has sent.
+    is_other_direction = fault.is_directed and fault.targets[0] != sender
+    return not is_other_direction and 0 <= fault.at - sent_at <= _SAME_TIME_SECONDS

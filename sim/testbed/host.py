@@ -75,9 +75,9 @@ class Program(Generic[T]):
         self._finished = trio.Event()
         self._process: Process | None = None  # None while it is not running
         self._is_stopping = False  # a signal or a fault ends the process, so the program has not finished
-        self._has_failed = False  # it is an error that a fault explains
+        self._has_crashed = False  # it stops with an error that a fault explains
         self._restart_ns = _RESTART_NS  # the delay before the next start
-        self._holds: set[object] = set()  # it does not restart while there are any
+        self._restart_holds: set[object] = set()  # it does not restart while there are any
 
     @property
     def pid(self) -> int | None:
@@ -101,13 +101,13 @@ class Program(Generic[T]):
         assert self._result is not None
         return self._result.unwrap()
 
-    def _hold(self) -> Callable[[], None]:
+    def _hold_restart(self) -> Callable[[], None]:
         """Keep the program from restarting until the returned function is called, or the host restarts."""
         hold = object()
-        self._holds.add(hold)
+        self._restart_holds.add(hold)
 
         def release() -> None:
-            self._holds.discard(hold)
+            self._restart_holds.discard(hold)
             self.host._changed.set()
 
         return release
@@ -118,7 +118,7 @@ class Program(Generic[T]):
         if self.starts > 1:
             self.host.log(f"restarts {self.name}")
         self._is_stopping = False
-        self._has_failed = False
+        self._has_crashed = False
         self._restart_ns = _RESTART_NS
         current_kernel().durations.add_process_start(self.host._sim.host(self.host.name))
         process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
@@ -129,8 +129,7 @@ class Program(Generic[T]):
     def _on_end(self, process: Process) -> None:
         """Wake the waiters if the program has finished. If only its process has ended, plan the restart."""
         self._process = None
-        # A normal exit that stops daemon threads midway also counts as a kill, because they could not clean
-        # up.
+        # A normal exit that stops daemon threads also counts as a kill, because they could not clean up.
         process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
         # The next process must read a later ``time.time()`` than this one did.
         current_kernel().durations.record_process_end()
@@ -139,12 +138,17 @@ class Program(Generic[T]):
             self.host.log(f"{self.name} is killed by {process.fatal_signal}")
         if self.exited or isinstance(self._result, outcome.Error):
             self._finished.set()
-        # ``ended`` is set if the whole host was killed, whose next boot restarts the program. If a fault
-        # holds the program, the end of that fault does. Otherwise restart it after a delay.
-        if process.ended is None and not self.exited and not self._holds:
-            release = self._hold()
-            self.host._sim.engine.after(self._restart_ns, lambda _: release())
+        if not self.exited:
+            self._schedule_restart(process)
         self.host._changed.set()
+
+    def _schedule_restart(self, process: Process) -> None:
+        """Let the program restart after its delay, unless its host or a fault decides when it does."""
+        restarts_at_next_boot = process.ended is not None  # the whole host was killed
+        restarts_when_fault_ends = bool(self._restart_holds)
+        if not restarts_at_next_boot and not restarts_when_fault_ends:
+            release = self._hold_restart()
+            self.host._sim.engine.after(self._restart_ns, lambda _: release())
 
     async def _run(self, process: Process) -> None:
         """Run the function as the main task of ``process``, and then end the process."""
@@ -158,15 +162,14 @@ class Program(Generic[T]):
                 awaitable = await _in_main_thread(partial(self._run_in_thread, process))
                 if awaitable is not None:
                     await self._run_on_trio(process, lambda: awaitable)
-            self._end(process)
+            self._end_process(process)
 
-    def _end(self, process: Process) -> None:
+    def _end_process(self, process: Process) -> None:
         """End the process, whose result has been recorded."""
         process.check()
-        # A program that a signal or a fault has stopped restarts, unless it has raised an error on its way
-        # out.
+        # A program that a signal or a fault has stopped restarts, unless its shutdown has raised an error.
         self.exited = not self._is_stopping or isinstance(self._result, outcome.Error)
-        if not self.exited and not self._has_failed:
+        if not self.exited and not self._has_crashed:
             self.host.log(f"{self.name} has shut down")
         self.host._sim.end_process(process)
 
@@ -175,9 +178,9 @@ class Program(Generic[T]):
         result: outcome.Outcome[Any] = outcome.capture(self._call)
         if isinstance(result, outcome.Value) and isawaitable(result.value):
             return result.value
-        self._record(process, result)
+        self._record_result(process, result)
         del result  # the traceback of an exit refers to the program's objects
-        shutdown.shut_down(self._on_lingering)
+        shutdown.shut_down(self._on_threads_left_running)
         return None
 
     async def _run_on_trio(self, process: Process, function: Callable[[], Any]) -> None:
@@ -191,45 +194,53 @@ class Program(Generic[T]):
             if contains_cancellation:
                 raise
             result = outcome.Error(error)
-        self._record(process, result)
+        self._record_result(process, result)
         if shutdown.has_work():
-            await _in_main_thread(partial(shutdown.shut_down, self._on_lingering))
+            await _in_main_thread(partial(shutdown.shut_down, self._on_threads_left_running))
 
-    def _record(self, process: Process, result: outcome.Outcome[Any]) -> None:
+    def _record_result(self, process: Process, result: outcome.Outcome[Any]) -> None:
         """Store the result, unless the program will restart. Raise ``ProcessDied`` if it was killed.
 
-        An exit with status 0 counts as a return of None, and any other status as ``ProgramExited``. An error
-        of a program that has no waiter fails the test.
+        An error of a program that has no waiter fails the test.
         """
         process.check()
         if isinstance(result, outcome.Error):
             error = only_leaf(result.error)
-            if self._restarts_after(process, error):
+            if self._accept_as_crash(process, error):
                 self._is_stopping = True
-                self._has_failed = True
+                self._has_crashed = True
                 self.host.on_exit(self.name, error, self._last_error_line())
                 return
-            # After a simulated signal, this is how the program shuts down.
-            if isinstance(error, KeyboardInterrupt):
-                if not current_kernel().state().has_caught_signal:
-                    raise result.error  # the user has interrupted the test
-                self._is_stopping = True
-            if isinstance(error, KeyboardInterrupt | SystemExit):
-                result = outcome.Value(None)
-            # A program that is being stopped may exit with any status.
-            if isinstance(error, SystemExit) and exit_status(error) and not self._is_stopping:
-                failure = ProgramExited(self._describe_exit(error.code))
-                failure.status = exit_status(error)
-                failure.__cause__ = error
-                result = outcome.Error(failure)
+            result = self._interpret_error(result, error)
         # A program that is being stopped will restart, so its return value is not the result.
         if isinstance(result, outcome.Error) or not self._is_stopping:
             self._result = result
         if isinstance(result, outcome.Error) and not self.awaited:
             self.host.on_unhandled(self, result.error)
 
-    def _restarts_after(self, process: Process, error: BaseException) -> bool:
-        """Return whether an error of the main function counts as a crash."""
+    def _interpret_error(self, raised: outcome.Error, error: BaseException) -> outcome.Outcome[Any]:
+        """Return the result of a main function that has raised ``error``, perhaps in an exception group.
+
+        A shutdown after a signal, or an exit with status 0, counts as a return of None. Any other status
+        becomes ``ProgramExited``, and other errors stay as they are.
+        """
+        if isinstance(error, KeyboardInterrupt):
+            if not current_kernel().state().has_caught_signal:
+                raise raised.error  # the user has interrupted the test
+            self._is_stopping = True  # after a simulated signal, this is how the program shuts down
+            return outcome.Value(None)
+        if not isinstance(error, SystemExit):
+            return raised
+        # A program that is being stopped may exit with any status.
+        if not exit_status(error) or self._is_stopping:
+            return outcome.Value(None)
+        failure = ProgramExited(self._describe_exit(error.code))
+        failure.status = exit_status(error)
+        failure.__cause__ = error
+        return outcome.Error(failure)
+
+    def _accept_as_crash(self, process: Process, error: BaseException) -> bool:
+        """Return whether an error of the main function counts as a crash, so that the program restarts."""
         return current_kernel().is_exit_explained_by_disk_fault(process, error)
 
     def _last_error_line(self) -> str:
@@ -238,9 +249,9 @@ class Program(Generic[T]):
     def _describe_exit(self, status: object) -> str:
         return f"{self.name} exited with {status!r}"
 
-    def _on_lingering(self) -> None:
+    def _on_threads_left_running(self) -> None:
         """Return the result early, because a thread that the function has left running may never end."""
-        if self._has_failed:  # the test is waiting for the restart
+        if self._has_crashed:  # the test is waiting for the restart
             self.kill()
             current_process().check()
         elif self._result is not None:
@@ -259,7 +270,7 @@ class CommandProgram(Program[str]):
         self._stdout = Output(self._on_line)
         self._stderr = Output(self._on_error_line)
         self._newest_error_line = ""  # of the present start
-        self._failures = 0  # how often it has exited with an error and was restarted
+        self._crash_count = 0  # how often it has exited with an error and was restarted
         super().__init__(host, host._unique_name(self._target.name), self._main, ())
 
     @property
@@ -283,8 +294,8 @@ class CommandProgram(Program[str]):
         return self.stdout
 
     def _exit_process(self, status: int) -> None:
-        self._record(current_process(), outcome.Error(SystemExit(status)))
-        self._end(current_process())
+        self._record_result(current_process(), outcome.Error(SystemExit(status)))
+        self._end_process(current_process())
 
     def _main(self) -> str:
         """Run the command in the calling thread, and return its standard output."""
@@ -328,19 +339,19 @@ class CommandProgram(Program[str]):
         if line and not current_kernel().state().is_logging:  # the timeline already has the log record
             self.host.on_output(line)
 
-    def _restarts_after(self, process: Process, error: BaseException) -> bool:
+    def _accept_as_crash(self, process: Process, error: BaseException) -> bool:
         """Return whether an error counts as a crash. If any fault may excuse it, also set the restart delay.
 
         A command that has no waiter is a service. Many services exit after a fault and rely on being
         restarted, so such a command restarts with exponential backoff. A waiter receives the error instead.
         """
-        if super()._restarts_after(process, error):
+        if super()._accept_as_crash(process, error):
             return True
         has_succeeded = isinstance(error, SystemExit) and not exit_status(error)
         if self.awaited or has_succeeded or not current_kernel().tolerates_error(process, error):
             return False
-        self._restart_ns = _BACKOFF_NS * 2**self._failures
-        self._failures += 1
+        self._restart_ns = _BACKOFF_NS * 2**self._crash_count
+        self._crash_count += 1
         return True
 
     def _last_error_line(self) -> str:
@@ -352,7 +363,7 @@ class CommandProgram(Program[str]):
         last_lines = errors.splitlines()[-_ERROR_LINES:]
         return "\n  ".join([super()._describe_exit(status), *last_lines])
 
-    def _on_lingering(self) -> None:
+    def _on_threads_left_running(self) -> None:
         """A command has no result before its process ends. Many servers leave their work to other threads."""
 
 
@@ -474,17 +485,17 @@ class SimulatedHost:
 
         Return the function that lets its program restart, or None if no process is running.
         """
-        running = self._running()
+        running = self._running_processes()
         if not running:
             return None
         process = running[position % len(running)]
-        releases = [program._hold() for program in self._programs if program._process is process]
+        releases = [program._hold_restart() for program in self._programs if program._process is process]
         signals.send(process, signals.SIGKILL)
         if not releases:  # the process is a child, which only its parent can replace
             return lambda: None
         return releases[0]
 
-    def _running(self) -> list[Process]:
+    def _running_processes(self) -> list[Process]:
         """Return the process of each running program, followed by its descendants."""
         processes = []
         for program in self._programs:
@@ -494,7 +505,7 @@ class SimulatedHost:
 
     def position_of(self, process: Process) -> int | None:
         """Return the argument of ``kill_one`` that selects a process, or None if it is not running here."""
-        running = self._running()
+        running = self._running_processes()
         return running.index(process) if process in running else None
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
@@ -503,7 +514,7 @@ class SimulatedHost:
         Return the function that lets them restart, or None if none is running.
         """
         running = [(program, program._process) for program in self._programs if program._process is not None]
-        releases = [program._hold() for program, _ in running]
+        releases = [program._hold_restart() for program, _ in running]
         for program, process in running:
             program._is_stopping = True
             signals.send(process, signal.SIGTERM)
@@ -519,12 +530,12 @@ class SimulatedHost:
         """Start each unfinished program whenever it is not running. Never returns."""
         # This runs at each start of the host, which ends all delays of restarts.
         for program in self._programs:
-            program._holds.clear()
+            program._restart_holds.clear()
         while True:
             self._changed = trio.Event()
             self._programs = [program for program in self._programs if not program.exited]
             for program in self._programs:
-                if program._process is None and not program._holds:
+                if program._process is None and not program._restart_holds:
                     program._start()
             self.is_shared |= len(self._sim.host(self.name).children) > 1
             await self._changed.wait()

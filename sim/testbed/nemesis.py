@@ -80,8 +80,8 @@ class TestbedNemesis(SimNemesis):
         self.kernel.fired_faults = self.fired
         self._is_recording = False
         self._wait_count = 0  # the calls of ``wait_until_healed``
-        self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
-        self._delayed: Counter[int] = Counter()  # messages, by the number of the fault
+        self._fault_phase_end_ns = -1  # when the last scheduled fault ends, in virtual time
+        self._delayed_message_counts: Counter[int] = Counter()  # by the number of the fault
 
     def play(self, schedule: Schedule) -> None:
         """Schedule the faults, and arm the triggers, relative to the current time."""
@@ -90,7 +90,7 @@ class TestbedNemesis(SimNemesis):
         for fault in schedule:
             # The end of a fault with a trigger is known only when that fires.
             if not fault.event:
-                self._note_end_of(fault, now + fault.at * _MS)
+                self._extend_fault_phase(fault, now + fault.at * _MS)
         super().play(schedule)
 
     async def wait_until_healed(self) -> None:
@@ -103,19 +103,19 @@ class TestbedNemesis(SimNemesis):
         # This cancels the faults that wait for the end of a sync; see ``_fire_after_sync``.
         self._wait_count += 1
         self._triggers.clear()
-        self._busy_until = max(self._busy_until, self.kernel.preemptor.end_stalls())
+        self._fault_phase_end_ns = max(self._fault_phase_end_ns, self.kernel.preemptor.end_stalls())
         await trio.lowlevel.checkpoint()
         # The extra nanosecond lets the event that ends the last fault run first.
-        while self.sim.engine.now <= self._busy_until:
-            await self.sim.sleep((self._busy_until - self.sim.engine.now + 1) / SECOND)
+        while self.sim.engine.now <= self._fault_phase_end_ns:
+            await self.sim.sleep((self._fault_phase_end_ns - self.sim.engine.now + 1) / SECOND)
         # Discard the faults that still wait for a message or a file call.
         links = self.sim.network.links(self.sim.hosts, self.sim.hosts)
         for link in links:
             link.message_faults.clear()
         for host in self.sim.hosts.values():
             host.disk.call_faults.clear()
-        # After a partition of 90 s, a connection stays silent for another 12 s, and can for up to 120 s. A
-        # test that waits for a recovery should not have to know that.
+        # TCP backs off: after a partition of 90 s, a connection stays silent for another 12 s, and in the
+        # worst case for 120 s. A test that waits for a recovery should not have to know that.
         retransmissions = (link.retransmits_until for link in links if not link.dead)
         remaining_ns = max(retransmissions, default=0) - self.sim.engine.now
         if remaining_ns > 0:
@@ -144,10 +144,11 @@ class TestbedNemesis(SimNemesis):
         finally:
             self.kernel.is_injecting_fault = was_injecting
 
-    def _note_end_of(self, fault: Fault, begin: int) -> None:
-        """Note when a fault ends, and when the last message that it delays is due."""
-        delay = fault.amount if has_trait(fault, Trait.ON_SEND) else grace_period(fault)
-        self._busy_until = max(self._busy_until, begin + (fault.duration + delay) * _MS)
+    def _extend_fault_phase(self, fault: Fault, begin_ns: int) -> None:
+        """Make ``wait_until_healed`` wait for a fault's end, and for the last message that it delays."""
+        delay_ms = fault.amount if has_trait(fault, Trait.ON_SEND) else grace_period(fault)
+        end_ns = begin_ns + (fault.duration + delay_ms) * _MS
+        self._fault_phase_end_ns = max(self._fault_phase_end_ns, end_ns)
 
     def on_io(self, host: str, event: str, peer: str) -> None:
         """Record a message, or a member's disk operation, and start the faults that it triggers."""
@@ -157,10 +158,10 @@ class TestbedNemesis(SimNemesis):
         io = HostIo(self.timeline.now(), host, event, peer, is_datagram)
         if self.records_senders and event == "send" and host not in self._cluster.names:
             io = io._replace(line=responsible_line(self.kernel), sender=self._sender())
-        self._record(io)
+        self._record_io(io)
         self.on_event(host, event, peer)
         if event == "send" and self._active:
-            self._note_delay(host, peer)
+            self._show_delayed_message(host, peer)
 
     def _sender(self) -> Sender:
         """Return the code that is sending a message."""
@@ -172,7 +173,8 @@ class TestbedNemesis(SimNemesis):
 
     def _fire_before_send(self, fault: Fault, peer: str) -> None:
         super()._fire_before_send(fault, peer)
-        # A thread waits for the end of the pause in its next system call, if it finds a due fault there.
+        # A thread waits for the end of a pause only if its next system call finds a due fault. This fault has
+        # started already, so add a placeholder that does nothing.
         self.kernel.due_faults.setdefault(fault.host, []).append(lambda: None)
 
     def _on_file_io(self, host: str, event: str, call: str, path: str, faults: tuple[str, ...]) -> None:
@@ -183,11 +185,12 @@ class TestbedNemesis(SimNemesis):
         line = responsible_line(self.kernel)
         site = (call, call_site())
         now = self.timeline.now()
-        self._record(
+        self._record_io(
             HostIo(now, host, event, peer="", is_datagram=False, site=site, line=line, faults=faults)
         )
         for fault in self._take_due(host, event, peer=""):
-            if fault.is_before and fault.kind in CALL_FAULTS and fault.kind not in faults:
+            cannot_fail_this_call = fault.kind in CALL_FAULTS and fault.kind not in faults
+            if fault.is_before and cannot_fail_this_call:
                 continue  # it would fail a later call, and the report would name this one
             action = f"{host} calls {call} on {path}{describe_call_site()}"
             if fault.is_before:
@@ -213,17 +216,17 @@ class TestbedNemesis(SimNemesis):
 
         self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
-    def _record(self, io: HostIo) -> None:
+    def _record_io(self, io: HostIo) -> None:
         """Record an operation that is about to happen."""
         if self._is_recording and len(self.activity) < _ACTIVITY_MAX:
             self.activity.append(io)
 
-    def _note_delay(self, host: str, peer: str) -> None:
+    def _show_delayed_message(self, host: str, peer: str) -> None:
         """Show the first messages that a slow link or sender delays."""
         for number, (event, _) in self._active.items():
             if Trait.ON_SEND in KINDS[event.fault].traits and event.targets in ((host,), (host, peer)):
-                self._delayed[number] += 1
-                if self._delayed[number] <= _DELAYS_SHOWN:
+                self._delayed_message_counts[number] += 1
+                if self._delayed_message_counts[number] <= _DELAYS_SHOWN:
                     text = f"sends to {peer}, which will receive it {event.amount} ms late"
                     self.timeline.add(NoteEvent(at=self.timeline.now(), host=host, text=text))
 
@@ -231,16 +234,16 @@ class TestbedNemesis(SimNemesis):
         return describe_call_site() if event == "send" else ""
 
     def _schedule(self, fault: Fault, when: int, start: Callable[..., bool]) -> None:
-        self._note_end_of(fault, when)
+        self._extend_fault_phase(fault, when)
         super()._schedule(fault, when, start)
-        # The event runs only when the program waits. A program that makes two renames in a row does not wait
-        # between them, so its next call also starts the fault.
+        # The engine runs the scheduled event only when the program waits. A program that makes two renames in
+        # a row does not wait between them, so a fault that is due now also starts at the program's next call.
         if when == self.sim.engine.now and fault.event != "receive":
             self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
     def _begin_triggered(self, fault: Fault, cause: str, caller: Process | None) -> bool:
         """Also make ``kill-process`` with the amount 0 kill the process that has caused the event."""
-        self._note_end_of(fault, self.sim.engine.now)
+        self._extend_fault_phase(fault, self.sim.engine.now)
         if fault.kind == "kill-process" and not fault.amount and caller is not None:
             manager = caller.host.service_manager
             if manager is not None and fault.targets == (caller.host.name,):

@@ -51,7 +51,8 @@ def _is_own_module(module: str, file: str | None) -> bool:
     # only if it was built from a local project.
     with harness():
         for directory in Path(file).parents:
-            is_parent_of_package = Path(file).relative_to(directory).parts[0].partition(".")[0] == package
+            child_name = Path(file).relative_to(directory).parts[0]  # such as "shop" or "shop.py"
+            is_parent_of_package = child_name.partition(".")[0] == package
             if directory.name in INSTALL_DIRECTORIES or (is_parent_of_package and _has_packages(directory)):
                 return package in _installed_from_source(directory)
     return True

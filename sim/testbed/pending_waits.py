@@ -61,13 +61,18 @@ def explain_waits(
             advice[request] = text
     # An idle transaction has no pending request, so its advice goes to its last statement that took a lock.
     for transaction in open_transactions:
-        locking = [
+        locking_statements = [
             request for request in transaction.statements if request.exchange.locks and request.responded
         ]
-        last = transaction.statements[-1]
-        if locking and last.responded is not None and now - last.responded.at >= _IDLE_SECONDS:
-            advice.setdefault(locking[-1], _explain_open_transaction(transaction))
+        if locking_statements and _is_idle(transaction, now):
+            advice.setdefault(locking_statements[-1], _explain_open_transaction(transaction))
     return advice
+
+
+def _is_idle(transaction: Transaction, now: float) -> bool:
+    """Return whether a transaction's last statement has completed at least ``_IDLE_SECONDS`` ago."""
+    responded = transaction.statements[-1].responded
+    return responded is not None and now - responded.at >= _IDLE_SECONDS
 
 
 def _explain_open_transaction(transaction: Transaction) -> str:
@@ -87,7 +92,7 @@ def _explain_dead_connection(connection: RecordedConnection) -> str:
     """Return advice for a client that waits although the server's end is gone, or ""."""
     assert connection.protocol is not None
     assert connection.server.ending is not None
-    # After an orderly close, the client is notified, and has only not looked.
+    # An orderly close notifies the client, which has merely not read that notification yet.
     if connection.client.ending is not None or connection.server.ending.how is Ending.CLOSED:
         return ""
     return (
@@ -133,9 +138,8 @@ def _explain_lock_wait(
 def _may_block(transaction: Transaction, request: Request) -> bool:
     """Return whether a transaction has locks in a table that the request locks or mentions."""
     locks = transaction.locks
-    return bool(locks & request.exchange.locks) or any(
-        name in request.exchange.call.lower() for name in locks
-    )
+    statement = request.exchange.call.lower()
+    return bool(locks & request.exchange.locks) or any(table in statement for table in locks)
 
 
 def _explain_unacked(requests: list[Request], now: float) -> dict[Request, str]:

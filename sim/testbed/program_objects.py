@@ -96,28 +96,38 @@ def lock_use_of(request: Request) -> LockUse | None:
     Return None if the request concerns no such lock. It is also None without a response, unless the request
     is still waiting in PostgreSQL for the lock.
     """
-    exchange = request.exchange
-    server = request.connection.server.host
-    is_refused = exchange.has_failed
     if request.connection.protocol is Protocol.POSTGRESQL:
-        match = _ADVISORY_LOCK.search(exchange.call)
-        if match is None:
-            return None
-        lock = ObjectId.lock(f"{match['key']} (advisory)", server)
-        if match["unlock"]:
-            return None if request.responded is None else LockUse(lock, LockState.RELEASED)
-        # A function such as ``pg_try_advisory_lock`` returns false if another session has the lock.
-        is_refused |= bool(match["try"]) and exchange.is_negative
-    elif request.connection.protocol is Protocol.REDIS:
-        match = _SET_IF_ABSENT.match(exchange.call)
-        if match is None or request.responded is None:
-            return None
-        lock = ObjectId.lock(match[1] or match[2], server)
-        # ``SET NX`` changes nothing if the key exists.
-        is_refused |= exchange.is_empty
-    else:
+        return _advisory_lock_use(request)
+    if request.connection.protocol is Protocol.REDIS:
+        return _redis_lock_use(request)
+    return None
+
+
+def _advisory_lock_use(request: Request) -> LockUse | None:
+    """Return what a PostgreSQL statement does with an advisory lock; see ``lock_use_of``."""
+    exchange = request.exchange
+    match = _ADVISORY_LOCK.search(exchange.call)
+    if match is None:
         return None
+    lock = ObjectId.lock(f"{match['key']} (advisory)", request.connection.server.host)
+    if match["unlock"]:
+        return None if request.responded is None else LockUse(lock, LockState.RELEASED)
     if request.responded is None:
         is_waiting = request.arrived is not None and request.connection.client.ending is None
         return LockUse(lock, LockState.AWAITED) if is_waiting else None
+    # A function such as ``pg_try_advisory_lock`` returns false if another session has the lock.
+    is_refused = exchange.has_failed or (bool(match["try"]) and exchange.is_negative)
+    return LockUse(lock, LockState.REFUSED if is_refused else LockState.TAKEN)
+
+
+def _redis_lock_use(request: Request) -> LockUse | None:
+    """Return whether ``SETNX`` or ``SET NX`` has taken its key. None: another command, or no response."""
+    exchange = request.exchange
+    match = _SET_IF_ABSENT.match(exchange.call)
+    if match is None or request.responded is None:
+        return None
+    key = match[1] or match[2]  # the pattern has one group for each of the two commands
+    lock = ObjectId.lock(key, request.connection.server.host)
+    # The command changes nothing if the key exists.
+    is_refused = exchange.has_failed or exchange.is_empty
     return LockUse(lock, LockState.REFUSED if is_refused else LockState.TAKEN)

@@ -38,18 +38,22 @@ def logged_error(record: logging.LogRecord) -> RaisedError | None:
 
 
 def raised_error(error: BaseException) -> RaisedError:
-    """Return the type, the message and the lines of an exception."""
+    """Return the type and the message of an exception, and up to two lines of its traceback.
+
+    These are the innermost line of the user's own code and, if it differs, the innermost line of all code
+    under test, which includes installed packages.
+    """
     own_line = None
-    last_line = None
+    tested_line = None
     for frame, number in walk_tb(error.__traceback__):
         line = SourceLine(frame.f_code.co_filename, number or 0, frame.f_code.co_name)
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-            last_line = line
+            tested_line = line
         if is_own(frame):
             own_line = line
     first_line, _, _ = ADDRESS.sub("", _message_of(error)).strip().partition("\n")
     headline = f"{type(error).__name__}: {abbreviate(first_line, _MESSAGE_CHARS)}".removesuffix(": ")
-    return RaisedError(headline, own_line, None if last_line == own_line else last_line)
+    return RaisedError(headline, own_line, None if tested_line == own_line else tested_line)
 
 
 def _message_of(error: BaseException) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from ..objects import ObjectId
 from ..protocols import Protocol
 from ..protocols.exchange import abbreviate
 from ..timeline import FaultEvent, LockState, PreemptionEvent, RequestEvent
-from ..traffic import Moment, RecordedConnection, Traffic
+from ..traffic import Moment, RecordedConnection, RecordedEnd, Traffic
 from ..world.connection import Ending
 from .pending_waits import describe_ending, explain_waits
 from .program_objects import is_notification, is_preparation, lock_use_of, objects_of
@@ -26,12 +26,21 @@ from .request_fates import Request, Transaction, trace_requests
 __all__ = ["request_events"]
 
 _Placed: TypeAlias = tuple[Moment, RequestEvent]
+#: The statements of a transaction, or one request outside of any.
+_Unit: TypeAlias = list[Request]
 
 _LATE_SECONDS: Final = 0.1  # a longer delay of a request or a response is mentioned
 _SAME_TIME_SECONDS: Final = 0.00001
 _HIT_CHARS: Final = 100  # of a request, in the description of a fault
 #: The current time, in which the requests of a polling loop differ: since the epoch, or as a time of day.
 _TIME: Final = re.compile(r"(\d{10,}|\d\d:\d\d:\d\d)(\.\d+)?")
+
+
+class _Hit(NamedTuple):
+    """A request at which, or at whose response, a fault began."""
+
+    request: Request
+    preposition: str  # precedes the request in the fault's details
 
 
 def request_events(
@@ -48,12 +57,13 @@ def request_events(
     advice = explain_waits(requests, transactions, now, is_cut)
     hit: set[Request] = set()
     for fault in faults:
-        hit.update(_note_hit_requests(fault, requests))
+        hit.update(_add_hit_requests(fault, requests))
     # A request that has advice, or that a fault has hit, is always shown and never folded.
     notable = {*advice, *hit}
     shown = [request for request in requests if request in notable or _is_worth_showing(request)]
     repetitions = _fold_polling(shown, notable)
-    ended = sorted((item for item in transactions if item.ended), key=lambda item: item.ended or ())
+    ended = [transaction for transaction in transactions if transaction.ended]
+    ended.sort(key=lambda transaction: transaction.ended or ())
     events: list[_Placed] = []
     for request, repeats in repetitions.items():
         event = _event_of(request, advice.get(request, ""))
@@ -64,41 +74,53 @@ def request_events(
         events += _place(request, event, ended)
     # A transaction that has ended with its connection has no ROLLBACK, so add a line for it if its first
     # statement is shown.
-    events += [_rollback(item) for item in ended if item.is_abandoned and item.statements[0] in repetitions]
+    for transaction in ended:
+        if transaction.is_abandoned and transaction.statements[0] in repetitions:
+            events.append(_rollback(transaction))
     return events
 
 
-def _note_hit_requests(fault: FaultEvent, requests: list[Request]) -> list[Request]:
+def _add_hit_requests(fault: FaultEvent, requests: list[Request]) -> list[Request]:
     """Return the requests that were sent or responded to on a fault's hosts when it began.
 
     At most one request for each connection counts. Each is also added to ``fault.details``.
     """
     if isinstance(fault, PreemptionEvent):
         return []
-    hits: dict[RecordedConnection, tuple[Request, str]] = {}
+    hits: dict[RecordedConnection, _Hit] = {}
     for request in requests:
         connection = request.connection
-        hosts = (connection.client.host, connection.server.host)
-        if not fault.targets or not set(fault.targets) <= set(hosts):
+        if not fault.targets or not set(fault.targets) <= {connection.client.host, connection.server.host}:
             continue
-        sides = [
-            (connection.client, request.exchange.request, "at"),
-            (connection.server, request.exchange.response, "at the response to"),
-        ]
-        for end, span, preposition in sides:
-            if span is None or (fault.is_directed and fault.targets[0] != end.host):
-                continue
-            start_offset, end_offset = span
-            # The fault may have begun with the message's first byte or with its last.
-            times = (end.sent_at(start_offset + 1).at, end.sent_at(end_offset).at)
-            if any(0 <= fault.at - time <= _SAME_TIME_SECONDS for time in times):
-                # One message can hold several requests, as a BEGIN with its first statement. Keep the first
-                # that changes state, or else the last.
-                if connection not in hits or not _changes_state(hits[connection][0]):
-                    hits[connection] = (request, preposition)
-    for request, preposition in hits.values():
-        fault.details += (f"{preposition} {abbreviate(_call_of(request), _HIT_CHARS)}",)
-    return [request for request, _ in hits.values()]
+        for hit in _hits_of(fault, request):
+            # One message can hold several requests, as a BEGIN with its first statement. Keep the first that
+            # changes state, or else the last.
+            if connection not in hits or not _changes_state(hits[connection].request):
+                hits[connection] = hit
+    for hit in hits.values():
+        fault.details += (f"{hit.preposition} {abbreviate(_call_of(hit.request), _HIT_CHARS)}",)
+    return [hit.request for hit in hits.values()]
+
+
+def _hits_of(fault: FaultEvent, request: Request) -> Iterator[_Hit]:
+    """Yield a hit if a fault began with the request, and one if it began with the response."""
+    if _hits_message(fault, request.connection.client, request.exchange.request):
+        yield _Hit(request, "at")
+    if _hits_message(fault, request.connection.server, request.exchange.response):
+        yield _Hit(request, "at the response to")
+
+
+def _hits_message(fault: FaultEvent, sender: RecordedEnd, span: tuple[int, int] | None) -> bool:
+    """Return whether a fault began just when ``sender`` sent the first or the last byte of a message.
+
+    ``span`` has the offsets of the message in the sender's stream. None: there is no such message.
+    """
+    # A fault on one direction of a link can hit only a message that its first target has sent.
+    if span is None or (fault.is_directed and fault.targets[0] != sender.host):
+        return False
+    start_offset, end_offset = span
+    send_times = (sender.sent_at(start_offset + 1).at, sender.sent_at(end_offset).at)
+    return any(0 <= fault.at - time <= _SAME_TIME_SECONDS for time in send_times)
 
 
 def _call_of(request: Request) -> str:
@@ -109,10 +131,7 @@ def _call_of(request: Request) -> str:
 
 
 def _is_worth_showing(request: Request) -> bool:
-    exchange = request.exchange
-    if exchange.request is None and exchange.has_failed:  # the server has ended the session
-        return True
-    return exchange.has_failed or not exchange.is_routine
+    return request.exchange.has_failed or not request.exchange.is_routine
 
 
 def _has_waited(request: Request) -> bool:
@@ -143,43 +162,52 @@ def _fold_polling(requests: list[Request], notable: set[Request]) -> dict[Reques
     is not folded across another client's change of its server either, because the result may be stale.
     """
     changes = _changes_by_server(requests)
-    units: dict[object, list[Request]] = {}
-    for request in requests:
-        units.setdefault(request.transaction or request, []).append(request)
-    precedes_change = _units_before_changes(units.values())
+    units = _units_of(requests)
+    precedes_change = _units_before_changes(units)
 
     remaining: dict[Request, list[Request]] = {}
-    # For each process, the units into which a repetition can still be folded, by their requests.
-    originals_by_process: dict[object, dict[object, list[Request]]] = {}
-    for unit in units.values():
-        originals = originals_by_process.setdefault(unit[0].connection.client.process, {})
-        patterns = tuple(map(_pattern, unit))
-        original = originals.get(patterns)
-        is_plain = all(_is_uneventful(request) and request not in notable for request in unit)
-        informs_change = unit[0] in precedes_change and not unit[0].exchange.is_empty
-        if is_plain and not informs_change and original is not None and _repeats(original, unit, changes):
-            for first, repetition in zip(original, unit, strict=True):
-                remaining[first].append(repetition)
+    # For each process, the units into which a repetition can still be folded, by their repetition keys.
+    originals_by_process: dict[object, dict[tuple[object, ...], _Unit]] = {}
+    for unit in units:
+        first_request = unit[0]
+        originals = originals_by_process.setdefault(first_request.connection.client.process, {})
+        key = tuple(map(_repetition_key, unit))
+        original = originals.get(key)
+        is_uneventful = all(_is_uneventful(request) and request not in notable for request in unit)
+        may_explain_change = first_request in precedes_change and not first_request.exchange.is_empty
+        may_fold = is_uneventful and not may_explain_change
+        if may_fold and original is not None and _repeats(original, unit, changes):
+            for original_request, repetition in zip(original, unit, strict=True):
+                remaining[original_request].append(repetition)
             continue
         remaining.update({request: [] for request in unit})
         if any(map(_may_change_state, unit)):
             originals.clear()
-        elif is_plain:
-            originals[patterns] = unit
+        elif is_uneventful:
+            originals[key] = unit
         else:  # the next unit must not be folded across this one, whose outcome may differ
-            originals.pop(patterns, None)
+            originals.pop(key, None)
     return remaining
 
 
-def _units_before_changes(units: Iterable[list[Request]]) -> set[Request]:
+def _units_of(requests: list[Request]) -> list[_Unit]:
+    """Group requests by their transaction. A request outside of any is a unit of its own."""
+    units: dict[Transaction | Request, _Unit] = {}
+    for request in requests:
+        units.setdefault(request.transaction or request, []).append(request)
+    return list(units.values())
+
+
+def _units_before_changes(units: Iterable[_Unit]) -> set[Request]:
     """Return the first request of each unit whose thread may change something with its next unit."""
     first_requests: set[Request] = set()
     previous_by_thread: dict[tuple[str, str], Request] = {}
     for unit in units:
-        thread = (unit[0].connection.client.host, unit[0].author.thread)
+        first_request = unit[0]
+        thread = (first_request.connection.client.host, first_request.author.thread)
         if thread in previous_by_thread and any(map(_may_change_state, unit)):
             first_requests.add(previous_by_thread[thread])
-        previous_by_thread[thread] = unit[0]
+        previous_by_thread[thread] = first_request
     return first_requests
 
 
@@ -195,8 +223,11 @@ def _changes_by_server(requests: list[Request]) -> dict[str, list[Moment]]:
     return changes
 
 
-def _repeats(original: list[Request], unit: list[Request], changes: dict[str, list[Moment]]) -> bool:
-    """Return whether a unit has the outcomes of an earlier one, and no result that a change may concern."""
+def _repeats(original: _Unit, unit: _Unit, changes: dict[str, list[Moment]]) -> bool:
+    """Return whether a unit only repeats an earlier one.
+
+    Their outcomes must be equal. If they have a result, their server must not have changed in between.
+    """
     if _outcomes(original) != _outcomes(unit):
         return False
     if all(request.exchange.is_empty for request in unit):
@@ -207,14 +238,14 @@ def _repeats(original: list[Request], unit: list[Request], changes: dict[str, li
     return changes_between == 0
 
 
-def _pattern(request: Request) -> object:
+def _repetition_key(request: Request) -> object:
     """Return what the repetitions of a request have in common."""
     exchange = request.exchange
     call = _TIME.sub("", exchange.call) if exchange.is_empty else exchange.call
     return request.connection.server.host, call, request.author.line
 
 
-def _outcomes(unit: list[Request]) -> list[str]:
+def _outcomes(unit: _Unit) -> list[str]:
     return [request.exchange.outcome for request in unit]
 
 
@@ -230,25 +261,17 @@ def _event_of(request: Request, advice: str) -> RequestEvent:
     """Return the event of a request, at the time when it was sent."""
     exchange = request.exchange
     connection = request.connection
-    outcome = exchange.outcome
-    is_statement = connection.protocol is Protocol.POSTGRESQL and exchange.request is not None
-    if is_statement and exchange.response and not exchange.transaction and not exchange.has_failed:
-        outcome = f"{outcome}, autocommit".removeprefix(", ")
-    writes = exchange.is_write
-    if request.transaction is not None:  # the reads of a transaction explain its writes
-        writes = any(map(_changes_state, request.transaction.statements))
     return RequestEvent(
         at=request.sent.at,
         host=connection.client.host,
         thread=request.author.thread,
         began=request.sent.at,
         call=_call_of(request),
-        outcome=outcome,
+        outcome=_outcome_of(request),
         has_failed=exchange.has_failed,
         line=request.author.line,
         server=connection.server.host,
-        # Outside a transaction, a write that has changed nothing does not count as one.
-        is_write=writes and (request.transaction is not None or not exchange.is_empty),
+        is_write=_is_part_of_write(request),
         advice=advice,
         pattern=f"{exchange.pattern or exchange.call} {exchange.subject} {exchange.result_form}",
         is_read=not _may_change_state(request) and not _takes_effect(request),
@@ -259,6 +282,26 @@ def _event_of(request: Request, advice: str) -> RequestEvent:
         objects=objects_of(request),
         lock_use=lock_use_of(request),
     )
+
+
+def _outcome_of(request: Request) -> str:
+    """Return the text of a response. A successful SQL statement outside a transaction gets "autocommit"."""
+    exchange = request.exchange
+    is_statement = request.connection.protocol is Protocol.POSTGRESQL and exchange.request is not None
+    has_succeeded = exchange.response and not exchange.has_failed
+    if is_statement and has_succeeded and not exchange.transaction:
+        return f"{exchange.outcome}, autocommit".removeprefix(", ")
+    return exchange.outcome
+
+
+def _is_part_of_write(request: Request) -> bool:
+    """Return whether a request or its transaction changes state.
+
+    The reads of such a transaction count too, because they explain its writes.
+    """
+    if request.transaction is None:
+        return _changes_state(request)
+    return any(map(_changes_state, request.transaction.statements))
 
 
 def _place(request: Request, event: RequestEvent, ended: list[Transaction]) -> Iterator[_Placed]:
@@ -273,38 +316,52 @@ def _place(request: Request, event: RequestEvent, ended: list[Transaction]) -> I
     """
     if request.responded is None:
         event.outcome = "no response"
-        _note_missing_response(request, event)
+        _describe_missing_response(request, event)
         yield request.sent, event
         return
     assert request.arrived is not None
-    moment = request.arrived
-    remarks = []
-    if request.arrived.at - request.sent.at >= _LATE_SECONDS:
-        remarks.append(f"sent at {request.sent.at:.3f}")
-    if request.connection.protocol is Protocol.HTTP:
-        moment = request.responded
-        if event.count == 1:
-            yield request.sent, replace(event, is_start=True, has_failed=False, advice="", is_hit=False)
-    elif _has_waited(request) and event.count == 1:
-        moment = request.responded
-        if request.connection.protocol is Protocol.POSTGRESQL:
-            use = None if event.lock_use is None else event.lock_use._replace(state=LockState.AWAITED)
-            start = replace(event, at=request.arrived.at, is_start=True, advice="", lock_use=use)
-            yield request.arrived, start
-        blocker = _blocker(request, ended)
-        cause = "" if blocker is None else f" for tx {blocker.number}"
-        remarks.append(f"waited{cause} since {request.arrived.at:.3f}")
+    is_http = request.connection.protocol is Protocol.HTTP
+    is_single = event.count == 1
+    shows_wait = not is_http and is_single and _has_waited(request)
+    if is_http and is_single:
+        yield request.sent, replace(event, is_start=True, has_failed=False, advice="", is_hit=False)
+    elif shows_wait and request.connection.protocol is Protocol.POSTGRESQL:
+        yield request.arrived, _start_of_wait(event, request.arrived)
     if request.received is None:
-        _note_lost_response(request, event)
-    elif request.received.at - request.responded.at >= _LATE_SECONDS:
-        remarks.append(f"received at {request.received.at:.3f}")
+        _describe_lost_response(request, event)
+    moment = request.responded if is_http or shows_wait else request.arrived
     event.at = moment.at
-    event.delays = ", ".join(remarks)
+    event.delays = _describe_delays(request, ended, shows_wait=shows_wait)
     yield moment, event
 
 
+def _start_of_wait(event: RequestEvent, arrived: Moment) -> RequestEvent:
+    """Return the event with which a statement begins to wait in the server."""
+    lock_use = None if event.lock_use is None else event.lock_use._replace(state=LockState.AWAITED)
+    return replace(event, at=arrived.at, is_start=True, advice="", lock_use=lock_use)
+
+
+def _describe_delays(request: Request, ended: list[Transaction], *, shows_wait: bool) -> str:
+    """Return text such as "sent at 1.200, waited for tx 3 since 1.450" for a request that has a response."""
+    assert request.arrived is not None and request.responded is not None
+    remarks = []
+    if request.arrived.at - request.sent.at >= _LATE_SECONDS:
+        remarks.append(f"sent at {request.sent.at:.3f}")
+    if shows_wait:
+        blocker = _blocker(request, ended)
+        cause = "" if blocker is None else f" for tx {blocker.number}"
+        remarks.append(f"waited{cause} since {request.arrived.at:.3f}")
+    if request.received is not None and request.received.at - request.responded.at >= _LATE_SECONDS:
+        remarks.append(f"received at {request.received.at:.3f}")
+    return ", ".join(remarks)
+
+
 def _blocker(request: Request, ended: list[Transaction]) -> Transaction | None:
-    """Return the transaction whose end let a statement continue, or None. ``ended`` is in that order."""
+    """Return the transaction whose end let a waiting statement continue, or None if there is none.
+
+    That is another transaction on the same server that ended just when the statement got its response.
+    ``ended`` is sorted by the time of the end.
+    """
     if request.connection.protocol is not Protocol.POSTGRESQL:
         return None
     assert request.responded is not None
@@ -322,7 +379,7 @@ def _blocker(request: Request, ended: list[Transaction]) -> Transaction | None:
     return None
 
 
-def _note_missing_response(request: Request, event: RequestEvent) -> None:
+def _describe_missing_response(request: Request, event: RequestEvent) -> None:
     """State how far a request has come to which the server has not responded.
 
     If the server has read a lasting change and the connection has then ended, the outcome is unknown, so the
@@ -346,19 +403,21 @@ def _note_missing_response(request: Request, event: RequestEvent) -> None:
         event.outcome += f": {describe_ending(closed_ends[0])}"
 
 
-def _note_lost_response(request: Request, event: RequestEvent) -> None:
+def _describe_lost_response(request: Request, event: RequestEvent) -> None:
     """State that the client has not read a response. If it never will, also state why.
 
     The event gets a warning if the request has made a lasting change, because the client does not know that.
     """
     client = request.connection.client
-    # The server has sent this message by itself, or the response may merely be in flight.
-    if request.exchange.request is None or (client.ending is None and not event.advice):
+    is_pushed_by_server = request.exchange.request is None
+    may_be_in_flight = client.ending is None and not event.advice
+    if is_pushed_by_server or may_be_in_flight:
         event.outcome += " (not received)"
         return
     if request.is_partly_received and client.ending is not None and client.ending.how is Ending.CLOSED:
         assert request.responded is not None
-        if client.ending.moment.at - request.responded.at < _LATE_SECONDS:  # it wanted only the status
+        # A client that closes its connection right after the first bytes wanted only the status.
+        if client.ending.moment.at - request.responded.at < _LATE_SECONDS:
             return
     reason = describe_ending(request.connection.server if client.ending is None else client)
     if _takes_effect(request):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ..protocols import Exchange, Protocol, decode
-from ..traffic import Author, Moment, RecordedConnection, Traffic
+from ..traffic import Author, Moment, RecordedConnection, RecordedEnd, Traffic
 
 __all__ = ["Request", "Transaction", "trace_requests"]
 
@@ -59,8 +59,12 @@ def trace_requests(traffic: Traffic) -> tuple[list[Request], list[Transaction]]:
         transactions += _transactions_of(connection, its_requests)
     requests.sort(key=lambda request: request.sent)
     transactions.sort(key=lambda transaction: transaction.statements[0].sent)
-    # Only the transactions that a report shows get numbers. The BEGIN and COMMIT of a routine one become
-    # routine too.
+    _number_transactions(transactions)
+    return requests, transactions
+
+
+def _number_transactions(transactions: list[Transaction]) -> None:
+    """Number the transactions that a report shows. Mark the others as routine, with BEGIN and COMMIT."""
     number = 0
     for transaction in transactions:
         if _is_routine(transaction):
@@ -69,7 +73,6 @@ def trace_requests(traffic: Traffic) -> tuple[list[Request], list[Transaction]]:
         else:
             number += 1
             transaction.number = number
-    return requests, transactions
 
 
 def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
@@ -104,20 +107,31 @@ def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
                 is_partly_received=False,
             )
             continue
-        request_start, request_end = exchange.request
+        request_start, _ = exchange.request
         sent = client.sent_at(request_start + 1)
-        arrived = server.read_at(request_end)
-        # The server has responded without reading the whole request, so use the time of the first byte.
-        if responded is not None and (arrived is None or arrived > responded):
-            arrived = server.read_at(request_start + 1) or sent
-        is_ordered = connection.protocol is not Protocol.GRPC  # whose calls do not wait for each other
+        arrived = _arrival(server, exchange.request, sent, responded)
+        # In a pipeline, the server gets to a request only after it has responded to the one before. The calls
+        # of gRPC do not wait for each other.
+        is_ordered = connection.protocol is not Protocol.GRPC
         if arrived is not None and is_ordered and previous is not None and previous.responded is not None:
-            arrived = max(arrived, previous.responded)  # in a pipeline
+            arrived = max(arrived, previous.responded)
         author = client.author_of(request_start)
         previous = Request(
             connection, exchange, author, sent, arrived, responded, received, is_partly_received
         )
         yield previous
+
+
+def _arrival(
+    server: RecordedEnd, span: tuple[int, int], sent: Moment, responded: Moment | None
+) -> Moment | None:
+    """Return when the server had read the request with the offsets ``span``, or None if it never has."""
+    start, end = span
+    fully_read = server.read_at(end)
+    if responded is not None and (fully_read is None or fully_read > responded):
+        # The server has responded without reading the whole request, so use the time of the first byte.
+        return server.read_at(start + 1) or sent
+    return fully_read
 
 
 def _transactions_of(connection: RecordedConnection, requests: list[Request]) -> list[Transaction]:
@@ -133,7 +147,7 @@ def _transactions_of(connection: RecordedConnection, requests: list[Request]) ->
         ends = [request for request in statements if request.exchange.ends_transaction and request.arrived]
         if ends:
             transaction.ended = ends[0].arrived
-        elif statements[-1].exchange.request is None:  # a fatal error
+        elif statements[-1].exchange.request is None:  # the server has ended the session with an error
             transaction.ended = statements[-1].responded
             transaction.is_abandoned = True
         elif connection.server.ending is not None:

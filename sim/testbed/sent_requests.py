@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from ..protocols import Exchange, Protocol
 from ..protocols.exchange import abbreviate
 from ..traffic import RecordedConnection, Traffic
-from .nemesis import HostIo
+from .nemesis import HostIo, Sender
 from .request_fates import Request, Transaction, trace_requests
 
 __all__ = ["Effect", "RequestKey", "SentRequest", "SentRequests", "list_requests"]
@@ -104,9 +104,9 @@ class _Lister:
         self._activity = activity
         self._by_last_send: dict[int, SentRequest] = {}
         #: The sends that are no requests of their own: responses, and the earlier parts of a request.
-        self._other_parts: set[int] = set()
+        self._non_request_sends: set[int] = set()
         #: For each connection, the send that has completed its last decoded request.
-        self._decoded_until: dict[RecordedConnection, int] = {}
+        self._last_decoded_send: dict[RecordedConnection, int] = {}
         #: The connections that have carried a request which is not routine.
         self._used_connections: set[RecordedConnection] = set()
         #: The keys and paths so far, by the pattern of their request and by their parent.
@@ -119,7 +119,7 @@ class _Lister:
         assert exchange.request is not None
         _, request_end = exchange.request
         last_send = connection.client.sent_at(request_end).position
-        self._decoded_until[connection] = max(last_send, self._decoded_until.get(connection, 0))
+        self._last_decoded_send[connection] = max(last_send, self._last_decoded_send.get(connection, 0))
         reply = None
         if exchange.response is not None:
             response_start, _ = exchange.response
@@ -136,7 +136,7 @@ class _Lister:
             statements = self._patterns_in(request.transaction)
             pattern = (text, *statements)
             text = f"{text} of {'; '.join(statements)}" if statements else text
-        self._add(pattern, text, _effect_of(request), request.sent.position, last_send, reply)
+        self._add_request(pattern, text, _effect_of(request), request.sent.position, last_send, reply)
 
     def _pattern_of(self, exchange: Exchange) -> str:
         """Return the text that equal requests have in common."""
@@ -169,7 +169,7 @@ class _Lister:
         )
         return list(dict.fromkeys(map(self._pattern_of, inner)))
 
-    def _add(
+    def _add_request(
         self,
         pattern: tuple[object, ...],
         text: str,
@@ -179,8 +179,7 @@ class _Lister:
         reply: int | None,
     ) -> None:
         """Add a request. If its last send has also completed another one, as in a pipeline, merge both."""
-        # A run records only so many operations, and the search cannot aim at later ones.
-        sender = self._activity[last_send].sender if last_send < len(self._activity) else None
+        sender = self._sender_of(last_send)
         if sender is None:
             return
         if reply is not None and reply >= len(self._activity):
@@ -197,34 +196,47 @@ class _Lister:
         are routine, unless no request was decoded or the connection is HTTP. In those cases, each is a
         request that its call stack identifies.
         """
-        # This is -1 if no request of the connection was decoded.
-        decoded_until = self._decoded_until.get(connection, -1)
         client_sends = [moment.position for moment in connection.client.send_moments]
-        self._other_parts.update(send for send in client_sends if send < decoded_until)
-        later_sends = [send for send in client_sends if send > decoded_until]
-        # Only HTTP can switch to another protocol. On other connections, a driver pings, or ends its session.
-        if decoded_until >= 0 and not (connection.protocol is Protocol.HTTP and later_sends):
-            text = f"{connection.protocol} {_SET_UP}"
-            for send in later_sends:
-                self._add((text,), text, Effect.ROUTINE, send, send, reply=None)
-            self._other_parts.update(moment.position for moment in connection.server.send_moments)
+        last_decoded = self._last_decoded_send.get(connection)
+        if last_decoded is None:
+            self._add_undecoded_sends(connection, client_sends)
             return
-        replies = _replies_by_send(connection)
-        self._other_parts.update(replies.values())
-        self._other_parts.update(_continuations(connection))
+        self._non_request_sends.update(send for send in client_sends if send < last_decoded)
+        later_sends = [send for send in client_sends if send > last_decoded]
+        # Only HTTP can switch to another protocol. On other connections, a driver pings, or ends its session.
+        if connection.protocol is Protocol.HTTP and later_sends:
+            self._add_undecoded_sends(connection, later_sends)
+            return
+        text = f"{connection.protocol} {_SET_UP}"
         for send in later_sends:
+            self._add_request((text,), text, Effect.ROUTINE, send, send, reply=None)
+        self._non_request_sends.update(moment.position for moment in connection.server.send_moments)
+
+    def _add_undecoded_sends(self, connection: RecordedConnection, client_sends: list[int]) -> None:
+        """Add each of a client's sends in an unknown protocol as a request, with the server's reply to it."""
+        replies = _replies_by_send(connection)
+        self._non_request_sends.update(replies.values())
+        self._non_request_sends.update(_continuations(connection))
+        for send in client_sends:
             self._add_by_call_stack(send, replies.get(send))
+
+    def _sender_of(self, send: int) -> Sender | None:
+        """Return the code that made a send. None: it was no program's, or the run has not recorded it.
+
+        A run records only a limited number of operations, and the search cannot aim at later ones.
+        """
+        return self._activity[send].sender if send < len(self._activity) else None
 
     def _add_by_call_stack(self, send: int, reply: int | None) -> None:
         """Add a send of an unknown protocol as a request."""
-        sender = self._activity[send].sender if send < len(self._activity) else None
+        sender = self._sender_of(send)
         if sender is not None:
-            self._add((sender.call_stack,), f"send{sender.place}", Effect.CHANGE, send, send, reply)
+            self._add_request((sender.call_stack,), f"send{sender.place}", Effect.CHANGE, send, send, reply)
 
     def finish(self) -> list[SentRequest]:
         """Add the remaining sends, such as datagrams, and return all requests in the order of time."""
         for index in range(len(self._activity)):
-            if index not in self._by_last_send and index not in self._other_parts:
+            if index not in self._by_last_send and index not in self._non_request_sends:
                 self._add_by_call_stack(index, reply=None)
         return [self._by_last_send[send] for send in sorted(self._by_last_send)]
 
@@ -233,12 +245,13 @@ def _merged(earlier: SentRequest, later: SentRequest) -> SentRequest:
     """Return one request for two that the same send has completed. The more important one gives its reply."""
     # A batch of equal requests counts as equal to a single one, whatever its size.
     pattern = tuple(dict.fromkeys(earlier.key.pattern + later.key.pattern))
-    main = later if later.effect < earlier.effect else earlier
+    important = later if later.effect < earlier.effect else earlier
     text = earlier.text
     if pattern != earlier.key.pattern:
         _protocol, _, later_text = later.text.partition(" ")
         text = abbreviate(f"{earlier.text} | {later_text}", _TEXT_CHARS)
-    return main._replace(key=main.key._replace(pattern=pattern), text=text, first_send=earlier.first_send)
+    key = important.key._replace(pattern=pattern)
+    return important._replace(key=key, text=text, first_send=earlier.first_send)
 
 
 def _effect_of(request: Request) -> Effect:
@@ -253,11 +266,15 @@ def _effect_of(request: Request) -> Effect:
         return Effect.CHANGE if is_commit and _has_change(statements) else Effect.NOTHING
     if _has_change([exchange]):
         return Effect.CHANGE if request.transaction is None else Effect.RESULT
-    # A script that returns nothing may have changed something nevertheless.
-    may_have_changed = (exchange.is_write or exchange.calls_function) and not exchange.is_empty
-    if may_have_changed or exchange.has_failed:
+    if exchange.has_failed:
         return Effect.RESULT
-    return Effect.NOTHING if exchange.is_empty or exchange.is_negative else Effect.RESULT
+    if exchange.is_empty:
+        return Effect.NOTHING
+    if exchange.is_negative:
+        # A script may have changed something although its result is negative.
+        can_change = exchange.is_write or exchange.calls_function
+        return Effect.RESULT if can_change else Effect.NOTHING
+    return Effect.RESULT
 
 
 def _has_change(exchanges: Iterable[Exchange]) -> bool:

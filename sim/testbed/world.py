@@ -253,17 +253,7 @@ class SimulatedWorld:
         if name in self.members or name == _TEST:
             raise ValueError(f"host name {name!r} is reserved; choose another name")
         if name not in self.hosts:
-            if name not in self._nemesis.exempt_hosts:
-                self._nemesis.nodes = (*self._nemesis.nodes, name)
-            self.hosts[name] = SimulatedHost(
-                self._sim,
-                name,
-                self._on_unhandled,
-                partial(self._log_event, name),
-                self._on_output,
-                partial(self._on_exit, name),
-            )
-            self._sim.host(name).disk.on_loss = lambda text: self._timeline.note(name, text, LostWriteEvent)
+            self._create_host(name)
         host = self.hosts[name]
         for variable, value in (env or {}).items():
             if not isinstance(value, str):
@@ -274,6 +264,20 @@ class SimulatedWorld:
         if program is not None:
             host.start(program, *args)
         return host
+
+    def _create_host(self, name: str) -> None:
+        """Add a host that reports to the timeline, and that faults can affect unless it is exempt."""
+        if name not in self._nemesis.exempt_hosts:
+            self._nemesis.nodes = (*self._nemesis.nodes, name)
+        self.hosts[name] = SimulatedHost(
+            self._sim,
+            name,
+            on_unhandled=self._on_unhandled,
+            log=partial(self._log_event, name),
+            on_output=self._on_output,
+            on_exit=partial(self._on_exit, name),
+        )
+        self._sim.host(name).disk.on_loss = lambda text: self._timeline.note(name, text, LostWriteEvent)
 
     @overload
     async def run_clients(self, function: Callable[..., Awaitable[T]], *args: Any) -> list[T]: ...
@@ -288,7 +292,7 @@ class SimulatedWorld:
 
     def note(self, text: str) -> None:
         """Add a line to the timeline, which is shown if the test fails."""
-        self._timeline.note(CURRENT_PROCESS.get().host.name, text, thread=self._author())
+        self._timeline.note(CURRENT_PROCESS.get().host.name, text, thread=self._calling_thread_name())
 
     async def deploy(self, *machines: type[StateMachine]) -> None:
         """Restart the members one at a time with these classes instead of the present ones.
@@ -307,15 +311,20 @@ class SimulatedWorld:
         class_names = ", ".join(machine.__name__ for machine in machines) or "no class"
         for name in cluster.names:
             self._log_event(name, f"is restarted with {class_names}")
-            old_node = cluster.nodes.get(name)
-            if self._sim.running(name):  # otherwise it starts when its fault ends
-                self._sim.kill(name)
-                cluster.start_one(name)
-            # Wait until a new incarnation serves clients, unless the member has left the cluster.
-            while name in cluster.names and (
-                cluster.nodes.get(name) is old_node or not cluster.parts[name].gate.is_open
-            ):
-                await self._sim.sleep(_POLL_SECONDS)
+            await self._restart_member(name)
+
+    async def _restart_member(self, name: str) -> None:
+        """Restart a member, and wait until its new incarnation serves clients or it has left the cluster."""
+        cluster = self._cluster
+        old_node = cluster.nodes.get(name)
+        if self._sim.running(name):  # otherwise it starts when its fault ends
+            self._sim.kill(name)
+            cluster.start_one(name)
+        while name in cluster.names:
+            has_restarted = cluster.nodes.get(name) is not old_node
+            if has_restarted and cluster.parts[name].gate.is_open:
+                return
+            await self._sim.sleep(_POLL_SECONDS)
 
     # -- faults -----------------------------------------------------------------------------------
 
@@ -325,8 +334,8 @@ class SimulatedWorld:
             return self.inflict("isolate", one)
         numbers = []
         for other in others:
-            numbers += self._begin("cut-link", (one, other), amount=0)
-        return self._handle(numbers)
+            numbers += self._inject("cut-link", (one, other), amount=0)
+        return self._handle_for(numbers)
 
     def pause(self, host: str | SimulatedHost) -> FaultHandle:
         """Pause all programs of a host, like SIGSTOP. Healing resumes them."""
@@ -342,7 +351,7 @@ class SimulatedWorld:
 
     def inflict(self, kind: str, *targets: str | SimulatedHost, amount: int = 0) -> FaultHandle:
         """Inject a fault now. ``tercet sim run --faults '?'`` lists the kinds."""
-        return self._handle(self._begin(kind, targets, amount))
+        return self._handle_for(self._inject(kind, targets, amount))
 
     def play(self, schedule: Schedule) -> None:
         """Schedule faults relative to now, such as those of ``tercet.strategies.fault_schedules``.
@@ -367,7 +376,7 @@ class SimulatedWorld:
         """
         await self._nemesis.wait_until_healed()
 
-    def _handle(self, numbers: list[int]) -> FaultHandle:
+    def _handle_for(self, numbers: list[int]) -> FaultHandle:
         """Return one handle for the faults with these numbers of the nemesis."""
 
         def heal() -> None:
@@ -376,7 +385,7 @@ class SimulatedWorld:
 
         return FaultHandle(heal)
 
-    def _begin(self, kind: str, targets: tuple[str | SimulatedHost, ...], amount: int) -> list[int]:
+    def _inject(self, kind: str, targets: tuple[str | SimulatedHost, ...], amount: int) -> list[int]:
         """Inject a fault of the test. Return a list of its number, which is empty if it does not apply."""
         names = tuple(str(target) for target in targets)
         known = dict.fromkeys((*self._nemesis.nodes, *self.hosts))  # ``nodes`` lacks the exempt hosts
@@ -401,7 +410,7 @@ class SimulatedWorld:
         points = (host.points for host in self._sim.hosts.values())
         return frozenset().union(self._nemesis.fired, *points)
 
-    def _names(self) -> tuple[str, ...]:
+    def _fault_targets(self) -> tuple[str, ...]:
         """Return the names that a fault can have as its targets."""
         members = (*self._cluster.nodes, LEADER) if self._cluster.names else ()
         return (*members, *self.hosts, _TEST)
@@ -433,7 +442,8 @@ class SimulatedWorld:
             self._kernel.native_threads.explain_failure(leaf)
             self._simulation.add_to_trace("verdict", f"failed with {type(leaf).__name__}: {leaf}")
             # Replace the error of asyncio code that ran on Trio with one that names the remedy.
-            if (cause := _asyncio_error(error)) is not None:
+            cause = _asyncio_error(error)
+            if cause is not None:
                 raise Escape(_NO_ASYNCIO).with_traceback(cause.__traceback__) from cause
             raise
         return result
@@ -465,9 +475,9 @@ class SimulatedWorld:
 
     def _require_known_hosts(self) -> None:
         """Raise ``ValueError`` if a fault of the test names a host that the run has never had."""
-        require_valid_schedule(self._played, self._names())
+        require_valid_schedule(self._played, self._fault_targets())
         if not self._is_generated:
-            require_valid_schedule(self._schedule, self._names())
+            require_valid_schedule(self._schedule, self._fault_targets())
 
     def _check_members(self, test_error: BaseException | None) -> None:
         """Raise ``PropertyViolation`` for a violation or a member's crash. ``test_error`` is its cause.
@@ -484,7 +494,8 @@ class SimulatedWorld:
         if not violations:
             return
         lines = [str(violation) for violation in violations]
-        if destructive := self._simulation.destructive_faults():
+        destructive = self._simulation.destructive_faults()
+        if destructive:
             # The test has asked for this damage, and may be checking that its programs cope with it.
             if test_error is not None:
                 test_error.add_note("\n".join([_DESTRUCTIVE.format(destructive[0]), *lines]))
@@ -497,15 +508,7 @@ class SimulatedWorld:
 
     async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]], relays: Mapping[str, Relay]) -> T:
         """Start the hosts and the members, and run the test under the schedule and the time limit."""
-        self._sim.on_failure = self._on_member_failure
-        if self._cluster.names:
-            self._sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self._cluster.endpoints)
-        self._sim.adopt(_TEST)
-        for number in range(self._clients):
-            self.host(f"c{number + 1}")
-        for name, relay in relays.items():
-            self.host(name, relay.serve)
-        await self._simulation.boot()
+        await self._start_hosts_and_members(relays)
         # The test's clock, its schedule and its time limit start only when the members are ready.
         self._timeline.restart_clock()
         self._has_started = True
@@ -528,6 +531,18 @@ class SimulatedWorld:
         if self._error is not None:
             raise self._error
         return result[0]
+
+    async def _start_hosts_and_members(self, relays: Mapping[str, Relay]) -> None:
+        """Create the hosts of the test, its clients and its real servers, and wait for the members."""
+        self._sim.on_failure = self._on_member_failure
+        if self._cluster.names:
+            self._sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self._cluster.endpoints)
+        self._sim.adopt(_TEST)
+        for number in range(self._clients):
+            self.host(f"c{number + 1}")
+        for name, relay in relays.items():
+            self.host(name, relay.serve)
+        await self._simulation.boot()
 
     def _fault_seconds(self) -> float:
         """Return the total length of a search's faults, which does not count toward the time limit."""
@@ -587,9 +602,10 @@ class SimulatedWorld:
 
     def _on_preempt(self, fault: Preemption, thread: str, location: str) -> None:
         """Add a preemption of ``thread`` at ``location`` to the timeline."""
+        stall_seconds = fault.amount / 1e6 if fault.is_stall else 0  # the amount of a stall is microseconds
         event = PreemptionEvent(
             at=self.now,
-            end=self.now + (fault.amount / 1e6 if fault.is_stall else 0),
+            end=self.now + stall_seconds,
             fault=fault.kind,
             targets=fault.targets,
             amount=fault.amount,
@@ -612,7 +628,9 @@ class SimulatedWorld:
         # The simulator unwinds a killed process, whose ``finally`` blocks would not run on Linux.
         if process.alive and situation not in self.situations:
             self.situations.add(situation)
-            self._timeline.note(process.host.name, f'reaches "{situation}"', thread=self._author())
+            self._timeline.note(
+                process.host.name, f'reaches "{situation}"', thread=self._calling_thread_name()
+            )
 
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
@@ -622,21 +640,23 @@ class SimulatedWorld:
         with suppress(Exception):  # a handler reports arguments that do not fit the message
             error = logged_error(record)
             lines = ADDRESS.sub("", record.getMessage()).splitlines()
-            if error and not lines:
+            if error and not lines:  # an exception needs a line even if the message is empty
                 lines = [""]
             for number, line in enumerate(lines):
                 self._timeline.note(
                     host,
                     f"{record.levelname.lower()}: {line}",
                     ProgramLogEvent,
-                    thread=self._author(),
+                    thread=self._calling_thread_name(),
                     level=record.levelno,
-                    error=None if number else error,
+                    error=error if number == 0 else None,
                     is_continued=number > 0,
                 )
 
     def _on_output(self, line: str) -> None:
-        self._timeline.note(CURRENT_PROCESS.get().host.name, line, ProgramLogEvent, thread=self._author())
+        self._timeline.note(
+            CURRENT_PROCESS.get().host.name, line, ProgramLogEvent, thread=self._calling_thread_name()
+        )
 
     def _on_exit(
         self, host: str, name: str, error: BaseException, last_output: str = "", verb: str = "exits"
@@ -645,7 +665,7 @@ class SimulatedWorld:
         last_output = ADDRESS.sub("", last_output)
         self._timeline.note(host, text, ExitEvent, error=raised_error(error), last_output=last_output)
 
-    def _author(self) -> str:
+    def _calling_thread_name(self) -> str:
         """Return the thread of a note, which only a timeline with calls shows."""
         return "" if self._kernel.call_log is None else name_of_caller(self._kernel)
 
@@ -689,7 +709,7 @@ class WorldControl:
 
     def fault_targets(self) -> tuple[str, ...]:
         """Return the names that a fault can have as its targets."""
-        return self._world._names()
+        return self._world._fault_targets()
 
     def activity(self) -> tuple[float, Sequence[HostIo]]:
         """Return for how many seconds faults could start, and the programs' operations."""
@@ -752,7 +772,7 @@ class WorldControl:
 
         def finish() -> SentRequests:
             programs = set(world.hosts) - set(world._servers)
-            # The test starts when the members have elected a leader.
+            # ``world.now`` counts from the test's start, which follows the election of the first leader.
             start_ns = world._sim.epoch_ns + world._sim.engine.now - seconds_to_ns(world.now)
             return list_requests(traffic, activity, programs, wall_start_seconds=start_ns / SECOND)
 
@@ -765,10 +785,6 @@ class WorldControl:
         Returns:
             The function that returns the timeline with all these events after the run.
         """
-        # Imported here, because a passing test does not need them.
-        from ..story.recorder import ClusterRecorder
-        from .cluster_events import merge_cluster_events
-
         world = self._world
         log = CallLog(world._kernel, world._timeline)
         world._kernel.call_log = log
@@ -786,11 +802,20 @@ class WorldControl:
         world._sim.network.on_unbound_address = on_unbound_address
         world._sim.network.names.on_unknown_name = log.add_unknown_name
         world._on_test_end = log.stop_traffic
+        return self._record_members(log)
+
+    def _record_members(self, log: CallLog) -> Callable[[], list[TimelineEvent]]:
+        """Record what the members do, if any. Return the function that merges that with ``log``."""
+        # Imported here, because a passing test does not need them.
+        from ..story.recorder import ClusterRecorder
+        from .cluster_events import merge_cluster_events
+
+        world = self._world
         if not world.members:
             return log.merged
-
-        # What the members do before the test starts gets a negative time, and is left out. Their
-        # decisions explain bugs in Tercet, and their wrappers would appear in the tracebacks of a test.
+        # What the members do before the test starts gets a negative time, and is left out. Their decisions
+        # are not recorded: those explain only bugs in Tercet, and the wrappers that record them would appear
+        # in the tracebacks of a test.
         recorder = ClusterRecorder(
             sender=log.sender, clock=lambda: world.now if world._has_started else -1.0, has_decisions=False
         )
