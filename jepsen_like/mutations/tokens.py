@@ -39,7 +39,7 @@ def _idle_token_never_expires() -> Iterator[None]:
 
 
 def _cache_without_expiry(self: JwtTokens, token: str) -> Identity | None:
-    known = self._verified.get(token) or self._check(token)
+    known = self._verified.get(token) or self._verify(token)
     if known is not None:
         self._verified[token] = known
     return known[0] if known is not None else None

@@ -116,8 +116,8 @@ class Authenticator:
     def identify(self, call: Credentials) -> Identity:
         """Return the caller's identity by the applied state; ``ANONYMOUS`` while auth is disabled.
 
-        If ``call`` is a ``RequestRecord``, the user of its token is stored in it for the diagnostics. They
-        could not look it up later, because the request itself may invalidate that token.
+        If ``call`` is a ``RequestRecord``, the name of the token's user is stored in it for the logs. It
+        could not be looked up later, because the request itself may invalidate the token.
 
         Raises:
             RpcError: INVALID_AUTH_TOKEN.
@@ -125,10 +125,13 @@ class Authenticator:
         auth = self._node.machine.auth
         token = _token_of(call.metadata)
         if token is None:
-            name = call.client_common_name if auth.enabled and self._client_cert_auth else ""
+            uses_certificates = auth.enabled and self._client_cert_auth
+            name = call.client_common_name if uses_certificates else ""
             return Identity(name, auth.revision) if name else ANONYMOUS
         user = self._tokens.look_up(token)
-        if not auth.enabled and (user is not None or self.behavior.ignores_unneeded_token):
+        # etcd 3.4 rejects an invalid token even while auth is disabled.
+        is_token_tolerated = user is not None or self.behavior.ignores_unneeded_token
+        if not auth.enabled and is_token_tolerated:
             return ANONYMOUS
         if user is None:
             self.on_invalid_token(call)
@@ -174,7 +177,7 @@ class Authenticator:
 class Permission:
     """The permissions that one call relies on. A handler must call ``recheck`` after each wait."""
 
-    __slots__ = ("_authenticator", "_call", "_checks", "_is_stream", "_version", "user")
+    __slots__ = ("_authenticator", "_call", "_checked_version", "_checks", "_is_stream", "user")
 
     def __init__(self, authenticator: Authenticator, call: Credentials, *, is_stream: bool = False) -> None:
         #: The caller as of the last check; ``ANONYMOUS`` before the first.
@@ -183,7 +186,7 @@ class Permission:
         self._call = call
         self._is_stream = is_stream
         self._checks: tuple[Check, ...] = ()
-        self._version = 0
+        self._checked_version = 0
 
     async def require(self, check: Check) -> None:
         """Authenticate the caller, and require ``check`` from now on. Raises ``RpcError``."""
@@ -194,7 +197,7 @@ class Permission:
     def recheck(self) -> None:
         """Raise ``RpcError`` if the caller has lost a required permission since the last check."""
         authenticator = self._authenticator
-        if self._checks and self._version != authenticator.permissions_version:
+        if self._checks and self._checked_version != authenticator.permissions_version:
             if self._is_stream:
                 self.user = authenticator.renew(self.user, self._call)
             else:  # deleting the user or changing the password invalidates a simple token
@@ -210,7 +213,7 @@ class Permission:
     def _check_all(self) -> None:
         for check in self._checks:
             self._authenticator.require(self.user, check)
-        self._version = self._authenticator.permissions_version
+        self._checked_version = self._authenticator.permissions_version
 
 
 def as_user(user: Identity, kind: int, payload: bytes) -> tuple[int, bytes]:

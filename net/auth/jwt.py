@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, NamedTuple, TypeGuard
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -44,6 +44,11 @@ _DECODE_OPTIONS: Any = {f"verify_{claim}": False for claim in _UNCHECKED}
 _CACHE_MAX = 1000
 
 
+class _VerifiedToken(NamedTuple):
+    identity: Identity
+    expires_at: float  # Unix time in seconds
+
+
 class JwtTokens:
     """Signs and verifies the tokens of one member."""
 
@@ -70,8 +75,8 @@ class JwtTokens:
         public = read(options["pub-key"]) if options.get("pub-key") else b""
         private = read(options["priv-key"]) if options.get("priv-key") else b""
         self._verification_key, self._signing_key = _load_keys(self._method, public, private)
-        self._wall = wall
-        self._verified: dict[str, tuple[Identity, float]] = {}
+        self._wall_clock = wall
+        self._verified: dict[str, _VerifiedToken] = {}
 
     def generate_secret(self) -> tuple[str, bytes]:
         """Return empty values: signed tokens need no random secret."""
@@ -80,7 +85,7 @@ class JwtTokens:
     def issue(self, secret: str, index: str, name: str, revision: int) -> str:
         """Sign a token for a user at an auth revision. Raises ``RpcError`` without a private key."""
         self.require_signing()
-        claims = {"username": name, "revision": revision, "exp": int(self._wall() + self._ttl)}
+        claims = {"username": name, "revision": revision, "exp": int(self._wall_clock() + self._ttl)}
         return jwt.encode(claims, self._signing_key, algorithm=self._method)
 
     def require_signing(self) -> None:
@@ -99,27 +104,25 @@ class JwtTokens:
         """Return the token's identity; None if it is invalid or expired."""
         verified = self._verified.get(token)
         if verified is None:
-            verified = self._check(token)
+            verified = self._verify(token)
             if verified is None:
                 return None
             if len(self._verified) >= _CACHE_MAX:
                 self._verified.clear()
             self._verified[token] = verified
-        identity, expires_at = verified
-        if expires_at <= self._wall():
+        if verified.expires_at <= self._wall_clock():
             self._verified.pop(token, None)
             return None
-        return identity
+        return verified.identity
 
     def owner(self, token: str) -> str:
         """Return the user of a token that has been verified, or ""."""
         if token not in self._verified:
             return ""
-        identity, _expires_at = self._verified[token]
-        return identity.name
+        return self._verified[token].identity.name
 
-    def _check(self, token: str) -> tuple[Identity, float] | None:
-        """Verify a token's signature and claims. Return its identity and Unix time of expiry, or None."""
+    def _verify(self, token: str) -> _VerifiedToken | None:
+        """Verify a token's signature and claims, but not its expiry. Return None if it is invalid."""
         try:
             claims = jwt.decode(
                 token, self._verification_key, algorithms=[self._method], options=_DECODE_OPTIONS
@@ -134,7 +137,7 @@ class JwtTokens:
         # An identity with revision 0 would count as an anonymous caller.
         if not 0 < revision < 1 << 64:
             return None
-        return Identity(name, int(revision)), float(expires_at)
+        return _VerifiedToken(Identity(name, int(revision)), float(expires_at))
 
 
 def _is_number(value: object) -> TypeGuard[float]:
@@ -149,7 +152,6 @@ def _load_keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
         return private, private
     if not public and not private:
         raise ValueError("auth: missing key data")
-    family = _FAMILIES[method[:2]]
     signing_key = _load_private_key(private) if private else None
     verification_key = _load_public_key(public) if public else None
     if signing_key is not None:
@@ -157,13 +159,18 @@ def _load_keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
         if verification_key is not None and _der_of(derived) != _der_of(verification_key):
             raise ValueError("auth: public and private keys don't match")
         verification_key = derived
-    if not isinstance(verification_key, family):
+    _check_key_type(method, verification_key)
+    return verification_key, signing_key
+
+
+def _check_key_type(method: str, verification_key: object) -> None:
+    """Raise ``ValueError`` unless the key has the algorithm and the curve that the method needs."""
+    if not isinstance(verification_key, _FAMILIES[method[:2]]):
         raise ValueError(f"auth: the key type does not match {method}")
     if isinstance(verification_key, ec.EllipticCurvePublicKey):
         curve = verification_key.curve.name
         if curve != _CURVES[method]:
             raise ValueError(f"auth: {method} needs the curve {_CURVES[method]}, the key has {curve}")
-    return verification_key, signing_key
 
 
 def _load_private_key(data: bytes) -> Any:

@@ -50,19 +50,25 @@ def read_url(url: str) -> Address:
 
     User info, query and fragment are ignored. An IPv6 zone follows ``%25`` (RFC 6874) or a plain ``%``.
     """
-    if "://" in url:
-        scheme, _, rest = url.partition("://")
-    elif url.startswith(("unix:/", "unixs:/")):
-        scheme, _, rest = url.partition(":")
-    else:
-        scheme = ""
-        rest = url
+    scheme, rest = _split_scheme(url)
     if scheme in ("unix", "unixs") and rest:
         parts = urlsplit(url)
         return Address(_SECURE_BY_SCHEME[scheme], host="", port=0, path=parts.netloc + parts.path)
     without_query = rest.partition("?")[0].partition("#")[0]
     _user_info, _, authority = without_query.rpartition("@")
     host, colon, port = authority.rstrip("/").rpartition(":")
-    if scheme not in _SECURE_BY_SCHEME or not colon or not port.isdigit() or "/" in host:
+    is_host_and_port = colon and port.isdigit() and "/" not in host
+    if scheme not in _SECURE_BY_SCHEME or not is_host_and_port:
         raise ValueError(f"need http://host:port, got {url!r}")
     return Address(_SECURE_BY_SCHEME[scheme], host.strip("[]").replace("%25", "%", 1), int(port))
+
+
+def _split_scheme(url: str) -> tuple[str, str]:
+    """Return the scheme of a URL, or "" if it has none, and the rest."""
+    if "://" in url:
+        scheme, _, rest = url.partition("://")
+        return scheme, rest
+    if url.startswith(("unix:/", "unixs:/")):  # an absolute path without a host
+        scheme, _, rest = url.partition(":")
+        return scheme, rest
+    return "", url

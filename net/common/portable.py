@@ -141,7 +141,8 @@ def open_exclusively(path: str) -> int:
         if hasattr(_fcntl, "flock"):
             _lock_if_supported(descriptor)
             # The previous holder may have renamed the file between our open and our lock.
-            if not os.path.exists(path) or not os.path.samestat(os.fstat(descriptor), os.stat(path)):
+            is_still_at_path = os.path.exists(path) and os.path.samestat(os.fstat(descriptor), os.stat(path))
+            if not is_still_at_path:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN), path)
         os.ftruncate(descriptor, 0)
     except OSError:
@@ -612,7 +613,7 @@ def peak_memory_bytes() -> int:
     return int(_resource.getrusage(_resource.RUSAGE_SELF).ru_maxrss) * unit_bytes
 
 
-def _proc(path: str) -> str:
+def _read_proc_file(path: str) -> str:
     """Return the text of a file in /proc, or "" if there is none."""
     with suppress(OSError), open(f"/proc/{path}", encoding="utf-8", errors="replace") as file:
         return file.read()
@@ -622,7 +623,7 @@ def _proc(path: str) -> str:
 def memory_usage(pid: int | str = "self") -> dict[str, int]:
     """Return the sizes in /proc/PID/status, such as ``RssAnon``, in bytes. Empty except on Linux."""
     sizes = {}
-    for line in _proc(f"{pid}/status").splitlines():
+    for line in _read_proc_file(f"{pid}/status").splitlines():
         match line.split():
             case [name, number, "kB"] if number.isdigit():
                 sizes[name.rstrip(":")] = int(number) * 1024
@@ -641,7 +642,7 @@ def cpu_seconds(pid: int) -> float:
 def process_activity(pid: int) -> tuple[float, bool] | None:
     """Return a process's CPU seconds, and whether its main thread is blocked. None without /proc."""
     # The fields after the program's name, which is in parentheses and may contain spaces; see proc(5).
-    fields = _proc(f"{pid}/stat").rpartition(")")[2].split()
+    fields = _read_proc_file(f"{pid}/stat").rpartition(")")[2].split()
     if not fields:
         return None
     is_blocked = fields[0] in "ST"  # sleeping or stopped
@@ -664,15 +665,20 @@ def thread_cpu_seconds(pid: int) -> dict[int, float]:
     Raises:
         OSError: The process has exited, or this is not Linux.
     """
-    stats = {
-        int(thread): _proc(f"{pid}/task/{thread}/schedstat") for thread in os.listdir(f"/proc/{pid}/task")
-    }
-    return {thread: int(stat.split()[0]) / 1e9 for thread, stat in stats.items() if stat}
+    seconds_by_thread = {}
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        schedstat = _read_proc_file(f"{pid}/task/{thread}/schedstat")
+        if schedstat:  # it is empty if the thread has just ended
+            cpu_nanoseconds = int(schedstat.split()[0])
+            seconds_by_thread[int(thread)] = cpu_nanoseconds / 1e9
+    return seconds_by_thread
 
 
 def network_bytes() -> tuple[int, int] | None:
     """Return the bytes that this network namespace has received and sent, or None except on Linux."""
-    rows = [line.split() for line in _proc("self/net/netstat").splitlines() if line.startswith("IpExt:")]
+    rows = [
+        line.split() for line in _read_proc_file("self/net/netstat").splitlines() if line.startswith("IpExt:")
+    ]
     counters = dict(zip(*rows, strict=True))  # one row has the names, and the next has the values
     if "InOctets" not in counters:
         return None
@@ -693,7 +699,7 @@ def sockets_listening(port: int) -> set[str]:
     """Return the sockets that listen on a TCP port, named as in ``open_files``. Empty except on Linux."""
     sockets = set()
     for table in ("tcp", "tcp6"):
-        for line in _proc(f"net/{table}").splitlines()[1:]:  # after the header
+        for line in _read_proc_file(f"net/{table}").splitlines()[1:]:  # after the header
             fields = line.split()
             local_address = fields[1]
             is_listening = fields[3] == "0A"  # TCP_LISTEN
@@ -710,5 +716,5 @@ def process_holding(targets: set[str]) -> tuple[int, str] | None:
     with suppress(OSError):
         for pid in filter(str.isdigit, _os.listdir("/proc")):
             if not targets.isdisjoint(open_files(pid)):
-                return int(pid), _proc(f"{pid}/comm").strip()
+                return int(pid), _read_proc_file(f"{pid}/comm").strip()
     return None

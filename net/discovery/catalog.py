@@ -40,9 +40,9 @@ class Catalog:
         self._prefix = prefix.encode()
         self._values: dict[bytes, bytes] = {}  # of all keys, including the malformed ones
         self._services: dict[str, dict[bytes, Instance]] = {}
-        self._sorted: dict[str, tuple[Instance, ...]] = {}  # memoizes ``instances``
+        self._cached_instances: dict[str, tuple[Instance, ...]] = {}  # by service
         self._listed_at = world.clock.monotonic()
-        self._failing = False
+        self._is_in_outage = False
 
     @property
     def age(self) -> float:
@@ -57,14 +57,9 @@ class Catalog:
         """Return the instances of a service with a tag ("": any), one per address and sorted by it."""
         if service not in self._services:
             return ()
-        if service not in self._sorted:
-            # Several keys can spell the same address, for example in different letter case. The last key
-            # wins.
-            by_address = {}
-            for _key, instance in sorted(self._services[service].items()):
-                by_address[instance.ip or instance.host.encode(), instance.port] = instance
-            self._sorted[service] = tuple(by_address[address] for address in sorted(by_address))
-        instances = self._sorted[service]
+        if service not in self._cached_instances:
+            self._cached_instances[service] = _one_per_address(self._services[service])
+        instances = self._cached_instances[service]
         return [instance for instance in instances if tag in instance.tags] if tag else instances
 
     def replace(self, values: Mapping[bytes, bytes], listed_at: float) -> None:
@@ -80,13 +75,17 @@ class Catalog:
         while True:
             try:
                 async with connect() as db:  # fails only if the login does
-                    while True:
-                        try:
-                            await self._list_and_watch(db)
-                        except TercetError as error:  # keep the client: it remembers which member failed
-                            await self._pause(error)
+                    await self._follow_with(db)
             except TercetError as error:
-                await self._pause(error)
+                await self._log_and_back_off(error)
+
+    async def _follow_with(self, db: Client) -> None:
+        """List and watch forever. The client is kept after an error: it remembers which member has failed."""
+        while True:
+            try:
+                await self._list_and_watch(db)
+            except TercetError as error:
+                await self._log_and_back_off(error)
 
     async def _list_and_watch(self, db: Client) -> None:
         """Replace the copy with a listing, and apply the changes after it for ``RESYNC_SECONDS``."""
@@ -97,9 +96,9 @@ class Catalog:
         async for page in db.pages(prefix=self._prefix):  # on a narrow link, one request would time out
             values.update(page.as_dict())
             revision = page.revision
-        if self._failing or not self.loaded:
+        if self._is_in_outage or not self.loaded:
             self._world.probe.log("info", "read the registry", datacenter=self.name, entries=len(values))
-        self._failing = False
+        self._is_in_outage = False
         # The listing is known to be current only as of its start.
         self.replace(values, started)
         with clock.timeout(RESYNC_SECONDS):
@@ -107,10 +106,10 @@ class Catalog:
                 async for event in changes:
                     self._apply(event.key, event.value)
 
-    async def _pause(self, error: TercetError) -> None:
+    async def _log_and_back_off(self, error: TercetError) -> None:
         """Wait before the next attempt, and log the first error of an outage."""
-        if not self._failing:
-            self._failing = True
+        if not self._is_in_outage:
+            self._is_in_outage = True
             serving = "the last known state" if self.loaded else "SERVFAIL"
             message = f"cannot read the registry; serving {serving} and retrying"
             self._world.probe.log("warn", message, datacenter=self.name, error=str(error))
@@ -120,9 +119,9 @@ class Catalog:
         """Set an entry, or delete it if ``value`` is None. Warn when an entry becomes malformed."""
         if self._values.get(key) == value:
             return
-        name = key[len(self._prefix) :].decode(errors="replace")
+        name = key[len(self._prefix) :].decode(errors="replace")  # SERVICE/HOST:PORT
         service = name.partition("/")[0].lower()
-        self._sorted.pop(service, None)
+        self._cached_instances.pop(service, None)
         entries = self._services.setdefault(service, {})
         entries.pop(key, None)
         was_malformed = key in self.malformed
@@ -136,10 +135,26 @@ class Catalog:
             except ValueError as problem:
                 self.malformed.add(key)
                 if not was_malformed:
-                    fields = {"datacenter": self.name, "entry": name[:200], "error": str(problem)[:300]}
-                    self._world.probe.log("warn", "skipped a malformed registry entry", **fields)
+                    self._warn_malformed(name, problem)
         if not entries:
             del self._services[service]
+
+    def _warn_malformed(self, name: str, problem: ValueError) -> None:
+        # Any client can write these keys, so limit the length of the line.
+        fields = {"datacenter": self.name, "entry": name[:200], "error": str(problem)[:300]}
+        self._world.probe.log("warn", "skipped a malformed registry entry", **fields)
+
+
+def _one_per_address(instances_by_key: Mapping[bytes, Instance]) -> tuple[Instance, ...]:
+    """Return one instance for each address, sorted by address.
+
+    Several keys can spell the same address, for example in different letter case. The last key wins.
+    """
+    by_address = {}
+    for _key, instance in sorted(instances_by_key.items()):
+        host = instance.ip or instance.host.encode()
+        by_address[host, instance.port] = instance
+    return tuple(by_address[address] for address in sorted(by_address))
 
 
 class DataCenters:
@@ -170,13 +185,13 @@ class DataCenters:
         """Return whether ``lookup`` can find a tag such as ``v1.2`` whose last labels are ``suffix``."""
         catalogs = [self.catalog(datacenter)]
         if not datacenter:
-            catalogs += self._candidates()
+            catalogs += self._fresh_failover_catalogs()
         tags = (
             tag for catalog in catalogs for instance in catalog.instances(service) for tag in instance.tags
         )
         return any(tag.endswith(f".{suffix}") for tag in tags)
 
-    def _candidates(self) -> list[Catalog]:
+    def _fresh_failover_catalogs(self) -> list[Catalog]:
         return [catalog for catalog in self._failover if catalog.age <= self._max_stale]
 
     def lookup(self, service: str, tag: str, datacenter: str) -> Sequence[Instance]:
@@ -190,7 +205,7 @@ class DataCenters:
         instances = self.catalog(datacenter).instances(service, tag)
         if instances or datacenter:
             return instances
-        candidates = self._candidates()
+        candidates = self._fresh_failover_catalogs()
         for catalog in candidates:
             if instances := catalog.instances(service, tag):
                 return instances

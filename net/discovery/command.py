@@ -96,17 +96,12 @@ def dns(
 
     Responses come from memory, and continue while the cluster has no quorum.
     """
-    datacenters = {datacenter.lower(): ",".join(_split(endpoints))}
+    datacenters = _endpoints_by_datacenter(datacenter, endpoints, other)
     given["listen"] = _split(given["listen"]) or ("",)  # ``DnsConfig`` rejects the empty address
     given["http_listen"] = _split(given["http_listen"])
     given["default_host"] = default_host() or "127.0.0.1"
-    for text in other:
-        name, _, members = text.partition("=")
-        if not members or name.lower() in datacenters:
-            raise click.UsageError(f"--other needs NAME=ENDPOINTS with a name that is not yet used: {name!r}")
-        datacenters[name.lower()] = members
     credentials = {name: given.pop(name) for name in ("user", "password", "cacert", "cert", "key")}
-    if not credentials["password"]:
+    if not credentials["password"]:  # it may be part of --user
         credentials["user"], _, credentials["password"] = credentials["user"].partition(":")
     order = tuple(name.strip().lower() for names in failover for name in names.split(","))
     world = real_world("dns")
@@ -117,6 +112,19 @@ def dns(
         trio.run(_serve, world, config)
     except (OSError, TlsError, ValueError) as problem:
         raise click.ClickException(explain(problem)) from None
+
+
+def _endpoints_by_datacenter(
+    local_name: str, local_endpoints: tuple[str, ...], other_flags: tuple[str, ...]
+) -> dict[str, str]:
+    """Return the comma-separated endpoints of each data center by lowercase name, the local one first."""
+    datacenters = {local_name.lower(): ",".join(_split(local_endpoints))}
+    for text in other_flags:
+        name, _, members = text.partition("=")
+        if not members or name.lower() in datacenters:
+            raise click.UsageError(f"--other needs NAME=ENDPOINTS with a name that is not yet used: {name!r}")
+        datacenters[name.lower()] = members
+    return datacenters
 
 
 def _split(values: tuple[str, ...]) -> tuple[str, ...]:

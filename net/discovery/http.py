@@ -15,6 +15,7 @@ from ..server.http.handlers import JSON, TEXT, Request, Response, plain_error
 from ..telemetry.metrics import CONTENT_TYPE
 from ..world import World
 from .catalog import DataCenters, Unavailable
+from .instance import Instance
 from .zone import Zone
 
 __all__ = ["DiscoveryHandler"]
@@ -53,39 +54,27 @@ class DiscoveryHandler(Collector):
 
     def _targets(self, request: Request) -> Response:
         """Return one target group per instance, in the format of Prometheus' ``http_sd_configs``."""
-        service, tag, datacenter = (
-            request.query.get(name, [""])[0].lower() for name in ("service", "tag", "datacenter")
-        )
+        service = _parameter(request, "service")
+        tag = _parameter(request, "tag")
+        datacenter = _parameter(request, "datacenter")
         if datacenter and datacenter not in self._datacenters.catalogs:
             return plain_error(
                 404, f"unknown data center; use one of {', '.join(self._datacenters.catalogs)}"
             )
         catalog = self._datacenters.catalog(datacenter)
+        services = [service] if service else catalog.services()
         groups = [
-            {
-                "targets": [instance.address],
-                "labels": {
-                    "__meta_tercet_service": name,
-                    "__meta_tercet_datacenter": catalog.name,
-                    "__meta_tercet_tags": ",".join(("", *instance.tags, "")),
-                    "__meta_tercet_weight": str(instance.weight),
-                },
-            }
-            for name in ([service] if service else catalog.services())
+            _target_group(instance, name, catalog.name)
+            for name in services
             for instance in catalog.instances(name, tag)
         ]
         return Response(200, [JSON], msgspec.json.encode(groups))
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current value of each metric."""
-        age, instances, malformed = (
-            GaugeMetricFamily(f"tercet_dns_{name}", text, labels=["datacenter"])
-            for name, text in (
-                ("state_age_seconds", "Seconds since the served state was last known to be current."),
-                ("instances", "Instances in the served state."),
-                ("malformed_entries", "Registry entries that are skipped."),
-            )
-        )
+        age = _gauge("state_age_seconds", "Seconds since the served state was last known to be current.")
+        instances = _gauge("instances", "Instances in the served state.")
+        malformed = _gauge("malformed_entries", "Registry entries that are skipped.")
         for name, catalog in self._datacenters.catalogs.items():
             age.add_metric([name], catalog.age)
             instances.add_metric(
@@ -96,3 +85,25 @@ class DiscoveryHandler(Collector):
         for code, count in self._zone.responses.items():
             responses.add_metric([code.name], count)
         yield from (age, instances, malformed, responses)
+
+
+def _parameter(request: Request, name: str) -> str:
+    """Return the first value of a query parameter in lowercase, or "" if it is absent."""
+    return request.query.get(name, [""])[0].lower()
+
+
+def _target_group(instance: Instance, service: str, datacenter: str) -> dict[str, object]:
+    """Return the Prometheus target group of one instance."""
+    return {
+        "targets": [instance.address],
+        "labels": {
+            "__meta_tercet_service": service,
+            "__meta_tercet_datacenter": datacenter,
+            "__meta_tercet_tags": ",".join(("", *instance.tags, "")),  # such as ",a,b,"
+            "__meta_tercet_weight": str(instance.weight),
+        },
+    }
+
+
+def _gauge(name: str, help_text: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(f"tercet_dns_{name}", help_text, labels=["datacenter"])

@@ -75,12 +75,15 @@ def _parse_address(address: str) -> tuple[str, bytes, int]:
     if parts is not None:
         ipv4, ipv6, name, port_text = parts.groups()
         port = int(port_text)
-        host = (name or "").lower().removesuffix(".")
-        if 0 < port < 65536 and not name:
+        is_port_valid = 0 < port < 65536
+        if is_port_valid and not name:
             ip = ip_address(ipv4 or ipv6)
-            return f"[{ip}]" if ip.version == 6 else str(ip), ip.packed, port
-        if 0 < port < 65536 and _HOST_NAME.fullmatch(host):
-            return host, b"", port
+            host = f"[{ip}]" if ip.version == 6 else str(ip)
+            return host, ip.packed, port
+        if is_port_valid:
+            host = name.lower().removesuffix(".")
+            if _HOST_NAME.fullmatch(host):
+                return host, b"", port
     raise ValueError(
         "need a host and a port, such as 10.0.0.1:8080, [fd00::1]:8080 or db.example.com:5432, got "
         f"{address[:80]!r}"

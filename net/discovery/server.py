@@ -20,7 +20,7 @@ from ..client.connect import connect
 from ..common.address import read_url
 from ..connection_limits import ConnectionLimiter, divide_descriptors
 from ..server.http.connection import make_router_handler, only_http
-from ..world import Connection, DatagramSocket, World
+from ..world import Connection, DatagramSocket, Listener, World
 from .catalog import Catalog, DataCenters
 from .http import DiscoveryHandler
 from .instance import PREFIX, check_label
@@ -59,8 +59,9 @@ class DnsConfig:
                 raise ValueError(f"{name!r} is part of the naming scheme and cannot name a data center")
             for endpoint in endpoints.split(","):
                 read_url(endpoint.strip())
+        remote_names = list(self.datacenters)[1:]
         for name in self.failover:
-            if name not in list(self.datacenters)[1:]:
+            if name not in remote_names:
                 raise ValueError(f"cannot fail over to {name!r}: define it with --other {name}=ENDPOINTS")
         for address in (*self.listen, *self.http_listen):
             parts = re.fullmatch(r"[^/]*:([0-9]{1,5})", address)
@@ -84,24 +85,23 @@ async def run_dns(
     zone = Zone(datacenters, config.domain, config.ttl, world.rng.stream("dns"), name_server)
     budget = divide_descriptors(world.descriptors)
     with ExitStack() as sockets:
-        tcp = [sockets.enter_context(closing(await world.net.listen(*address))) for address in addresses]
-        udp = [sockets.enter_context(closing(await world.net.listen_udp(*address))) for address in addresses]
-        http_addresses = _bind_addresses(config.http_listen)
-        http = [
-            sockets.enter_context(closing(await world.net.listen(*address))) for address in http_addresses
+        tcp_listeners = await _listen_tcp(world, addresses, sockets)
+        udp_sockets = [
+            sockets.enter_context(closing(await world.net.listen_udp(host, port))) for host, port in addresses
         ]
+        http_listeners = await _listen_tcp(world, _bind_addresses(config.http_listen), sockets)
         async with trio.open_nursery() as nursery:
-            limiter = ConnectionLimiter(world, "DNS", min(budget.clients, TCP_CONNECTIONS_MAX))
-            for socket, listener in zip(udp, tcp, strict=True):
+            dns_limiter = ConnectionLimiter(world, "DNS", min(budget.clients, TCP_CONNECTIONS_MAX))
+            for socket, listener in zip(udp_sockets, tcp_listeners, strict=True):
                 nursery.start_soon(_serve_udp, zone, socket)
-                nursery.start_soon(limiter.accept_loop, listener, partial(_serve_tcp, world, zone))
-            limiter = ConnectionLimiter(world, "HTTP", budget.scrapers)
-            serve = only_http(world, make_router_handler(DiscoveryHandler(datacenters, zone)))
-            for listener in http:
-                nursery.start_soon(limiter.accept_loop, listener, serve)
+                nursery.start_soon(dns_limiter.accept_loop, listener, partial(_serve_tcp, world, zone))
+            http_limiter = ConnectionLimiter(world, "HTTP", budget.scrapers)
+            serve_http = only_http(world, make_router_handler(DiscoveryHandler(datacenters, zone)))
+            for listener in http_listeners:
+                nursery.start_soon(http_limiter.accept_loop, listener, serve_http)
             for name, endpoints in config.datacenters.items():
-                client = partial(connect, endpoints, world=world, **config.credentials)
-                nursery.start_soon(catalogs[name].follow, client)
+                open_client = partial(connect, endpoints, world=world, **config.credentials)
+                nursery.start_soon(catalogs[name].follow, open_client)
             world.probe.log(
                 "info",
                 "serving DNS",
@@ -110,6 +110,11 @@ async def run_dns(
                 http=",".join(config.http_listen),
             )
             task_status.started()
+
+
+async def _listen_tcp(world: World, addresses: list[tuple[str, int]], sockets: ExitStack) -> list[Listener]:
+    """Listen on each host and port. The listeners are closed when ``sockets`` exits."""
+    return [sockets.enter_context(closing(await world.net.listen(host, port))) for host, port in addresses]
 
 
 def _bind_addresses(texts: Sequence[str]) -> list[tuple[str, int]]:

@@ -48,6 +48,8 @@ NEGATIVE_TTL: Final = 1
 #: Labels of the naming scheme, which cannot name a data center.
 KEYWORDS: Final = ("service", "addr")
 
+#: The size limit of a UDP response without EDNS (RFC 1035).
+_PLAIN_UDP_BYTES_MAX: Final = 512
 _HEADER: Final = struct.Struct(">2s5H")  # ID, flags, and the record count of each section
 _RECORD: Final = struct.Struct(">HHIH")  # after the owner name: type, class, TTL, data length
 _SRV: Final = struct.Struct(">3H")  # before the target: priority, weight, port
@@ -58,6 +60,7 @@ _QR, _AA, _TC, _RD = map(int, (dns.flags.QR, dns.flags.AA, dns.flags.TC, dns.fla
 _OPCODE: Final = 0x7800
 _ADDRESS_TYPES: Final = {4: RdataType.A, 16: RdataType.AAAA}  # by length
 _ALIAS_TYPES: Final = (RdataType.A, RdataType.AAAA, RdataType.CNAME, RdataType.ANY)
+_AUTHORITATIVE_CODES: Final = (Rcode.NOERROR, Rcode.NXDOMAIN)
 _TARGET: Final = re.compile(r"(?:((?:[0-9]{1,3}-){3}[0-9]{1,3})|([0-9a-f]{32}))-[0-9]{1,5}")
 
 
@@ -65,7 +68,7 @@ class _Query(NamedTuple):
     question: bytes = b""  # the encoded section, in the client's letter case; b"": it is malformed
     labels: tuple[str, ...] = ()  # in lowercase, without the root
     kind: int = 0
-    payload: int = 0  # the UDP size that the client accepts; 0: no EDNS
+    edns_bytes_max: int = 0  # the UDP size that the client accepts; 0: no EDNS
     error: Rcode = Rcode.NOERROR
 
 
@@ -76,6 +79,21 @@ class _Records(NamedTuple):
     authority: Sequence[bytes] = ()
     additional: Sequence[bytes] = ()
     truncated: bool = False
+
+
+class _ServiceName(NamedTuple):
+    """The instances that a queried name selects."""
+
+    service: str
+    tag: str  # "": any
+    datacenter: str  # "": the local one, with failover
+    is_rfc2782: bool  # the name is like _web._tcp
+
+
+class _EncodedInstance(NamedTuple):
+    srv_record: bytes
+    target: bytes  # the name with which ``srv_record`` ends
+    address_record: bytes  # without its owner name; b"" if the instance has a host name
 
 
 @lru_cache(maxsize=4096)
@@ -95,8 +113,10 @@ def _parse(without_id: bytes) -> _Query:
     elif question.rdclass != RdataClass.IN or question.rdtype in (RdataType.AXFR, RdataType.IXFR):
         error = Rcode.REFUSED
     encoded = (question.name.to_wire() or b"") + struct.pack(">HH", question.rdtype, question.rdclass)
-    payload = min(max(message.payload, 512), UDP_BYTES_MAX) if message.edns >= 0 else 0
-    return _Query(encoded, _labels(question.name), question.rdtype, payload, error)
+    edns_bytes_max = 0
+    if message.edns >= 0:
+        edns_bytes_max = min(max(message.payload, _PLAIN_UDP_BYTES_MAX), UDP_BYTES_MAX)
+    return _Query(encoded, _labels(question.name), question.rdtype, edns_bytes_max, error)
 
 
 def _labels(name: dns.name.Name) -> tuple[str, ...]:
@@ -108,8 +128,8 @@ def _record(owner: bytes, kind: int, ttl: int, data: bytes) -> bytes:
 
 
 @lru_cache(maxsize=16384)
-def _encode_instance(instance: Instance, suffix: bytes, ttl: int) -> tuple[bytes, bytes, bytes]:
-    """Return an instance's SRV record, the target that ends it, and its address record without the owner.
+def _encode_instance(instance: Instance, suffix: bytes, ttl: int) -> _EncodedInstance:
+    """Encode the records of an instance. ``suffix`` is the encoded name below which the targets are.
 
     The target's first label is like ``10-0-0-1-8080``, or for IPv6, 32 hex digits and the port. A host name
     is its own target, and has no address record (b"").
@@ -124,7 +144,7 @@ def _encode_instance(instance: Instance, suffix: bytes, ttl: int) -> tuple[bytes
         target = dns.name.from_text(instance.host).to_digestable()
         address = b""
     data = _SRV.pack(1, instance.weight * WEIGHT_SCALE, instance.port) + target
-    return _record(_QUESTION_NAME, RdataType.SRV, ttl, data), target, address
+    return _EncodedInstance(_record(_QUESTION_NAME, RdataType.SRV, ttl, data), target, address)
 
 
 def _target_address(label: str) -> bytes:
@@ -137,6 +157,43 @@ def _target_address(label: str) -> bytes:
         return IPv4Address(ipv4.replace("-", ".")).packed if ipv4 else bytes.fromhex(ipv6)
     except ValueError:
         return b""
+
+
+def _room_for_records(query: _Query, *, tcp: bool) -> int:
+    """Return the bytes that the response to a query has left after its header, question and OPT record."""
+    udp_bytes_max = query.edns_bytes_max or _PLAIN_UDP_BYTES_MAX
+    bytes_max = TCP_BYTES_MAX if tcp else udp_bytes_max
+    room = bytes_max - _HEADER.size - len(query.question)
+    if query.edns_bytes_max:
+        room -= len(_opt_record(Rcode.NOERROR))
+    return room
+
+
+def _opt_record(code: Rcode) -> bytes:
+    """Return the record that a response with EDNS ends with (RFC 6891)."""
+    root_name = b"\0"
+    ttl_field = (code >> 4) << 24  # its first byte holds the bits of the code that the header has no room for
+    return root_name + _RECORD.pack(RdataType.OPT, UDP_BYTES_MAX, ttl_field, 0)
+
+
+def _encode_response(
+    message_id: bytes, query_flags: int, query: _Query, code: Rcode, records: _Records
+) -> bytes:
+    """Return a whole response: the header, the query's question, and the records."""
+    echoed_flags = query_flags & (_OPCODE | _RD)
+    flags = _QR | echoed_flags | (code & 0xF)  # the header has room for the lower 4 bits of the code
+    if records.truncated:
+        flags |= _TC
+    if code in _AUTHORITATIVE_CODES:
+        flags |= _AA
+    additional = records.additional
+    if query.edns_bytes_max:
+        additional = [*additional, _opt_record(code)]
+    question_count = 1 if query.question else 0
+    header = _HEADER.pack(
+        message_id, flags, question_count, len(records.answers), len(records.authority), len(additional)
+    )
+    return b"".join((header, query.question, *records.answers, *records.authority, *additional))
 
 
 class Zone:
@@ -187,36 +244,28 @@ class Zone:
 
     def respond(self, message: bytes, *, tcp: bool) -> bytes:
         """Return the response to any message, or b"" to drop one that has no header or is a response."""
-        flags = int.from_bytes(message[2:4])
-        if len(message) < _HEADER.size or flags & _QR:
+        message_id = message[:2]
+        query_flags = int.from_bytes(message[2:4])
+        if len(message) < _HEADER.size or query_flags & _QR:
             return b""
         query = _parse(message[2:]) if len(message) <= QUERY_BYTES_MAX else _Query(error=Rcode.FORMERR)
-        # Without EDNS, a UDP response has at most 512 bytes (RFC 1035).
-        limit = TCP_BYTES_MAX if tcp else query.payload or 512
-        room = limit - _HEADER.size - len(query.question)
-        if query.payload:
-            room -= 1 + _RECORD.size  # for the OPT record of EDNS
-        try:
-            code, records = (query.error, _Records()) if query.error else self._resolve(query, room)
-        except Unavailable:
-            code = Rcode.SERVFAIL
-            records = _Records()
+        room = _room_for_records(query, tcp=tcp)
+        code, records = self._answer(query, room)
         self.responses[code] += 1
-        answers, authority, additional, truncated = records
-        # Echo the opcode and the RD flag. The header has room for the lower 4 bits of the code.
-        flags = _QR | (flags & (_OPCODE | _RD)) | (code & 0xF)
-        if truncated:
-            flags |= _TC
-        if code in (Rcode.NOERROR, Rcode.NXDOMAIN):
-            flags |= _AA
-            if not answers and not truncated and len(self._soa[0]) <= room:
-                authority = self._soa  # limits how long resolvers cache the negative response (RFC 2308)
-        if query.payload:
-            extended_code = (code >> 4) << 24  # the code's upper bits are the first byte of the OPT's TTL
-            additional = [*additional, b"\0" + _RECORD.pack(RdataType.OPT, UDP_BYTES_MAX, extended_code, 0)]
-        counts = (bool(query.question), len(answers), len(authority), len(additional))
-        header = _HEADER.pack(message[:2], flags, *counts)
-        return b"".join((header, query.question, *answers, *authority, *additional))
+        is_negative = code in _AUTHORITATIVE_CODES and not records.answers and not records.truncated
+        if is_negative and len(self._soa[0]) <= room:
+            # The SOA record limits how long resolvers cache a negative response (RFC 2308).
+            records = records._replace(authority=self._soa)
+        return _encode_response(message_id, query_flags, query, code, records)
+
+    def _answer(self, query: _Query, room: int) -> tuple[Rcode, _Records]:
+        """Like ``_resolve``, but return an error code for an invalid query or an unavailable registry."""
+        if query.error:
+            return query.error, _Records()
+        try:
+            return self._resolve(query, room)
+        except Unavailable:
+            return Rcode.SERVFAIL, _Records()
 
     def _resolve(self, query: _Query, room: int) -> tuple[Rcode, _Records]:
         """Return the response code and at most ``room`` bytes of records. Raises ``Unavailable``.
@@ -231,11 +280,12 @@ class Zone:
         A name above one of these gets NOERROR without records.
         """
         depth = len(self._origin)
-        if query.labels[-depth:] != self._origin:
+        is_in_zone = query.labels[-depth:] == self._origin
+        if not is_in_zone:
             return Rcode.REFUSED, _Records()
         labels = list(query.labels[:-depth])
         if not labels:
-            return Rcode.NOERROR, self._apex(query.kind, room)
+            return Rcode.NOERROR, self._apex_records(query.kind, room)
         if len(labels) > 1 and labels[-1] == "dc" and labels[-2] in self._datacenters.catalogs:
             labels.pop()  # NAME.dc is another spelling of the data center NAME
         datacenter = labels.pop() if labels[-1] in self._datacenters.catalogs else ""
@@ -245,9 +295,9 @@ class Zone:
             case ["dc"] if not datacenter:
                 return Rcode.NOERROR, _Records()
             case ["ns", "addr"]:
-                return Rcode.NOERROR, self._addresses(self._name_server, query.kind, room)
+                return Rcode.NOERROR, self._address_records(self._name_server, query.kind, room)
             case [label, "addr"] if address := _target_address(label):
-                return Rcode.NOERROR, self._addresses([address], query.kind, room)
+                return Rcode.NOERROR, self._address_records([address], query.kind, room)
             case [service, tag, "service"] | [service, tag] if service[0] == tag[0] == "_":
                 service = service[1:]
                 tag = "" if tag == "_tcp" else tag[1:]
@@ -257,7 +307,12 @@ class Zone:
                 tag = ".".join(tag_labels)
             case _:
                 return Rcode.NXDOMAIN, _Records()
-        is_rfc2782_name = labels[0][0] == "_"  # such as _web._tcp
+        name = _ServiceName(service, tag, datacenter, is_rfc2782=labels[0].startswith("_"))
+        return self._resolve_service(name, query, room)
+
+    def _resolve_service(self, name: _ServiceName, query: _Query, room: int) -> tuple[Rcode, _Records]:
+        """Return the response code and the records for the instances of a service, like ``_resolve``."""
+        service, tag, datacenter, is_rfc2782_name = name
         instances = self._datacenters.lookup(service, tag, datacenter)
         if not instances:
             # With a tag v1.2, the name 2.SERVICE.service is above an existing name.
@@ -265,21 +320,25 @@ class Zone:
                 return Rcode.NOERROR, _Records()
             return Rcode.NXDOMAIN, _Records()
         if query.kind == RdataType.SRV:
-            return Rcode.NOERROR, self._services(instances, _HEADER.size + len(query.question), room)
+            answers_offset = _HEADER.size + len(query.question)
+            return Rcode.NOERROR, self._srv_records(instances, answers_offset, room)
         addresses = dict.fromkeys(instance.ip for instance in instances if instance.ip)
         # All instances have host names, so the client must resolve one of those.
         if not addresses and query.kind in _ALIAS_TYPES and not is_rfc2782_name:
-            return Rcode.NOERROR, self._alias(instances, room)
-        return Rcode.NOERROR, self._addresses(addresses, query.kind, room)
+            return Rcode.NOERROR, self._cname_record(instances, room)
+        return Rcode.NOERROR, self._address_records(addresses, query.kind, room)
 
-    def _alias(self, instances: Sequence[Instance], room: int) -> _Records:
+    def _cname_record(self, instances: Sequence[Instance], room: int) -> _Records:
         """Return a CNAME record for the host name of a random instance."""
-        _, target, _ = _encode_instance(self._rng.choice(instances), self._target_suffix, self._ttl)
-        # With TTL 0: while a resolver caches the alias, it also follows it for SRV queries.
+        target = _encode_instance(self._rng.choice(instances), self._target_suffix, self._ttl).target
+        # The TTL is 0, because a resolver that has cached the alias would also follow it for SRV queries.
         return _fit([_record(_QUESTION_NAME, RdataType.CNAME, 0, target)], room)
 
-    def _apex(self, kind: int, room: int) -> _Records:
-        """Return the SOA or the NS record, or both for ANY. The latter comes with the addresses that fit."""
+    def _apex_records(self, kind: int, room: int) -> _Records:
+        """Return the records of the domain itself: SOA or NS, or both for ANY.
+
+        The NS record comes with as many addresses of this server as fit.
+        """
         answers = self._soa if kind in (RdataType.SOA, RdataType.ANY) else []
         if kind not in (RdataType.NS, RdataType.ANY):
             return _fit(answers, room)
@@ -287,31 +346,32 @@ class Zone:
         glue = _fit(self._glue, room - sum(map(len, records.answers)))
         return records._replace(additional=glue.answers)
 
-    def _addresses(self, addresses: Iterable[bytes], kind: int, room: int) -> _Records:
+    def _address_records(self, addresses: Iterable[bytes], kind: int, room: int) -> _Records:
         """Return the A or AAAA records, or both for ANY, in random order."""
-        heads = {  # by address length: a record without its data
-            size: _QUESTION_NAME + _RECORD.pack(record_type, RdataClass.IN, self._ttl, size)
-            for size, record_type in _ADDRESS_TYPES.items()
-            if kind in (record_type, RdataType.ANY)
-        }
-        records = [heads[len(ip)] + ip for ip in addresses if len(ip) in heads]
+        # Records of one type differ only in their data, so the rest is encoded once for each wanted type.
+        heads_by_ip_length = {}
+        for ip_length, record_type in _ADDRESS_TYPES.items():
+            if kind in (record_type, RdataType.ANY):
+                fields = _RECORD.pack(record_type, RdataClass.IN, self._ttl, ip_length)
+                heads_by_ip_length[ip_length] = _QUESTION_NAME + fields
+        records = [heads_by_ip_length[len(ip)] + ip for ip in addresses if len(ip) in heads_by_ip_length]
         return _fit(sorted(records, key=lambda _: self._rng.random()), room)  # faster than ``shuffle``
 
-    def _services(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
+    def _srv_records(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
         """Return the SRV records, which start at ``offset`` in the message, and their targets' addresses.
 
         A truncated response has a random subset, so that clients that accept one share the instances.
         """
-        records = self._encode_services(instances, offset, room)
+        records = self._srv_records_that_fit(instances, offset, room)
         if records.truncated:
             # Every record is larger than this divisor, so the sample has enough instances to fill the room.
             count = min(len(instances), room // (_RECORD.size + _SRV.size))
-            records = self._encode_services(self._rng.sample(instances, count), offset, room)
+            records = self._srv_records_that_fit(self._rng.sample(instances, count), offset, room)
             return records._replace(truncated=True)
         return records
 
-    def _encode_services(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
-        """Like ``_services``, but take the instances in order for as long as their records fit."""
+    def _srv_records_that_fit(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
+        """Like ``_srv_records``, but take the instances in order for as long as their records fit."""
         answers: list[bytes] = []
         additional: list[bytes] = []
         for instance in instances:

@@ -135,10 +135,12 @@ class _MemberScope:
         # Imported lazily, because Trio programs never need it.
         from ..client.bridges.asyncio_bridge import AsyncioScope
 
+        # The member and the bridge need each other, so the lambda looks the bridge up when it is called.
         bridge: AsyncioScope = AsyncioScope(self._run(lambda: bridge.thread.ping()))
         self._scope = cast("AbstractAsyncContextManager[Client]", bridge)
         db = await self._scope.__aenter__()
-        bridge.thread.timeout = self._timeout  # only now: reading the data directory can block the loop
+        # Set the timeout only now, because reading the data directory can block the member's loop.
+        bridge.thread.timeout = self._timeout
         return db
 
     async def __aexit__(self, *error: Any) -> bool | None:
@@ -157,7 +159,7 @@ async def _run(
 
     ``ping_application`` returns once the program's asyncio loop has responded. It is None on Trio.
     """
-    embedded = _open(flags, machines, CURRENT_WORLD.get(None))
+    embedded = _create_member(flags, machines, CURRENT_WORLD.get(None))
     async with in_background(embedded.run):
         running = await embedded.wait_ready()
         client = LocalClient(
@@ -176,7 +178,9 @@ async def _run(
                     raise
 
 
-def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _EmbeddedMember:
+def _create_member(
+    flags: dict[str, object], machines: tuple[Definition, ...], world: World | None
+) -> _EmbeddedMember:
     """Parse the flags and create the member without starting it. ``world`` None: the real host."""
     args = _command_line(flags)
     startup = parse(args, {})
@@ -229,7 +233,7 @@ class _EmbeddedMember:
         self.config = config
         self._args = args
         self._running: RunningMember | None = None
-        self._ready = trio.Event()
+        self._has_started = trio.Event()
         self._cancel_scope = trio.CancelScope()  # of ``run``
 
     @contextmanager
@@ -243,7 +247,7 @@ class _EmbeddedMember:
 
     async def wait_ready(self) -> RunningMember:
         """Wait until the member is ready and has a state at least as new as before its restart."""
-        await self._ready.wait()
+        await self._has_started.wait()
         assert self._running is not None
         await self._running.ready.wait()
         return self._running
@@ -252,7 +256,7 @@ class _EmbeddedMember:
         """Implement ``trio.TaskStatus.started``."""
         assert value is not None
         self._running = value
-        self._ready.set()
+        self._has_started.set()
 
     async def run(self) -> None:
         """Run the member until cancelled. Raise ``MemberStopped`` if it stops for any other reason."""

@@ -59,14 +59,19 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host
     warnings: list[str] = []
     given, config_file = _merge(given, environment, warnings)
     startup = _startup(given, warnings, default_host)
-    config = startup.config
-    asks_for_not_yet = not config_file and given.get("v2-deprecation") == "not-yet"
+    if not config_file:
+        _check_v2_deprecation(given, startup.config)
+    return startup
+
+
+def _check_v2_deprecation(given: Mapping[str, Value], config: MemberConfig) -> None:
+    """Reject ``--v2-deprecation=not-yet`` as etcd does since 3.6, unless the v2 API is enabled."""
+    asks_for_not_yet = given.get("v2-deprecation") == "not-yet"
     if asks_for_not_yet and config.behavior.v2_deprecated and not config.enable_v2:
         raise FlagError(
             'invalid value "not-yet" for flag -v2-deprecation: invalid value "not-yet" since etcd 3.6;'
             " remove the flag, or add --enable-v2"
         )
-    return startup
 
 
 def _merge(
@@ -78,14 +83,15 @@ def _merge(
         return {**flags, **_read_environment(flags, environment, warnings)}, ""
     from .config_file import read_config_file  # most members never need the YAML parser
 
-    # Unlike the command line, a file may set listen-client-urls alone.
+    # Unlike the command line, a file may set listen-client-urls without advertise-client-urls. The empty
+    # value counts as given, and selects the default.
     return {"advertise-client-urls": (), **read_config_file(path, warnings)}, path
 
 
 def settings_of(
     arguments: Sequence[str], environment: Mapping[str, str]
 ) -> tuple[dict[str, str], str, list[str]]:
-    """Return a member's settings from all sources, for a command line that starts it with other ones.
+    """Return a member's settings from all sources, from which the caller builds a modified command line.
 
     Returns:
         The text of each flag by name, the path of the configuration file or "", and the names of the
@@ -125,16 +131,20 @@ _VALUE_ERROR_PREFIXES: Final = ("unknown", "unexpected", "expected", "error pars
 
 def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
     """Append the offending flag to an etcd error that mentions only the value."""
-    if "--" in problem or not problem.startswith(_VALUE_ERROR_PREFIXES):
+    names_flag = "--" in problem
+    if names_flag or not problem.startswith(_VALUE_ERROR_PREFIXES):
         return problem
     for name, value in given.items():
         items = value if isinstance(value, tuple) else (value,)
         for item in items:
-            # The value must follow a quote, a parenthesis or a space in the error, and end at a word
-            # boundary.
-            if isinstance(item, str) and item and re.search(rf'["( ]{re.escape(item)}\b', problem):
+            if isinstance(item, str) and item and _mentions(problem, item):
                 return f"{problem} (--{name}={item})"
     return problem
+
+
+def _mentions(message: str, value: str) -> bool:
+    """Return whether ``value`` follows a quote, a parenthesis or a space, and ends at a word boundary."""
+    return re.search(rf'["( ]{re.escape(value)}\b', message) is not None
 
 
 def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:

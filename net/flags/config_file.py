@@ -74,22 +74,28 @@ def read_config_file(path: str, warnings: list[str]) -> dict[str, Value]:
     Raises:
         FlagError: The file is unreadable or malformed, or a value does not fit its flag.
     """
+    document = _load_first_document(path)
+    values: dict[str, Value] = {}
+    for key, value in _settings(document, ""):
+        flag_name = _NESTED.get(key, key)
+        flag = FLAGS.get(flag_name)
+        if flag is None or flag.name in PRINT_AND_EXIT:
+            hint = "" if flag else suggestion(key)
+            warnings.append(f"unrecognized setting {key} in {path} is ignored{hint}")
+        elif value not in (None, "", []):  # an empty value selects the default
+            values[flag.name] = _convert(flag, value)
+    return values
+
+
+def _load_first_document(path: str) -> Any:
+    """Parse a YAML file. Return None if it is empty. Raises ``FlagError`` with etcd's wording."""
     try:
         with open(path, "rb") as file:  # runs before a World exists
-            document = next(yaml.load_all(file, _TextLoader), None)
+            return next(yaml.load_all(file, _TextLoader), None)
     except OSError as problem:
         raise FlagError(f"open {path}: {(problem.strerror or str(problem)).lower()}") from None
     except yaml.YAMLError as problem:
         raise FlagError(f"error converting YAML to JSON: yaml: {' '.join(str(problem).split())}") from None
-    values: dict[str, Value] = {}
-    for key, value in _settings(document, ""):
-        flag = FLAGS.get(_NESTED.get(key, key))
-        if flag is None or flag.name in PRINT_AND_EXIT:
-            hint = "" if flag else suggestion(key)
-            warnings.append(f"unrecognized setting {key} in {path} is ignored{hint}")
-        elif value not in (None, "", []):
-            values[flag.name] = _convert(flag, value)
-    return values
 
 
 def _settings(mapping: Any, section: str) -> Iterator[tuple[str, Any]]:

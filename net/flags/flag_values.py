@@ -29,11 +29,13 @@ def check_url(url: str) -> str:
         raise ValueError(f"parse {url!r}: {problem}") from None
     if parts.scheme not in ("http", "https", "unix", "unixs"):
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {url}")
-    url = f"{parts.scheme}:{url.partition(':')[2]}"
+    _, _, after_scheme = url.partition(":")
+    url = f"{parts.scheme}:{after_scheme}"  # ``urlsplit`` has converted the scheme to lower case
     if parts.scheme in ("unix", "unixs"):
         return url
     host, colon, port = parts.netloc.rpartition(":")
-    if not colon or not port.isdigit() or (":" in host and not host.startswith("[")):
+    is_ipv6_without_brackets = ":" in host and not host.startswith("[")
+    if not colon or not port.isdigit() or is_ipv6_without_brackets:
         raise ValueError(f'URL address does not have the form "host:port": {url}')
     if int(port) > 65535:
         raise ValueError(f"URL port must be at most 65535: {url}")
@@ -65,7 +67,8 @@ def parser_flag(flag: Flag) -> parser.Flag:
         Kind.LIST: _parse_list,
         Kind.GATES: parse_gates,
     }
-    kind = "strings" if flag.name == "machine" or flag.kind is Kind.GATES else "string"
+    is_repeatable = flag.name == "machine" or flag.kind is Kind.GATES
+    kind = "strings" if is_repeatable else "string"
     return parser.Flag(flag.name, kind, flag.default, flag.help, parse=parsers.get(flag.kind))
 
 

@@ -48,8 +48,27 @@ _DEFAULT_IF_EMPTY: Final = frozenset({
     "machine-call-timeout", "self-signed-cert-validity", "snapshot-catchup-entries", "snapshot-count",
     "warning-unary-request-duration", "watch-progress-notify-interval",
 })  # fmt: skip
-_LISTEN: Final = ("listen-peer-urls", "listen-client-urls", "listen-metrics-urls", "listen-client-http-urls")
-_ADVERTISE: Final = ("initial-advertise-peer-urls", "advertise-client-urls")
+#: The flags of the ports that use the client's TLS settings.
+_LISTEN_CLIENT: Final = ("listen-client-urls", "listen-metrics-urls", "listen-client-http-urls")
+_LISTEN: Final = ("listen-peer-urls", *_LISTEN_CLIENT)
+#: Maps each listen flag whose URLs are advertised to the flag that advertises them.
+_ADVERTISED_BY: Final = {
+    "listen-peer-urls": "initial-advertise-peer-urls",
+    "listen-client-urls": "advertise-client-urls",
+}
+
+
+def _merge_aliases(given: Mapping[str, Value]) -> dict[str, Value]:
+    """Return the explicit values by flag name. Of the three ways to set a flag, each overrides the last."""
+    # 1. The flag with the prefix "experimental-".
+    merged = {name.removeprefix("experimental-"): value for name, value in given.items()}
+    # 2. The flag itself.
+    merged.update(given)
+    # 3. Its feature gate.
+    gates = given.get("feature-gates", ())
+    assert isinstance(gates, tuple)
+    merged.update(gate_flags(gates))
+    return merged
 
 
 class _Values:
@@ -57,11 +76,7 @@ class _Values:
 
     def __init__(self, given: Mapping[str, Value]) -> None:
         """Merge the aliases of each flag, and use the default for every flag that is not given."""
-        gates = given.get("feature-gates", ())
-        assert isinstance(gates, tuple)
-        #: The explicit values. A gate overrides its flag, which overrides its experimental- form.
-        self.given = {name.removeprefix("experimental-"): value for name, value in given.items()}
-        self.given.update({**given, **gate_flags(gates)})
+        self.given = _merge_aliases(given)
         self._values: dict[str, Value] = {flag.name: read_value(flag, flag.default) for flag in TABLE}
         for name, value in self.given.items():
             is_empty = value <= 0 if isinstance(value, (int, float)) else not value
@@ -71,8 +86,7 @@ class _Values:
 
     def advertise(self, host: str) -> None:
         """Advertise ``host`` instead of the default ``localhost`` when listening on 0.0.0.0, as etcd does."""
-        # Only the first two listen flags have an advertise flag.
-        for listen, advertise in zip(_LISTEN, _ADVERTISE, strict=False):
+        for listen, advertise in _ADVERTISED_BY.items():
             url = urlsplit(self.texts(listen)[0])
             default = read_value(FLAGS[advertise], FLAGS[advertise].default)
             if url.hostname == "0.0.0.0" and self._values[advertise] == default:
@@ -123,7 +137,8 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
     _check_discovery(values)
     _check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
     _check_features(values)
-    if "listen-client-urls" in given and "advertise-client-urls" not in given and not _may_be_proxy(values):
+    lacks_advertised_urls = "listen-client-urls" in given and "advertise-client-urls" not in given
+    if lacks_advertised_urls and not _may_be_proxy(values):
         raise FlagError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
     if values.text("auto-compaction-mode") not in ("periodic", "revision"):
         raise FlagError(f'unknown auto-compaction-mode "{values.text("auto-compaction-mode")}"')
@@ -203,12 +218,14 @@ def _check_addresses(values: _Values) -> None:
         for url in values.texts(name):
             parts = urlsplit(url)
             host = parts.netloc.rpartition(":")[0].strip("[]")
-            if parts.scheme in ("http", "https") and host not in ("", "localhost") and not _is_address(host):
+            needs_lookup = host not in ("", "localhost") and not _is_address(host)
+            if parts.scheme in ("http", "https") and needs_lookup:
                 raise FlagError(f"expected IP in URL for binding ({url})")
-    for name in _ADVERTISE:
+    for name in _ADVERTISED_BY.values():
         for url in values.texts(name):
             parts = urlsplit(url)
-            if parts.scheme in ("http", "https") and not parts.netloc.rpartition(":")[0]:
+            host, _, _port = parts.netloc.rpartition(":")
+            if parts.scheme in ("http", "https") and not host:
                 raise FlagError(f"unexpected empty host ({url})")
 
 
@@ -325,12 +342,12 @@ def _peer_tls(values: _Values) -> TlsSettings:
 
 def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str]) -> None:
     """Require certificates for TLS URLs, and warn about TLS settings that have no effect."""
-    # The first listen flag is for peers. All others use the client's TLS settings.
-    client_urls = [url for name in _LISTEN[1:] for url in values.texts(name)]
+    client_urls = [url for name in _LISTEN_CLIENT for url in values.texts(name)]
     peer_urls = values.texts("listen-peer-urls")
     try:
         check_settings(client, in_use=any(map(_is_secure, client_urls)))
-        check_settings(peer, in_use=not peer.empty or any(map(_is_secure, peer_urls)))  # it also dials
+        # The peer settings also serve for dialing, so they may be in use without a TLS listener.
+        check_settings(peer, in_use=not peer.empty or any(map(_is_secure, peer_urls)))
     except TlsError as problem:
         raise FlagError(str(problem)) from None
     for url in client_urls:
@@ -343,20 +360,22 @@ def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings
         if _is_secure(url) and not peer.usable:
             address = url.partition("://")[2]
             raise FlagError(f"cannot listen on TLS for {address}: KeyFile and CertFile are not presented")
-    for urls, settings, option in (
-        (values.texts("listen-client-urls"), client, "client-cert-auth"),
-        (peer_urls, peer, "peer-client-cert-auth"),
-    ):
-        if all(_is_secure(url) for url in urls):
-            continue
-        if not settings.empty:
-            warnings.append(
-                "scheme is HTTP while key and cert files are present; ignoring key and cert files"
-            )
-        if settings.client_cert_auth:
-            warnings.append(
-                f"scheme is HTTP while --{option} is enabled; ignoring client cert auth for this URL"
-            )
+    warnings += _plaintext_warnings(values.texts("listen-client-urls"), client, "client-cert-auth")
+    warnings += _plaintext_warnings(peer_urls, peer, "peer-client-cert-auth")
+
+
+def _plaintext_warnings(urls: tuple[str, ...], settings: TlsSettings, cert_auth_flag: str) -> list[str]:
+    """Return etcd's warnings about the TLS settings that a plaintext URL among ``urls`` ignores."""
+    if all(map(_is_secure, urls)):
+        return []
+    warnings = []
+    if not settings.empty:
+        warnings.append("scheme is HTTP while key and cert files are present; ignoring key and cert files")
+    if settings.client_cert_auth:
+        warnings.append(
+            f"scheme is HTTP while --{cert_auth_flag} is enabled; ignoring client cert auth for this URL"
+        )
+    return warnings
 
 
 def _is_secure(url: str) -> bool:
@@ -418,9 +437,13 @@ def _discovery_login(values: _Values) -> tuple[str, str] | None:
 
 def _local_address(peer_urls: tuple[str, ...], warnings: list[str]) -> str:
     """Return the first advertised IP address that is neither loopback nor a wildcard, or ""."""
-    for host in filter(_is_address, (urlsplit(url).hostname or "" for url in peer_urls)):
+    for url in peer_urls:
+        host = urlsplit(url).hostname or ""
+        if not _is_address(host):
+            continue
         address = ipaddress.ip_address(host)
-        if not (address.is_loopback or address.is_unspecified or "%" in host):  # a zone selects the link
+        has_zone = "%" in host  # such as fe80::1%eth0, which is valid on only one link
+        if not (address.is_loopback or address.is_unspecified or has_zone):
             return str(address)
     warnings.append(
         "SetMemberLocalAddr has no effect: --initial-advertise-peer-urls has no routable IP address"
@@ -450,6 +473,16 @@ def _proxy_mode(values: _Values) -> ProxyMode:
     )
 
 
+def _check_telemetry(config: MemberConfig) -> None:
+    """Raise ``FlagError`` for invalid settings of tracing or of the audit log."""
+    if config.enable_distributed_tracing and config.distributed_tracing_sampling_rate < 0:
+        raise FlagError(
+            "distributed tracing configuration is not valid: tracing sampling rate is less than 0"
+        )
+    if config.audit_log and config.audit_log in config.log_outputs:
+        raise FlagError(f"--audit-log {config.audit_log} is also in --log-outputs: give it a file of its own")
+
+
 def _configure(
     values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings, warnings: list[str]
 ) -> MemberConfig:
@@ -462,13 +495,9 @@ def _configure(
     # With DNS discovery, the members are looked up later.
     members, problem = ({}, "") if domain else _initial_cluster(initial_cluster, name)
     compaction_mode = values.text("auto-compaction-mode")
+    # Copy the flags that have a field of the same name. Those that need a conversion are replaced below.
     plain = MemberConfig(**{field: values.plain(flag) for field, flag in _PLAIN.items()})
-    if plain.enable_distributed_tracing and plain.distributed_tracing_sampling_rate < 0:
-        raise FlagError(
-            "distributed tracing configuration is not valid: tracing sampling rate is less than 0"
-        )
-    if plain.audit_log and plain.audit_log in plain.log_outputs:
-        raise FlagError(f"--audit-log {plain.audit_log} is also in --log-outputs: give it a file of its own")
+    _check_telemetry(plain)
     return replace(
         plain,
         data_dir=values.text("data-dir") or f"{name}.etcd",

@@ -154,8 +154,11 @@ def duration_text(seconds: float) -> str:
 def _decimal(value: int, unit: int) -> str:
     """Format ``value / unit`` exactly, without trailing zeros. ``unit`` is a power of 10."""
     whole, part = divmod(value, unit)
-    digits = f"{part:0{len(str(unit)) - 1}d}".rstrip("0") if part else ""
-    return f"{whole}.{digits}" if digits else str(whole)
+    if not part:
+        return str(whole)
+    decimal_places = len(str(unit)) - 1
+    digits = str(part).zfill(decimal_places).rstrip("0")
+    return f"{whole}.{digits}"
 
 
 _ESCAPES: Final = {
@@ -189,11 +192,10 @@ def size_text(size: int) -> str:
     """Format a byte count with decimal units: ``20 kB``, ``1.5 MB``."""
     if size < 10:
         return f"{size} B"
+    units = ("B", "kB", "MB", "GB", "TB", "PB", "EB")
     exponent = 0
-    power = 1
-    while size >= power * 1000 and exponent < 6:
+    while size >= 1000 ** (exponent + 1) and exponent < len(units) - 1:
         exponent += 1
-        power *= 1000
-    value = int(size / power * 10 + 0.5) / 10  # one decimal, with halves rounded up
-    unit = ("B", "kB", "MB", "GB", "TB", "PB", "EB")[exponent]
+    unit = units[exponent]
+    value = int(size / 1000**exponent * 10 + 0.5) / 10  # one decimal, with halves rounded up
     return f"{value:.1f} {unit}" if value < 10 else f"{value:.0f} {unit}"

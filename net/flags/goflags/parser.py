@@ -155,7 +155,8 @@ def parse_flags(flags: Mapping[str, Flag], argv: Sequence[str], dialect: Dialect
         if argument == "--":
             parsed.dash = len(parsed.arguments)
             break
-        if len(argument) < 2 or argument[0] != "-":
+        looks_like_flag = argument.startswith("-") and argument != "-"
+        if not looks_like_flag:
             parsed.arguments.append(argument)
             if dialect is Dialect.STDFLAG:
                 break
@@ -164,13 +165,19 @@ def parse_flags(flags: Mapping[str, Flag], argv: Sequence[str], dialect: Dialect
                 _parse_long(flags, argument, rest, parsed)
             else:
                 _parse_shorthands(shorts, argument, rest, parsed)
-        elif parsed.arguments and argument.lstrip("-").partition("=")[0] not in defined:
+        elif parsed.arguments and _flag_name(argument) not in defined:
             parsed.arguments.append(argument)  # STDFLAG_MIXED: such as the -5 of ``set /temperature -5``
         else:
             _parse_stdflag(shorts | flags, argument, rest, parsed)
     parsed.arguments += rest
     parsed.help = bool(parsed.given.pop(HELP.name, False))
     return parsed
+
+
+def _flag_name(argument: str) -> str:
+    """Return the name in an argument such as ``--name=value``."""
+    name, _, _value = argument.lstrip("-").partition("=")
+    return name
 
 
 def _parse_stdflag(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
@@ -211,13 +218,13 @@ def _parse_shorthands(shorts: Mapping[str, Flag], argument: str, rest: list[str]
         flag = shorts.get(char)
         if flag is None:
             raise FlagError(f"unknown shorthand flag: {_quoted_character(char)} in -{char}{remaining}")
-        if remaining[:1] == "=" and len(remaining) > 1:
+        if remaining.startswith("=") and len(remaining) > 1:  # -n=VALUE
             value = remaining[1:]
             remaining = ""
-        elif remaining and flag.kind != "bool":
+        elif remaining and flag.kind != "bool":  # -nVALUE
             value = remaining
             remaining = ""
-        else:
+        else:  # -n VALUE, or a boolean flag, which further flags may follow
             value = _omitted_value(flag, rest, f"{_quoted_character(char)} in {argument}")
         _parse_and_store(flag, value, parsed)
 
