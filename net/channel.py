@@ -57,7 +57,8 @@ class Channel:
         False means that the buffer is full or the connection has failed. Handling such a failure is left to
         the reader and writer tasks.
         """
-        if self._sending or self._pending:  # earlier data must go first
+        is_behind_earlier_data = self._sending or self._pending
+        if is_behind_earlier_data:
             if self._pending_bytes + len(data) > self._pending_max:
                 return False
         else:

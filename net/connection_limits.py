@@ -50,7 +50,7 @@ def divide_descriptors(descriptors: int) -> FdBudget:
     scrapers = max(8, min(SCRAPERS_MAX, descriptors // 32))
     clients = descriptors - RESERVED_DESCRIPTORS - peers - scrapers
     if clients < 1:
-        descriptors_min = descriptors - clients + 1
+        descriptors_min = RESERVED_DESCRIPTORS + peers + scrapers + 1
         raise ValueError(
             f"the open file limit is {descriptors}, but a member needs at least {descriptors_min}: raise the "
             "limit (ulimit -n 1024, or LimitNOFILE= in a systemd unit)"
@@ -99,9 +99,7 @@ class ConnectionLimiter:
                 except trio.ClosedResourceError:
                     return
                 host = _host_of(connection)
-                has_room = self.active < self._limit
-                if not has_room:
-                    has_room = self._evict_for(host) if evict is None else evict()
+                has_room = self.active < self._limit or self._make_room(host, evict)
                 if has_room:
                     self.active += 1
                     self._by_host.setdefault(host, {})[connection] = None
@@ -110,13 +108,19 @@ class ConnectionLimiter:
                     connection.close()
                     self._warn_once(connection)
 
+    def _make_room(self, host: str, evict: Callable[[], bool] | None) -> bool:
+        """Try to evict a connection in favor of a new one from ``host``, and return whether that worked."""
+        return self._evict_for(host) if evict is None else evict()
+
     def _evict_for(self, host: str) -> bool:
         """Close a connection of the host with the most, unless ``host`` would then have more.
 
         Return whether one was closed.
         """
         largest_share = max(self._by_host.values(), key=len, default={})
-        if len(largest_share) <= len(self._by_host.get(host, ())) + 1:
+        count_with_new = len(self._by_host.get(host, ())) + 1
+        count_after_eviction = len(largest_share) - 1
+        if count_with_new > count_after_eviction:
             return False
         connection, _ = largest_share.popitem()  # the newest
         connection.close()

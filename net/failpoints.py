@@ -64,6 +64,10 @@ class _Setting(NamedTuple):
     text: str
     terms: list[_Term]
 
+    def current_term(self) -> _Term | None:
+        """Return the first term that is not exhausted, or None."""
+        return next((term for term in self.terms if term.hits_left != 0), None)
+
 
 def _read_terms(text: str) -> list[_Term]:
     """Parse a chain of terms. Raises ``ValueError`` if it is malformed."""
@@ -93,6 +97,14 @@ def _point_of(name: str, term: _Term) -> str:
     return "loop.applied" if in_raft_task else ETCD_FAILPOINTS[name]
 
 
+def _panic(name: str) -> None:
+    """End the process immediately, with the message and the exit status of a Go panic."""
+    flush_logs()
+    sys.stderr.write(f"panic: failpoint panic: {name}\n")
+    sys.stderr.flush()
+    os._exit(2)
+
+
 class FailPoints:
     """The active failpoints, by etcd name, and their HTTP handler (``net.server.http.handlers.Router``)."""
 
@@ -118,16 +130,16 @@ class FailPoints:
     def reach(self, point: str) -> float | None:
         """Run the term that is set for a Tercet failpoint. Return the seconds to sleep, or None."""
         for name, setting in self._settings.items():
-            term = next((term for term in setting.terms if term.hits_left != 0), None)
-            if term is None or point != _point_of(name, term) or random.random() >= term.probability:
+            term = setting.current_term()
+            if term is None or point != _point_of(name, term):
+                continue
+            is_triggered = random.random() < term.probability
+            if not is_triggered:
                 continue
             if term.hits_left != _UNLIMITED:
                 term.hits_left -= 1
             if term.action == "panic":
-                flush_logs()
-                sys.stderr.write(f"panic: failpoint panic: {name}\n")
-                sys.stderr.flush()
-                os._exit(2)
+                _panic(name)
             if term.seconds:
                 return term.seconds
         return None

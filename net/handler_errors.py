@@ -38,9 +38,11 @@ def status_of(probe: Probe, error: Exception) -> RpcError:
         Corruption, CannotApply: ``error`` is one of these, or a group that contains one.
     """
     group = error if isinstance(error, ExceptionGroup) else ExceptionGroup("", [error])
-    if group.subgroup((Corruption, CannotApply)) is not None:
+    must_stop_member = group.subgroup((Corruption, CannotApply)) is not None
+    if must_stop_member:
         raise error
-    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:  # from a handler's nursery
+    # A nursery in the handler wraps even a single error in a group.
+    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     if isinstance(error, RpcError):
         return error

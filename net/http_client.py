@@ -18,6 +18,7 @@ READ_BYTES: Final = 64 * 1024
 HEAD_BYTES_MAX: Final = 16 * 1024
 #: The largest body that ``receive_response`` buffers.
 RESPONSE_BYTES_MAX: Final = 1_048_576
+_SWITCHING_PROTOCOLS: Final = 101
 _FORM: Final = ("Content-Type", "application/x-www-form-urlencoded")
 
 Headers = list[tuple[str, str]]
@@ -91,12 +92,14 @@ class HttpExchange:
                 return
             if isinstance(event, h11.Data):
                 self.chunks.append(bytes(event.data))
-            elif not isinstance(event, (h11.Response, h11.InformationalResponse)):
-                self.complete = True  # the end of the message, or a switch to another protocol
-            elif event.status_code >= 200 or event.status_code == 101:  # skip interim responses
-                self.status = event.status_code
-                self.headers = dict(event.headers)
-                self.raw_headers = event.headers.raw_items()
+            elif isinstance(event, (h11.Response, h11.InformationalResponse)):
+                is_interim = event.status_code < 200 and event.status_code != _SWITCHING_PROTOCOLS
+                if not is_interim:
+                    self.status = event.status_code
+                    self.headers = dict(event.headers)
+                    self.raw_headers = event.headers.raw_items()
+            else:  # the end of the message, or a switch to another protocol
+                self.complete = True
 
     def take_lines(self) -> list[bytes]:
         """Consume the complete lines in ``chunks`` and return them without their newlines."""
@@ -112,7 +115,8 @@ class HttpExchange:
         """Receive and parse the next bytes of an incomplete response."""
         try:
             data = await self._connection.receive(READ_BYTES)
-            if not (data or self.status):  # h11 would describe its state machine
+            has_ended_before_head = not data and not self.status
+            if has_ended_before_head:  # h11's own message would only describe its state machine
                 raise ConnectionResetError(
                     "the server closed the connection without a complete HTTP response"
                 )

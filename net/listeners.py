@@ -80,7 +80,7 @@ class Listeners:
             ("listen-metrics-urls", config.listen_metrics_urls, client_credentials, self.metrics),
         ):
             for addresses in _group_by_port(urls):
-                with _noting(f"The address comes from --{flag}={','.join(urls)}"):
+                with _add_note_on_error(f"The address comes from --{flag}={','.join(urls)}"):
                     listeners.append(await self._bind(addresses, credentials))
         self._log_tls("client", config.client_tls)
         self._log_tls("peer", config.peer_tls)
@@ -103,12 +103,13 @@ class Listeners:
         secure = [address for address in addresses if address.secure]
         if secure:
             _require_certificate(secure[0], credentials.settings)
-            with _noting(_advice(credentials.settings)):
+            with _add_note_on_error(_certificate_advice(credentials.settings)):
                 credentials.context()  # fail early on invalid certificate files
         listener = await listen(self._world, addresses[0])
         if not secure:
             return listener
-        return TlsListener(self._world, listener, credentials, allow_plaintext=len(secure) < len(addresses))
+        has_plaintext_url = len(secure) < len(addresses)
+        return TlsListener(self._world, listener, credentials, allow_plaintext=has_plaintext_url)
 
     def close(self) -> None:
         for listener in (*self.client, *self.peer, *self.metrics, *self.http):
@@ -131,7 +132,7 @@ def _require_certificate(address: Address, settings: TlsSettings) -> None:
 
 
 @contextmanager
-def _noting(advice: str) -> Iterator[None]:
+def _add_note_on_error(advice: str) -> Iterator[None]:
     """Add ``advice`` as a note to any ``OSError`` or ``TlsError`` raised in the block."""
     try:
         yield
@@ -140,7 +141,7 @@ def _noting(advice: str) -> Iterator[None]:
         raise
 
 
-def _advice(settings: TlsSettings) -> str:
+def _certificate_advice(settings: TlsSettings) -> str:
     files = (settings.cert_file, settings.key_file, settings.trusted_ca_file)
     return (
         f"Check {', '.join(filter(None, files))}: the certificate, key and CA must be matching PEM files, "

@@ -141,30 +141,15 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
     """Find the cluster, open the listeners and the data, and run the member. Errors may be in groups."""
     with ExitStack() as resources:
         listeners = Listeners(world)
-        # The log records its caller. Without the lambda, that would be ``contextlib``.
-        # ``world`` and ``config`` are replaced below, so it takes their values as arguments.
-        resources.callback(
-            lambda probe, name: probe.log("info", "closed etcd server", name=name), world.probe, config.name
-        )
+        resources.callback(_log_closed, world, config.name)
         resources.callback(listeners.close)
 
-        # Determine the member's identity, and prepare its data directory.
-        check_directory(world.disk, config.data_dir, config.wal_directory)
-        config = with_auto_certificates(world, config)
-        config = await discover(world, config)
-        config = await join_discovery(world, config)
-        check_restored(world, config.data_dir)
-        wal_dir = config.wal_directory
-        force_new_cluster = config.force_new_cluster
-        await adopt_etcd_directory(world, config.data_dir, wal_dir, force_new_cluster=force_new_cluster)
-        start = await _plan_start(world, config)  # before listening, or new members would deadlock
-        if force_new_cluster:
-            await force_once(world, config)
-
+        config = await _discover_cluster(world, config)
+        start = await _prepare_data(world, config)  # before listening, or new members would deadlock
         await listeners.open(config)
         recovered = await recover(world, config, start, resources)
         clear_exclusion(world, config.data_dir)  # any record that is left does not apply to this data
-        if not force_new_cluster:
+        if not config.force_new_cluster:
             mark_flag_absent(world.disk, config.data_dir)
 
         tracing: AbstractAsyncContextManager[None] = nullcontext()
@@ -182,12 +167,42 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
             _record_diagnosis(world, config, member.node, error=None)
 
 
+def _log_closed(world: World, name: str) -> None:
+    # The log records its caller, so ``ExitStack`` must not call it directly.
+    world.probe.log("info", "closed etcd server", name=name)
+
+
+async def _discover_cluster(world: World, config: MemberConfig) -> MemberConfig:
+    """Return the configuration with its generated certificates and its discovered initial cluster."""
+    # First reject a data directory of another format, because the next steps may write to it.
+    check_directory(world.disk, config.data_dir, config.wal_directory)
+    config = with_auto_certificates(world, config)
+    config = await discover(world, config)
+    return await join_discovery(world, config)
+
+
+async def _prepare_data(world: World, config: MemberConfig) -> BootstrapResult:
+    """Prepare the data directory for recovery, and return the member's identity and how it starts."""
+    check_restored(world, config.data_dir)
+    await adopt_etcd_directory(
+        world, config.data_dir, config.wal_directory, force_new_cluster=config.force_new_cluster
+    )
+    start = await _plan_start(world, config)
+    if config.force_new_cluster:
+        await force_once(world, config)
+    return start
+
+
 async def _plan_start(world: World, config: MemberConfig) -> BootstrapResult:
-    """Like ``plan_start``, but store the diagnosis of missing data, and repeat a stored diagnosis."""
+    """Call ``plan_start``, and fail if this or an earlier start has found that the member must not run.
+
+    If the member has lost its data, that diagnosis is stored in the data directory.
+    """
     try:
         start = await plan_start(world, config)
     except AlreadyStarted as error:
-        # A record from the time when the member had its WAL is stricter: it still holds if that returns.
+        # Keep an earlier diagnosis of this member, such as its removal. Unlike this one, it would still
+        # apply if the missing WAL were put back.
         earlier = read_exclusion(world, config.data_dir)
         if earlier is None or earlier.member_id != error.own_id:
             exclusion = Exclusion(error.own_id, Cause.MISSING_DATA, str(error), error.members)
@@ -302,17 +317,7 @@ class _Member:
         self._clock_check = ClockCheck(world, node, peer_calls, config.clock_check_time)
         self._apply_version = ApplyVersionMonitor(world, node, peer_calls, config.max_apply_version)
         self._promoter = AutoPromoter(world, node, peer_calls, config.election_timeout_ms / 1000)
-        corrupt_check_time = config.corrupt_check_time
-        if corrupt_check_time is None and not config.machines:
-            corrupt_check_time = 0.0  # only a member with state machines checks by default
-        self._corruption = CorruptionCheck(
-            world,
-            node,
-            peer_calls,
-            corrupt_check_time,
-            config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
-            peer_timeout=config.peer_timeout,
-        )
+        self._corruption = _create_corruption_check(world, config, node, peer_calls)
 
     def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
         """Create the server of the peer port, which also serves the reverse connections of ``Peers``."""
@@ -358,10 +363,11 @@ class _Member:
             durations,
             services.health_monitor,
         )
+        has_separate_http_port = bool(config.listen_client_http_urls)
         self._client_server = ClientServer(
             world,
             services,
-            None if config.listen_client_http_urls else self._client_http,
+            None if has_separate_http_port else self._client_http,
             limits=server_limits(config),
             gate=gate,
             durations=durations,
@@ -397,7 +403,7 @@ class _Member:
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
         """Run until cancelled or removed, and then shut down gracefully, unless a task has failed."""
         async with self._services.request_recorder.running(), trio.open_nursery() as nursery:
-            stop = await nursery.start(self._run_tasks, listeners)
+            cancel_tasks = await nursery.start(self._run_tasks, listeners)
             task_status.started(
                 RunningMember(
                     node=self.node,
@@ -418,7 +424,7 @@ class _Member:
                 if not self._failed:
                     with trio.CancelScope(shield=True):
                         await self._shut_down(listeners)
-                stop()
+                cancel_tasks()
 
     async def _leave_the_cluster(self) -> None:
         """Log this member's removal and wait before stopping.
@@ -452,8 +458,10 @@ class _Member:
         This also records ``urls``, which the sender advertises, so that this member can dial it.
         """
         if sender in self.node.machine.members.removed:
-            # The flag makes the sender exit. Set it only if a voter will know of the removal after a crash.
-            is_final = not self.node.is_learner and self._committer.meta.index >= self.node.members_index
+            # ``removed`` makes the sender exit for good. Until a voter has saved the removal, a crash could
+            # make the cluster need the sender's vote again.
+            has_saved_removal = self._committer.meta.index >= self.node.members_index
+            is_final = has_saved_removal and not self.node.is_learner
             return HelloReject(f"member {sender:x} has been removed from the cluster", removed=is_final)
         known = self._peers.peers.get(sender)
         if known is not None:
@@ -472,8 +480,9 @@ class _Member:
         include the members that existed when it joined. Removed members are disconnected.
         """
         members = self.node.machine.members
-        if members.get(self.node.member_id) is not None:
-            self._initial_peer_urls = {}  # the log now covers every member that existed when we joined
+        has_applied_own_addition = members.get(self.node.member_id) is not None
+        if has_applied_own_addition:
+            self._initial_peer_urls = {}  # the applied state now covers all members that were added earlier
         urls_by_member = {
             member_id: urls
             for member_id, urls in self._initial_peer_urls.items()
@@ -488,7 +497,11 @@ class _Member:
     async def _run_tasks(
         self, listeners: Listeners, *, task_status: trio.TaskStatus[Callable[[], None]]
     ) -> None:
-        """Run all tasks. Once started, they are shielded from outer cancellation until ``stop`` is called."""
+        """Run all tasks of the member, and pass a function that cancels them to ``task_status``.
+
+        Once they have started, only that function ends them, so that they keep running during the graceful
+        shutdown that follows a cancellation.
+        """
         try:
             with trio.CancelScope() as scope:
                 async with trio.open_nursery() as nursery:
@@ -499,8 +512,10 @@ class _Member:
                     self._accept_clients(nursery, listeners)
                     nursery.start_soon(self._become_ready, listeners)
                     task_status.started(scope.cancel)
-                    # A caller that is already cancelled never receives ``stop``, so do not shield.
-                    scope.shield = trio.current_effective_deadline() > -math.inf
+                    # A caller that is already cancelled never receives the function, so it could not end
+                    # shielded tasks.
+                    is_caller_cancelled = trio.current_effective_deadline() == -math.inf
+                    scope.shield = not is_caller_cancelled
         except BaseException:
             self._failed = True
             raise
@@ -589,8 +604,21 @@ class _Member:
             return
         node.transfer_leadership(0)  # to the most up-to-date voter
         with clock.timeout(self._config.peer_timeout):
-            while node.leader_id in (0, node.member_id):
+            while not node.leader_id or node.leader_id == node.member_id:
                 await clock.sleep(TRANSFER_POLL_SECONDS)
+
+
+def _create_corruption_check(
+    world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
+) -> CorruptionCheck:
+    """Return the corruption check with the configured intervals. An interval of 0 turns a check off."""
+    seconds = config.corrupt_check_time
+    if seconds is None and not config.machines:
+        seconds = 0.0  # only a member with state machines checks by default
+    compaction_seconds = config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0
+    return CorruptionCheck(
+        world, node, peer_calls, seconds, compaction_seconds, peer_timeout=config.peer_timeout
+    )
 
 
 def _limits(config: MemberConfig) -> Limits:

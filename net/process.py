@@ -104,7 +104,7 @@ def _run(
 ) -> int:
     """Prepare the process for a member, run it, and return the exit status. Errors go to stderr."""
     config = startup.config
-    if config.seed == 0:
+    if config.seed == 0:  # none was given
         config = replace(config, seed=int.from_bytes(os.urandom(7), "big") | 1)  # never 0
     if startup.machines:
         from .startup.state_machine_loader import find_machines
@@ -126,16 +126,21 @@ def _run(
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         metrics.registry.register(GcPauses())
-    world.probe.log(
+    _log_start(world.probe, config, startup.warnings)
+    return _run_until_exit(world, config, environment, arguments, player)
+
+
+def _log_start(probe: Probe, config: MemberConfig, flag_warnings: Sequence[str]) -> None:
+    """Log the versions of this member, and then the warnings about its flags and its host."""
+    probe.log(
         "info", "starting tercet", version=__version__, python=sys.version.split()[0], name=config.name,
         etcd_version=config.reported_version, data_dir=config.data_dir, data_format=DATA_FORMAT,
         apply_versions=apply_version.describe(apply_version.SUPPORTED),
     )  # fmt: skip
-    for warning in startup.warnings:
-        world.probe.log("warn", warning)
-    _warn_about_pure_python(world.probe)
-    _warn_about_permissions(world.probe, config)
-    return _run_until_exit(world, config, environment, arguments, player)
+    for warning in flag_warnings:
+        probe.log("warn", warning)
+    _warn_about_pure_python(probe)
+    _warn_about_permissions(probe, config)
 
 
 def _run_until_exit(
@@ -149,7 +154,7 @@ def _run_until_exit(
     try:
         return trio.run(_serve, world, config, player, strict_exception_groups=True)
     except KeyboardInterrupt:
-        return 130
+        return 128 + int(signal.SIGINT)  # as a shell reports it
     except MemberRemoved as problem:
         world.probe.log("warn", "server error", error=REMOVED)
         flush_logs()
@@ -173,7 +178,8 @@ def _warn_about_permissions(probe: Probe, config: MemberConfig) -> None:
             mode = os.stat(directory).st_mode
         except OSError:
             continue
-        if stat.S_ISDIR(mode) and mode & (stat.S_IRWXG | stat.S_IRWXO):
+        is_open_to_others = mode & (stat.S_IRWXG | stat.S_IRWXO)
+        if stat.S_ISDIR(mode) and is_open_to_others:
             probe.log(
                 "warn", "check file permission: other users have access to a directory of this member",
                 mode=stat.filemode(mode), remedy=f"chmod 700 {shlex.quote(directory)}",
@@ -193,7 +199,7 @@ def _warn_about_pure_python(probe: Probe) -> None:
 
 
 async def _serve(world: World, config: MemberConfig, player: Callable[[], Player] | None) -> int:
-    """Run the member until a stop signal arrives."""
+    """Run the member or the proxy until a stop signal arrives, or the member is removed. Return 0."""
     serve_failpoints = _failpoint_task(world)
     try:
         with trio.CancelScope() as scope, _stop_on_signal(world, scope):
@@ -206,7 +212,7 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
                 _tune_gc()
                 _shorten_switch_interval()
                 nursery.start_soon(_notify_when_ready, world, running)
-                if running is not None:
+                if running is not None:  # a member, not a proxy
                     running.console.player = player
                     if config.memory_mlock:
                         _lock_memory(world)
@@ -285,7 +291,8 @@ async def _run_member_or_proxy(
             scope.cancel()
             return
         except ClusterFull:
-            if config.discovery_fallback != "proxy" or not config.discovery:
+            falls_back_to_proxy = config.discovery and config.discovery_fallback == "proxy"
+            if not falls_back_to_proxy:
                 raise
             world.probe.log("warn", "discovery cluster is full, falling back to proxy")
     async with trio.open_nursery() as nursery:
@@ -355,32 +362,36 @@ def detect_stalls(probe: Probe) -> Iterator[None]:
     """
     has_ended = threading.Event()
     token = trio.lowlevel.current_trio_token()
-    loop_thread_id = threading.get_ident()
-
-    def warn(seconds: float) -> None:
-        frame = sys._current_frames().get(loop_thread_id)
-        location = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
-        probe.log("warn", f"the event loop has stalled for {seconds:g} s", at=location)
-
-    def watch() -> None:
-        """Ping the event loop until the block ends, and warn while a ping gets no response."""
-        while not has_ended.wait(PING_SECONDS):
-            has_responded = threading.Event()
-            try:
-                token.run_sync_soon(has_responded.set)
-            except trio.RunFinishedError:
-                return
-            # Count waits, not time: a suspended process misses only one, however long it was stopped.
-            missed = 0
-            next_warning = MISSED_PINGS
-            while not has_responded.wait(PING_SECONDS):
-                missed += 1
-                if missed == next_warning:
-                    warn(missed * PING_SECONDS)
-                    next_warning *= 2
-
-    threading.Thread(target=watch, name="stall-detector", daemon=True).start()
+    arguments = (probe, token, threading.get_ident(), has_ended)
+    threading.Thread(target=_ping_event_loop, args=arguments, name="stall-detector", daemon=True).start()
     try:
         yield
     finally:
         has_ended.set()
+
+
+def _ping_event_loop(
+    probe: Probe, token: trio.lowlevel.TrioToken, loop_thread_id: int, has_ended: threading.Event
+) -> None:
+    """Ping the event loop from this thread until ``has_ended``, and warn while a ping gets no response."""
+    while not has_ended.wait(PING_SECONDS):
+        has_responded = threading.Event()
+        try:
+            token.run_sync_soon(has_responded.set)
+        except trio.RunFinishedError:
+            return
+        # Count waits, not time: a suspended process misses only one, however long it was stopped.
+        missed = 0
+        next_warning = MISSED_PINGS
+        while not has_responded.wait(PING_SECONDS):
+            missed += 1
+            if missed == next_warning:
+                location = _current_line_of(loop_thread_id)
+                probe.log("warn", f"the event loop has stalled for {missed * PING_SECONDS:g} s", at=location)
+                next_warning *= 2
+
+
+def _current_line_of(thread_id: int) -> str:
+    """Return the module and the line that a thread is executing, or "" if it has ended."""
+    frame = sys._current_frames().get(thread_id)
+    return "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"

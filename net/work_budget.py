@@ -89,15 +89,18 @@ class WorkBudget:
         without such a turn must join the line, even if the budget is not spent.
         """
         are_others_waiting = self._competitors.value < _COMPETITORS_MAX
-        if self.is_spent or (are_others_waiting and not self._has_turn()):
-            async with self._competitors:
-                while self.is_spent:
-                    renewals = self._renewals
-                    await trio.lowlevel.checkpoint()
-                    if renewals == self._renewals:  # the first task to run in this iteration
-                        self.renew()
-            self._turn_owner = trio.lowlevel.current_task()
-            self._turn_end = self.used + _TURN
+        must_wait = self.is_spent or (are_others_waiting and not self._has_turn())
+        if not must_wait:
+            return
+        async with self._competitors:
+            while self.is_spent:
+                renewals_before = self._renewals
+                await trio.lowlevel.checkpoint()
+                is_first_in_iteration = self._renewals == renewals_before
+                if is_first_in_iteration:
+                    self.renew()
+        self._turn_owner = trio.lowlevel.current_task()
+        self._turn_end = self.used + _TURN
 
     def _has_turn(self) -> bool:
         return self.used < self._turn_end and self._turn_owner is trio.lowlevel.current_task()
