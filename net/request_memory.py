@@ -70,10 +70,11 @@ class Upload:
     held_checks: int = 0
 
     @property
-    def is_expected(self) -> bool:
-        """Whether it holds something of its pool while the member waits for the client."""
-        is_holding = self.charged > 0 or self.pool.is_exempt(self)
-        return is_holding and not (self.wanted or self.has_arrived)
+    def awaits_client(self) -> bool:
+        """Whether it holds memory or an exemption of its pool, while the member waits for its client."""
+        holds_pool = self.charged > 0 or self.pool.is_exempt(self)
+        waits_for_member = self.wanted > 0 or self.has_arrived
+        return holds_pool and not waits_for_member
 
 
 class _Pool:
@@ -85,52 +86,55 @@ class _Pool:
         #: The charged bytes of all uploads.
         self.total = 0
         #: The uploads that wait for this pool, by number.
-        self.line: SortedDict[int, Upload] = SortedDict()
+        self.waiters: SortedDict[int, Upload] = SortedDict()
         #: The number of the newest upload.
         self.last_number = 0
-        # The uploads that may exceed the limit: each was the oldest or the newest in line.
-        self._oldest: Upload | None = None
-        self._newest: Upload | None = None
+        # The uploads that may exceed the limit: each was the oldest or the newest waiter.
+        self._exempt_oldest: Upload | None = None
+        self._exempt_newest: Upload | None = None
 
     @property
-    def is_short(self) -> bool:
+    def needs_memory(self) -> bool:
         """Whether memory must be taken back from clients that have stopped sending."""
-        return bool(self.line) or self.total > self.limit
+        return bool(self.waiters) or self.total > self.limit
 
     def is_exempt(self, upload: Upload) -> bool:
         """Return whether the upload may exceed the limit."""
-        return upload is self._oldest or upload is self._newest
+        return upload is self._exempt_oldest or upload is self._exempt_newest
 
     def request(self, upload: Upload) -> None:
-        """Grant what a numbered upload wants, now or later."""
+        """Grant the bytes that an upload has requested, or let it wait. Its connection has admitted it."""
         # An upload that the free bytes of its connection cover takes nothing from the pool.
-        if self.is_exempt(upload) or not upload.account._cost(upload):
+        if self.is_exempt(upload) or not upload.account._pool_cost(upload):
             upload.account._grant(upload)
         else:
-            self.line[upload.number] = upload
+            self.waiters[upload.number] = upload
             self.serve()
 
     def remove(self, upload: Upload) -> None:
         """Take back the memory of an upload that has ended. Call ``serve`` afterwards."""
         self.total -= upload.charged
-        if upload is self._oldest:
-            self._oldest = None
-        elif upload is self._newest:
-            self._newest = None
+        if upload is self._exempt_oldest:
+            self._exempt_oldest = None
+        elif upload is self._exempt_newest:
+            self._exempt_newest = None
 
     def serve(self) -> None:
         """Grant the waiting requests, oldest first. When the pool is full, make up to two of them exempt."""
-        while self.line:
-            _, upload = self.line.peekitem(0)
-            if self.total + upload.account._cost(upload) > self.limit:
-                if self._oldest is None:
-                    self._oldest = upload
-                elif self._newest is None:
-                    _, upload = self.line.peekitem(-1)
-                    self._newest = upload
-                else:
-                    return
-            upload.account._grant(upload)
+        while self.waiters:
+            _, oldest = self.waiters.peekitem(0)
+            fits = self.total + oldest.account._pool_cost(oldest) <= self.limit
+            if fits:
+                upload = oldest
+            elif self._exempt_oldest is None:
+                upload = oldest
+                self._exempt_oldest = upload
+            elif self._exempt_newest is None:
+                _, upload = self.waiters.peekitem(-1)
+                self._exempt_newest = upload
+            else:
+                return
+            upload.account._grant(upload)  # which removes it from the waiters
 
 
 class RequestMemory:
@@ -141,7 +145,7 @@ class RequestMemory:
         self.waiting = 0
         #: Returns whether the metadata and the certificate's common name of a request identify a user.
         self.is_authenticated: Callable[[Mapping[str, str], str], bool] = lambda metadata, common_name: True
-        self._known = _Pool(MEMBER_BYTES)
+        self._authenticated = _Pool(MEMBER_BYTES)
         self._anonymous = _Pool(ANONYMOUS_BYTES)
         # The accounts that have uploads.
         self._holders: dict[RequestAccount, None] = {}
@@ -151,7 +155,7 @@ class RequestMemory:
     @property
     def total(self) -> int:
         """The charged bytes of all uploads."""
-        return self._known.total + self._anonymous.total
+        return self._authenticated.total + self._anonymous.total
 
     async def run(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Take memory back from stalled and long requests, until cancelled."""
@@ -171,7 +175,7 @@ class RequestAccount:
     """
 
     __slots__ = (
-        "_announced_bytes", "_free_bytes", "_idle_checks", "_memory", "_queue", "_uploads", "disconnect",
+        "_admitted_bytes", "_free_bytes", "_idle_checks", "_memory", "_queue", "_uploads", "disconnect",
         "progress",
     )  # fmt: skip
 
@@ -184,9 +188,9 @@ class RequestAccount:
         self._uploads: dict[Upload, None] = {}
         # The uploads that wait for ``CONNECTION_BYTES``, oldest first.
         self._queue: dict[Upload, None] = {}
-        # The sizes of the numbered uploads.
-        self._announced_bytes = 0
-        # The rest of ``FREE_BYTES``.
+        # The announced sizes of the uploads that have left that queue.
+        self._admitted_bytes = 0
+        # The part of ``FREE_BYTES`` that no upload uses.
         self._free_bytes = FREE_BYTES
         # The consecutive checks at which the member was waiting for the client.
         self._idle_checks = 0
@@ -213,8 +217,8 @@ class RequestAccount:
             common_name: Of the client certificate; "" if there is none.
         """
         memory = self._memory
-        pool = memory._known if memory.is_authenticated(metadata, common_name) else memory._anonymous
-        upload = Upload(self, pool, size, window, on_granted)
+        pool = memory._authenticated if memory.is_authenticated(metadata, common_name) else memory._anonymous
+        upload = Upload(self, pool, size, allowed=window, on_granted=on_granted)
         self._uploads[upload] = None
         memory._holders[self] = None
         memory._has_holders.unpark()
@@ -226,12 +230,12 @@ class RequestAccount:
             return
         upload.wanted = total
         self._memory.waiting += 1
-        # An upload gets its number once its connection has room for it. Until then, it cannot ask the pool.
-        if upload.number:
+        is_admitted_by_connection = upload.number != 0  # see ``CONNECTION_BYTES``
+        if is_admitted_by_connection:
             upload.pool.request(upload)
         else:
             self._queue[upload] = None
-            self._continue_queued()
+            self._admit_queued()
 
     def receive(self, upload: Upload, total: int) -> None:
         """Record that ``total`` bytes have arrived. They are charged even if they exceed what is allowed."""
@@ -246,22 +250,22 @@ class RequestAccount:
             upload.has_arrived = True
             if upload.wanted:
                 self._stop_waiting(upload)
-                self._serve()
+                self._grant_waiting()
 
     def release(self, upload: Upload) -> None:
         """Forget an upload, and let others continue. Idempotent."""
         if upload in self._uploads:
             self._forget(upload)
-            self._serve()
+            self._grant_waiting()
 
     def close(self) -> None:
         """Release all uploads. Idempotent."""
         if self._uploads:
             for upload in list(self._uploads):
                 self._forget(upload)
-            self._serve()
+            self._grant_waiting()
 
-    def _cost(self, upload: Upload) -> int:
+    def _pool_cost(self, upload: Upload) -> int:
         """Return what the pool would be charged for the request of a waiting upload."""
         return max(0, upload.wanted - upload.allowed - self._free_bytes)
 
@@ -285,14 +289,14 @@ class RequestAccount:
         upload.wanted = 0
         self._memory.waiting -= 1
         self._queue.pop(upload, None)
-        upload.pool.line.pop(upload.number, None)
+        upload.pool.waiters.pop(upload.number, None)
 
     def _forget(self, upload: Upload) -> None:
-        """Return all that an upload holds. The caller must then call ``_serve`` for the waiting ones."""
+        """Return all that an upload holds. The caller must then call ``_grant_waiting``."""
         if upload.wanted:
             self._stop_waiting(upload)
         if upload.number:
-            self._announced_bytes -= upload.size
+            self._admitted_bytes -= upload.size
         self._free_bytes += upload.free
         upload.pool.remove(upload)
         del self._uploads[upload]
@@ -301,40 +305,49 @@ class RequestAccount:
             self.progress = 0
             self._idle_checks = 0
 
-    def _serve(self) -> None:
-        self._memory._known.serve()
+    def _grant_waiting(self) -> None:
+        self._memory._authenticated.serve()
         self._memory._anonymous.serve()
-        self._continue_queued()
+        self._admit_queued()
 
-    def _continue_queued(self) -> None:
+    def _admit_queued(self) -> None:
         """Pass uploads to their pools for as long as the connection's limit allows."""
         while self._queue:
             upload = next(iter(self._queue))
             # The first upload always continues, even if it exceeds the limit by itself.
-            if self._announced_bytes and self._announced_bytes + upload.size > CONNECTION_BYTES:
+            if self._admitted_bytes and self._admitted_bytes + upload.size > CONNECTION_BYTES:
                 return
             del self._queue[upload]
-            self._announced_bytes += upload.size
+            self._admitted_bytes += upload.size
             upload.pool.last_number += 1
             upload.number = upload.pool.last_number
             upload.pool.request(upload)
 
     def _check(self) -> None:
-        """Count one interval: close the connection if it has stalled, and release requests held too long.
+        """Count one interval of ``RequestMemory.run``, and take back the memory that is held too long.
 
-        Counting, unlike a clock, does not blame a pause of the member on clients.
+        Intervals are counted instead of reading a clock, so that a pause of the member closes no connection.
         """
-        awaited_uploads = [upload for upload in self._uploads if upload.is_expected]
+        self._close_if_stalled()
+        self._release_overdue()
+
+    def _close_if_stalled(self) -> None:
+        """Close the connection if its client has stopped sending, and its uploads' memory is needed."""
+        awaited_uploads = [upload for upload in self._uploads if upload.awaits_client]
         if self.progress >= PROGRESS_BYTES or not awaited_uploads:
             self.progress = 0
             self._idle_checks = 0
         self._idle_checks += 1
-        # The check that has reset the count is included in it, so 1 is added to the allowed idle checks.
-        if self._idle_checks > CHECKS + 1 and any(upload.pool.is_short for upload in awaited_uploads):
+        has_stalled = self._idle_checks > CHECKS + 1  # the count includes the check that has reset it
+        if has_stalled and any(upload.pool.needs_memory for upload in awaited_uploads):
             self.close()
             self.disconnect()
+
+    def _release_overdue(self) -> None:
+        """Release the uploads that arrived more than ``HOLD_SECONDS`` ago."""
+        held_checks_max = CHECKS * HOLD_SECONDS / STALL_SECONDS
         for upload in list(self._uploads):
             if upload.has_arrived:
                 upload.held_checks += 1
-            if upload.held_checks > CHECKS * HOLD_SECONDS / STALL_SECONDS:
+            if upload.held_checks > held_checks_max:
                 self.release(upload)

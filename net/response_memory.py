@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 import trio
@@ -53,11 +54,20 @@ SMALL_BYTES: Final = 16 << 10
 #: Fixed: a minimum rate, which applies only while other clients wait for the memory.
 STALL_SECONDS: Final = 2.0
 PROGRESS_BYTES: Final = 64 << 10
-#: The kinds of waiter that ``_wake_one`` selects, in rotation.
-_TURNS: Final = ("oldest unary", "oldest", "newest")
 CHECKS: Final = 4  # per ``STALL_SECONDS``; counted, so that a pause of the member is not blamed on clients
 #: TCP reports a slow client's progress in bursts, so a burst counts for up to this many further checks.
 _CREDIT_CHECKS: Final = 3 * CHECKS
+
+
+class _Rule(Enum):
+    """Which waiter to wake next."""
+
+    OLDEST_UNARY = auto()
+    OLDEST = auto()
+    NEWEST = auto()
+
+
+_RULES: Final = tuple(_Rule)
 
 
 class _Waiter(NamedTuple):
@@ -86,7 +96,7 @@ class ResponseMemory:
         self._exempt: Account | None = None
         self._invited: Account | None = None  # was woken, and may become exempt ahead of the waiters
         self._waiters: OrderedDict[Callable[[], None], _Waiter] = OrderedDict()  # by callback, oldest first
-        self._turn = 0  # an index of ``_TURNS``
+        self._rule_index = 0  # of the last one of ``_RULES`` that was used
         self._changed = trio.lowlevel.ParkingLot()
         self._has_unread = trio.lowlevel.ParkingLot()
 
@@ -104,14 +114,14 @@ class ResponseMemory:
     def _wake_one(self) -> bool:
         """Wake one waiter that is likely to be admitted, and return whether there was one.
 
-        The oldest waiter, the newest and the oldest unary read take turns. Then a long line cannot block a
-        new client, and a crowd of stalled streams cannot block a request.
+        The choice rotates between the oldest waiter, the newest one and the oldest unary read. So a long
+        queue cannot block a new client, and many stalled streams cannot block a unary read.
         """
         if not self._waiters:
             return False
-        for _ in _TURNS:
-            self._turn = (self._turn + 1) % len(_TURNS)
-            callback = self._select_waiter(_TURNS[self._turn])
+        for _ in _RULES:
+            self._rule_index = (self._rule_index + 1) % len(_RULES)
+            callback = self._select_waiter(_RULES[self._rule_index])
             if callback is None:
                 continue
             waiter = self._waiters[callback]
@@ -123,11 +133,11 @@ class ResponseMemory:
                 return True
         return False
 
-    def _select_waiter(self, turn: str) -> Callable[[], None] | None:
-        """Return the callback of the waiter that one of ``_TURNS`` selects, or None if there is none."""
-        if turn == "oldest":
+    def _select_waiter(self, rule: _Rule) -> Callable[[], None] | None:
+        """Return the callback of the waiter that ``rule`` selects, or None if there is none."""
+        if rule is _Rule.OLDEST:
             return next(iter(self._waiters), None)
-        if turn == "newest":
+        if rule is _Rule.NEWEST:
             return next(reversed(self._waiters), None)
         return next((callback for callback, waiter in self._waiters.items() if not waiter.is_stream), None)
 
@@ -153,20 +163,26 @@ class ResponseMemory:
             for account in list(self.holders):
                 if account.unread:
                     account.idle_checks += 1
-                if is_memory_needed and account.idle_checks > CHECKS:
+                has_stalled = account.idle_checks > CHECKS
+                if is_memory_needed and has_stalled:
                     self._evict(account)
             if is_memory_needed:
                 self._set_slow_aside()
 
     def _set_slow_aside(self) -> None:
-        """Take the bytes of clients that are reading out of the member's limits, the largest first."""
+        """Count the bytes of clients that are reading against ``SLOW_BYTES`` instead of the member's limits.
+
+        The largest accounts move first. An account moves as a whole, or not at all if it does not fit.
+        """
         readers = [account for account in self.holders if account.is_reading and account.unread]
-        most_slow_bytes = max((account.slow for account in self.holders), default=0)
-        for account in sorted(readers, key=lambda account: -account.held):
-            slow_bytes_after = self.total - self.counted + account.counted
+        largest_slow_bytes = max((account.slow for account in self.holders), default=0)
+        for account in sorted(readers, key=lambda account: account.held, reverse=True):
+            slow_bytes = self.total - self.counted
+            slow_bytes_if_moved = slow_bytes + account.counted
+            largest_if_moved = max(largest_slow_bytes, account.held)
             # The account with the most slow bytes does not count against their limit.
-            if slow_bytes_after - max(most_slow_bytes, account.held) <= SLOW_BYTES:
-                most_slow_bytes = max(most_slow_bytes, account.held)
+            if slow_bytes_if_moved - largest_if_moved <= SLOW_BYTES:
+                largest_slow_bytes = largest_if_moved
                 self.counted -= account.counted
                 account.slow = account.held
                 self._on_release(account)
@@ -193,19 +209,23 @@ class ResponseMemory:
         """
         if self._fits(account, size):
             return True
-        if self._exempt is not None or (self._waiters and account is not self._invited):
+        would_overtake = self._waiters and account is not self._invited
+        if self._exempt is not None or would_overtake:
             return False
         self._exempt = account
         self._invited = None
-        self._wake_all_of(account)  # they may hold what keeps the account exempt
+        # Its other producers must not keep waiting: memory that they hold would prolong the exemption.
+        self._wake_all_of(account)
         return True
 
     def _add(self, account: Account, size: int) -> None:
         """Record that the account's bytes have changed by ``size``."""
         self.total += size
         self.counted += size
-        if account.slow > account.held:  # it has released slow bytes, which ``counted`` did not include
-            self.counted += account.slow - account.held
+        # An account releases its slow bytes last. ``counted`` did not include them, so undo that part.
+        released_slow_bytes = account.slow - account.held
+        if released_slow_bytes > 0:
+            self.counted += released_slow_bytes
             account.slow = account.held
         if account.held:
             self.holders[account] = None
@@ -233,12 +253,17 @@ class ResponseMemory:
         if exempt is not None and self.counted - exempt.counted <= MEMBER_BYTES_MAX:
             return
         largest = max(self.holders, key=lambda account: account.counted)
-        # Clients that do not read come first, and of those the ones with unread bytes. The sort is stable.
-        for account in sorted(self.holders, key=lambda account: (account.is_reading, not account.unread)):
+        # The sort is stable, so among equal accounts the one that has stalled longest comes first.
+        for account in sorted(self.holders, key=_eviction_order):
             if self.counted - largest.counted <= MEMBER_BYTES_MAX:
                 break
             if account is not largest and account.counted:
                 self._evict(account)
+
+
+def _eviction_order(account: Account) -> tuple[bool, bool]:
+    """Return a key that sorts clients that do not read first, and among those the ones with unread bytes."""
+    return account.is_reading, not account.unread
 
 
 class Account:
@@ -249,8 +274,8 @@ class Account:
     """
 
     __slots__ = (
-        "_line", "_memory", "_progress", "_room", "_unary", "disconnect", "held", "idle_checks", "is_closed",
-        "is_reading", "slow", "streamed", "unread", "waiters",
+        "_connection_has_room", "_memory", "_progress_bytes", "_reserve_lock", "_unary_unread", "disconnect",
+        "held", "idle_checks", "is_closed", "is_reading", "slow", "streamed", "unread", "waiters",
     )  # fmt: skip
 
     def __init__(self, memory: ResponseMemory, disconnect: Callable[[], None]) -> None:
@@ -265,14 +290,14 @@ class Account:
         #: The client has made progress after a check found it behind, so not only the kernel took bytes.
         self.is_reading = False
         self.unread = 0
-        self._unary = 0  # the part of ``unread`` that belongs to unary calls
+        self._unary_unread = 0  # the part of ``unread`` that belongs to unary calls
         self.is_closed = False
-        self.idle_checks = 0  # since the last progress; negative after a burst
+        self.idle_checks = 0  # since the last progress; a negative number is a credit
         self.waiters: list[Callable[[], None]] = []  # may be waiting for the member's limit
         self._memory = memory
-        self._progress = 0  # bytes sent since ``idle_checks`` was reset
-        self._line: trio.Lock | None = None  # of the tasks that wait in ``reserve``
-        self._room: trio.Event | None = None  # of the first of them
+        self._progress_bytes = 0  # bytes sent since ``idle_checks`` was reset
+        self._reserve_lock: trio.Lock | None = None  # queues the tasks that wait
+        self._connection_has_room: trio.Event | None = None  # wakes the first of them
 
     @property
     def counted(self) -> int:
@@ -286,31 +311,34 @@ class Account:
         """
         if self.is_closed:
             return
-        self._progress += sent
-        if self._progress >= PROGRESS_BYTES or not size:
-            # The client has made progress. That cancels its idle checks, and a reader keeps a surplus.
+        self._progress_bytes += sent
+        has_made_progress = self._progress_bytes >= PROGRESS_BYTES or not size
+        if has_made_progress:
             # The kernel accepts the first bytes even if the client reads nothing. Only bytes that are sent
-            # after a check has found the client behind show that it reads.
+            # after a check has found unread output show that the client reads.
             if self.idle_checks > 0 and sent > 0:
                 self.is_reading = True
-            if self.is_reading:
-                # Each ``PROGRESS_BYTES`` earn ``CHECKS`` checks. A negative ``idle_checks`` is the surplus.
-                earned_checks = self._progress * CHECKS // PROGRESS_BYTES
-                surplus = max(0, earned_checks - min(self.idle_checks, CHECKS))
-                self.idle_checks = -min(surplus, _CREDIT_CHECKS)
-            else:
-                self.idle_checks = 0
-            self._progress = 0
-            if self in self._memory.holders:  # move it to the end
+            self.idle_checks = -self._credit_checks() if self.is_reading else 0
+            self._progress_bytes = 0
+            if self in self._memory.holders:  # they are ordered by their last progress
                 self._memory.holders[self] = self._memory.holders.pop(self)
         if size and not self.unread:
             self._memory._has_unread.unpark()
         change = size - self.unread
         self.unread = size
         # ``add`` counts the whole change for the streams, so take out the part of the unary calls.
-        self.streamed -= unary - self._unary
-        self._unary = unary
+        self.streamed -= unary - self._unary_unread
+        self._unary_unread = unary
         self.add(change, is_stream=True)
+
+    def _credit_checks(self) -> int:
+        """Return for how many further checks the client may stay silent, after a burst of progress.
+
+        Each ``PROGRESS_BYTES`` pay for ``CHECKS`` checks, starting with the idle ones that have passed.
+        """
+        earned_checks = self._progress_bytes * CHECKS // PROGRESS_BYTES
+        surplus = max(0, earned_checks - min(self.idle_checks, CHECKS))
+        return min(surplus, _CREDIT_CHECKS)
 
     def add(self, size: int, *, is_stream: bool = False) -> None:
         """Reserve ``size`` bytes regardless of the limits, or release them if it is negative."""
@@ -318,8 +346,8 @@ class Account:
             self.held += size
             if is_stream:
                 self.streamed += size
-                if self._room is not None and self.streamed < CONNECTION_BYTES:
-                    self._room.set()
+                if self._connection_has_room is not None and self.streamed < CONNECTION_BYTES:
+                    self._connection_has_room.set()
             self._memory._add(self, size)
 
     def try_add(self, size: int, *, is_stream: bool = False) -> bool:
@@ -344,7 +372,7 @@ class Account:
     @property
     def is_waiting(self) -> bool:
         """Whether a task waits in ``reserve``."""
-        return self._line is not None and self._line.locked()
+        return self._reserve_lock is not None and self._reserve_lock.locked()
 
     def has_room(self, size: int) -> bool:
         """Return whether ``size`` more bytes are within both limits."""
@@ -356,8 +384,8 @@ class Account:
         If the connection is closed, this waits to be cancelled.
         """
         if not self._try_reserve(size):
-            self._line = self._line or trio.Lock()
-            async with self._line:
+            self._reserve_lock = self._reserve_lock or trio.Lock()
+            async with self._reserve_lock:
                 while not self._try_reserve(size):
                     await self._wait(size)
         return Reservation(self, size, is_stream=True)
@@ -381,13 +409,13 @@ class Account:
         """
         room = trio.Event()
         if self.streamed >= CONNECTION_BYTES:
-            self._room = room
+            self._connection_has_room = room
         elif not self.is_closed:
             self.when_room(size, room.set, is_stream=True)
         try:
             await room.wait()
         finally:
-            self._room = None
+            self._connection_has_room = None
             self._memory._waiters.pop(room.set, None)
 
     def close(self) -> None:

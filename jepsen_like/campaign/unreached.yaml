@@ -71,7 +71,7 @@ core/wal/record.py:
 net/node/apply.py:
   Applier.clear_queue: A snapshot must arrive between two steps of one large entry, which is rare.
   Applier.apply_chunk: A member always has an observer.
-  Applier._end_puts: A member always has an observer.
+  Applier._charge_puts: A member always has an observer.
 net/node/cooperative.py:
   restarting: A snapshot must be installed between two steps of one long read, which is rare.
 net/node/node.py:
@@ -101,7 +101,7 @@ net/peers/snapshot_receive.py:
   SnapshotReceiver._receive: No peer violates the protocol.
   SnapshotReceiver.take: Raft installs or discards only the snapshot that was delivered.
   SnapshotReceiver.forget: Raft installs or discards only the snapshot that was delivered.
-  SnapshotReceiver._begin: No offer is misaddressed, and two connections of one transfer rarely overlap.
+  SnapshotReceiver._start_or_resume: No offer is misaddressed, and two connections of one transfer rarely overlap.
   SnapshotReceiver._stage: No offer is misaddressed, and two connections of one transfer rarely overlap.
   SnapshotReceiver._finish: Another leader's snapshot must arrive just before a commit, which is rare.
   SnapshotReceiver._add_chunk: A chunk must be repeated within a transfer, which few runs draw.

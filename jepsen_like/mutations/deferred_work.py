@@ -25,20 +25,20 @@ __all__ = ["MUTATIONS"]
 
 _count = Watcher._count
 _size_of = Watcher._size_of
-_until_sweep = LeaseExpirer._until_sweep
+_seconds_until_sweep = LeaseExpirer._seconds_until_sweep
 
 
 async def _renew_after_applying(self: LeaseExpirer, lease_ids: Sequence[int]) -> list[int | None]:
     self._require_leader()
-    await self._confirm(self._member.read_index)
+    await self._confirm_still_leader(self._node.read_index)
     now = self._clock.monotonic()
-    return [self._restart(lease_id, now, now) for lease_id in lease_ids]
+    return [self._restart_ttl(lease_id, now, now) for lease_id in lease_ids]
 
 
 def _expire_or_drop(self: LeaseExpirer) -> None:
     self._restart_renewing()
     for lease_id in self._deadlines.due(self._clock.monotonic(), lease_expiry._EXPIRED_PER_SWEEP):
-        if lease_id not in self._member.machine.lessor:
+        if lease_id not in self._node.machine.lessor:
             self._deadlines.drop(lease_id)
         elif lease_id not in self._expiring:
             self._propose_expiry(lease_id)
@@ -47,15 +47,15 @@ def _expire_or_drop(self: LeaseExpirer) -> None:
 def _wait_if_overdue(self: LeaseExpirer) -> float:
     end = self._deadlines.next_deadline()
     is_overdue = end is not None and end <= self._clock.monotonic()
-    return lease_expiry._SWEEP_SECONDS if is_overdue else _until_sweep(self)
+    return lease_expiry._SWEEP_SECONDS if is_overdue else _seconds_until_sweep(self)
 
 
 @contextmanager
 def _revoked_leases_delay_expiry() -> Iterator[None]:
     with (
         replaced(Lessor, "take_removed", lambda _: []),
-        replaced(LeaseExpirer, "_expire", _expire_or_drop),
-        replaced(LeaseExpirer, "_until_sweep", _wait_if_overdue),
+        replaced(LeaseExpirer, "_expire_overdue", _expire_or_drop),
+        replaced(LeaseExpirer, "_seconds_until_sweep", _wait_if_overdue),
     ):
         yield
 
@@ -123,7 +123,7 @@ MUTATIONS = (
         "etcd 15247",
         "A leader that was paused expires the leases that its clients could not renew.",
         "a pause of the leader across the deadline of a lease",
-        partial(replaced, LeaseExpirer, "_extend", lambda *_: None),
+        partial(replaced, LeaseExpirer, "_extend_after_pause", lambda *_: None),
         world="simulated",
     ),
     Mutation(

@@ -31,7 +31,7 @@ _gather = Node._collect_effects
 _attach = Committer.attach
 _next_meta = Committer._next_meta
 _view = Committer.view
-_begin = SnapshotReceiver._begin
+_begin = SnapshotReceiver._start_or_resume
 
 
 def _report_persisted_early(self: Node, effects: Effects) -> None:
@@ -103,7 +103,7 @@ async def _begin_at_any_time(self: SnapshotReceiver, *arguments: Any) -> Any:
 
 
 def _snapshot_replaced_during_install() -> AbstractContextManager[None]:
-    return replaced(SnapshotReceiver, "_begin", _begin_at_any_time)
+    return replaced(SnapshotReceiver, "_start_or_resume", _begin_at_any_time)
 
 
 def _serve_before_replay() -> AbstractContextManager[None]:

@@ -41,24 +41,19 @@ class ApplyVersionMonitor:
     def __init__(self, world: World, node: Node, peer_calls: PeerCalls, limit: int = 0) -> None:
         """Determine the range of versions to announce, and register the peer call that reports it."""
         self._world = world
-        self._member = node
+        self._node = node
         self._peer_calls = peer_calls
-        supported = apply_version.SUPPORTED
-        self._announced = supported
-        if limit:
-            # A limit below the oldest supported version cannot be met: announce that version alone.
-            count = max(1, limit + 1 - supported.start)
-            self._announced = supported[:count]
-        self._blockers: list[str] = []  # as last logged
+        self._own_versions = _supported_up_to(limit)
+        self._logged_blockers: list[str] = []
         peer_calls.register(_METHOD, self._announce)
 
     async def run(self) -> None:
         """Run until the newest version that this build supports is active."""
-        member = self._member
+        node = self._node
         supported = apply_version.SUPPORTED
         logged_version = 0
         while True:
-            active = member.machine.apply_version.active
+            active = node.machine.apply_version.active
             if active != logged_version:
                 logged_version = active
                 self._world.probe.log(
@@ -66,31 +61,27 @@ class ApplyVersionMonitor:
                 )
             if active == supported[-1]:
                 return
-            if member.is_leader and active < self._announced[-1]:
+            if node.is_leader and active < self._own_versions[-1]:
                 has_activated = await self._activate(active)
                 if not has_activated:
                     await self._world.clock.sleep(RETRY_SECONDS)
             await self._world.clock.sleep(CHECK_SECONDS)
 
     async def _announce(self, payload: bytes) -> bytes:
-        return msgspec.msgpack.encode((self._announced[0], self._announced[-1]))
+        return msgspec.msgpack.encode((self._own_versions[0], self._own_versions[-1]))
 
     async def _activate(self, active: int) -> bool:
         """Poll the members and propose the newest common version; return whether that entry was applied."""
-        responses = await call_other_members(self._member, self._peer_calls, _METHOD)
+        responses = await call_other_members(self._node, self._peer_calls, _METHOD)
         announced = {member_id: _decode(response) for member_id, response in responses.items()}
-        announced[self._member.member_id] = self._announced
-        common = [
-            version
-            for version in self._announced
-            if all(version in versions for versions in announced.values())
-        ]
-        if not common or common[-1] <= active:
+        announced[self._node.member_id] = self._own_versions
+        newest = _newest_common(self._own_versions, announced)
+        if newest is None or newest <= active:
             self._log_blockers(announced, active)
             return False
         try:
-            payload = encode_activation(common[-1], tuple(sorted(announced)))
-            await self._member.propose_and_wait(Command.APPLY_VERSION, payload)
+            payload = encode_activation(newest, tuple(sorted(announced)))
+            await self._node.propose_and_wait(Command.APPLY_VERSION, payload)
         except RpcError as error:
             self._world.probe.log("warn", "failed to raise the apply version", error=error.message)
             return False
@@ -103,12 +94,30 @@ class ApplyVersionMonitor:
             for member_id, versions in sorted(announced.items())
             if active + 1 not in versions
         ]
-        if blockers != self._blockers:
-            self._blockers = blockers
+        if blockers != self._logged_blockers:
+            self._logged_blockers = blockers
             self._world.probe.log(
                 "info", "waiting for members to support the next apply version", apply_version=active,
                 members=blockers,
             )  # fmt: skip
+
+
+def _supported_up_to(limit: int) -> range:
+    """Return the versions that this build supports, without those above ``limit``. 0 means no limit."""
+    supported = apply_version.SUPPORTED
+    if not limit:
+        return supported
+    # A limit below the oldest supported version cannot be met: announce that version alone.
+    count = max(1, limit + 1 - supported.start)
+    return supported[:count]
+
+
+def _newest_common(own: range, announced: dict[int, range]) -> int | None:
+    """Return the newest of the ``own`` versions that all members have announced, or None."""
+    for version in reversed(own):
+        if all(version in versions for versions in announced.values()):
+            return version
+    return None
 
 
 def _decode(response: bytes | None) -> range:

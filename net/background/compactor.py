@@ -33,7 +33,7 @@ __all__ = ["Compactor"]
 
 _REVISION_SECONDS: Final = 300.0  # Fixed: only schedules background work.
 _INTERVAL_MAX: Final = 3600.0  # Fixed: only schedules background work.
-_DIVISOR: Final = 10
+_SAMPLES_PER_INTERVAL: Final = 10
 #: The shortest interval between two writes of the samples.
 _SAVE_SECONDS: Final = 0.5  # Fixed: only schedules background work.
 _CHECKSUM: Final = Layout(">I")  # of the rest of the file
@@ -48,9 +48,9 @@ class Compactor:
         retention: Seconds or revisions to retain. 0 disables auto compaction.
     """
 
-    def __init__(self, world: World, member: Node, data_dir: str, mode: str, retention: float) -> None:
+    def __init__(self, world: World, node: Node, data_dir: str, mode: str, retention: float) -> None:
         self._world = world
-        self._member = member
+        self._node = node
         self._path = posixpath.join(data_dir, "member", "revision-samples")
         self._mode = mode
         self._retention = retention
@@ -66,15 +66,16 @@ class Compactor:
 
     async def _by_revision(self) -> None:
         """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""
-        samples = _Samples(self._world, self._member, self._path, step=_REVISION_SECONDS, period=0.0)
+        samples = _Samples(self._world, self._node, self._path, step=_REVISION_SECONDS, period=0.0)
         await samples.load()
         compacted_revision = 0
         while True:
             is_due = await samples.advance()  # the samples only serve as a timer that survives restarts
             if not is_due:
                 continue
-            revision = self._member.machine.revision - int(self._retention)
-            if revision <= 0 or revision == compacted_revision or not self._member.is_leader:
+            revision = self._node.machine.revision - int(self._retention)
+            has_new_history = revision > 0 and revision != compacted_revision
+            if not has_new_history or not self._node.is_leader:
                 continue
             is_compacted = await self._compact(revision)
             if is_compacted:
@@ -84,17 +85,17 @@ class Compactor:
         """Once per interval, compact to the revision of ``retention`` seconds ago. Never returns."""
         clock = self._world.clock
         interval = min(self._retention, _INTERVAL_MAX)
-        step = interval / _DIVISOR
-        samples = _Samples(self._world, self._member, self._path, step=step, period=self._retention)
+        step = interval / _SAMPLES_PER_INTERVAL
+        samples = _Samples(self._world, self._node, self._path, step=step, period=self._retention)
         await samples.load()
         next_compaction_at = -inf
         compacted_revision = 0
         while True:
             await samples.advance()
             revision = samples.expired_revision()
-            if revision in (0, compacted_revision):
+            if not revision or revision == compacted_revision:  # no further history has expired
                 continue
-            if not self._member.is_leader or clock.monotonic() < next_compaction_at:
+            if not self._node.is_leader or clock.monotonic() < next_compaction_at:
                 continue
             is_compacted = await self._compact(revision)
             if is_compacted:
@@ -107,9 +108,10 @@ class Compactor:
         log = self._world.probe.log
         request = rpc.CompactionRequest(revision=revision).SerializeToString()
         try:
-            await self._member.propose_and_wait(Command.COMPACTION, request)
+            await self._node.propose_and_wait(Command.COMPACTION, request)
         except RpcError as error:
-            if error.message != rpc_errors.COMPACTED.message:
+            was_already_compacted = error.message == rpc_errors.COMPACTED.message
+            if not was_already_compacted:
                 log("warn", "failed auto compaction", revision=revision, error=error.message)
                 return False
         log("info", "completed auto compaction", revision=revision, mode=self._mode)
@@ -131,15 +133,15 @@ class _Samples:
         period: The age in seconds at which a sample expires. Only the newest expired sample is kept.
     """
 
-    def __init__(self, world: World, member: Node, path: str, *, step: float, period: float) -> None:
+    def __init__(self, world: World, node: Node, path: str, *, step: float, period: float) -> None:
         self._world = world
-        self._member = member
+        self._node = node
         self._path = path
-        self._step = step
-        self._period = period
+        self._step_seconds = step
+        self._period_seconds = period
         self._samples: deque[_Sample] = deque()  # oldest first; not empty after ``load``
-        self._started = world.clock.monotonic()  # of this incarnation
-        self._saved = self._started  # the monotonic time of the last attempt to write the file
+        self._started_at = world.clock.monotonic()  # of this incarnation
+        self._saved_at = self._started_at  # even if that attempt has failed
 
     async def load(self) -> None:
         """Read the samples of earlier incarnations, or take the first one."""
@@ -149,7 +151,7 @@ class _Samples:
             self._world.probe.log("warn", "failed to read the timer of auto compaction", error=str(error))
             stored = []
         now = self._world.clock.monotonic()
-        current = self._member.machine.revision
+        current = self._node.machine.revision
         # After --force-new-cluster, a stored revision may have been discarded, and would be assigned again.
         self._samples.extend(_Sample(now - age, min(revision, current)) for age, revision in stored)
         if not self._samples:
@@ -162,30 +164,35 @@ class _Samples:
         """
         clock = self._world.clock
         now = clock.monotonic()
-        remaining = max(0.0, self._samples[-1].time + self._step - now)
-        # The pauses double after a start, so that a member that never runs for a whole step saves its ages.
-        pause = max(_SAVE_SECONDS, now - self._started)
-        is_sampled = remaining <= pause
-        await clock.sleep(min(remaining, pause))
+        seconds_until_sample = max(0.0, self._samples[-1].time + self._step_seconds - now)
+        # Sleep no longer than this member has run, so that it saves the ages even if it restarts
+        # before a whole step has passed. The sleeps therefore double after a start.
+        sleep_seconds_max = max(_SAVE_SECONDS, now - self._started_at)
+        is_sample_due = seconds_until_sample <= sleep_seconds_max
+        await clock.sleep(min(seconds_until_sample, sleep_seconds_max))
         now = clock.monotonic()
-        if is_sampled:
-            self._samples.append(_Sample(now, self._member.machine.revision))
-        while len(self._samples) > 1 and now - self._samples[1].time >= self._period:
-            self._samples.popleft()
-        machine = self._member.machine
-        # A fully compacted store has no history to expire, so the file need not be written.
-        if now - self._saved >= _SAVE_SECONDS and machine.revision > machine.store.compacted:
+        machine = self._node.machine
+        if is_sample_due:
+            self._samples.append(_Sample(now, machine.revision))
+        self._drop_superseded(now)
+        has_history_to_expire = machine.revision > machine.store.compacted
+        if has_history_to_expire and now - self._saved_at >= _SAVE_SECONDS:
             await self._save(now)
-        return is_sampled
+        return is_sample_due
+
+    def _drop_superseded(self, now: float) -> None:
+        """Drop the oldest sample for as long as the one after it has expired too."""
+        while len(self._samples) > 1 and now - self._samples[1].time >= self._period_seconds:
+            self._samples.popleft()
 
     def expired_revision(self) -> int:
         """Return the revision of the newest sample that is at least one period old, or 0 if there is none."""
         oldest = self._samples[0]
-        return oldest.revision if self._world.clock.monotonic() - oldest.time >= self._period else 0
+        return oldest.revision if self._world.clock.monotonic() - oldest.time >= self._period_seconds else 0
 
     async def _save(self, now: float) -> None:
         """Replace the file with the ages of the samples as of ``now``. A disk error is only logged."""
-        self._saved = now
+        self._saved_at = now
         body = b"".join(_STORED_SAMPLE.pack(now - time, revision) for time, revision in self._samples)
         checksum = _CHECKSUM.pack(crc32(body))
         disk = self._world.disk
@@ -201,6 +208,8 @@ class _Samples:
             return []
         data = disk.read(self._path)
         body = data[_CHECKSUM.size :]
-        if data[: _CHECKSUM.size] != _CHECKSUM.pack(crc32(body)) or len(body) % _STORED_SAMPLE.size:
+        has_valid_checksum = data[: _CHECKSUM.size] == _CHECKSUM.pack(crc32(body))
+        has_partial_sample = len(body) % _STORED_SAMPLE.size != 0
+        if not has_valid_checksum or has_partial_sample:
             raise ValueError(f"{self._path} does not match its checksum")
         return list(_STORED_SAMPLE.iter_unpack(body))

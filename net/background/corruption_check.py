@@ -46,7 +46,7 @@ DEFAULT_SECONDS: Final = 10.0  # Fixed: only schedules background work.
 #: The default interval grows to this multiple of the time that the leader spent hashing in the last check.
 PAUSE_FACTOR: Final = 20
 
-_METHOD = "hashkv"
+_KEYS_METHOD = "hashkv"
 _STATE_METHOD = "hashstate"
 _KEYS = "keys"  # the component that ``hashkv`` covers
 _CATCH_UP_TIMEOUTS = 5  # peer timeouts for a lagging member to apply the entry that captures its state
@@ -60,7 +60,7 @@ _AHEAD = -1  # placeholder hash: the member reports a revision that the leader h
 _MAJORITY_TIMEOUTS = 10  # peer timeouts for which the initial check waits for a majority if hashes differ
 
 
-class _Hash(msgspec.Struct, frozen=True, array_like=True):
+class _KeysHash(msgspec.Struct, frozen=True, array_like=True):
     """A member's response to ``hashkv``."""
 
     revision: int  # the store's current revision
@@ -79,17 +79,17 @@ class _Comparison(msgspec.Struct, frozen=True):
 _StateHashes: TypeAlias = dict[str, ComponentHash]
 
 
-def _hash_history(machine: Machine, revision: int) -> Steps[_Hash]:
+def _hash_history(machine: Machine, revision: int) -> Steps[_KeysHash]:
     """Hash the keys up to ``revision`` (0: the newest). Raises ``RpcError`` if it is not available."""
     store = machine.store
     newest = store.revision
     compacted = store.compacted
     if revision > newest:
         raise rpc_errors.FUTURE_REVISION.with_traceback(None)
-    if 0 < revision < max(compacted, 1):
+    if _NEWEST < revision < compacted:
         raise rpc_errors.COMPACTED.with_traceback(None)
     value = yield from hash_in_pages(store, revision or newest)
-    return _Hash(newest, compacted, value)
+    return _KeysHash(newest, compacted, value)
 
 
 class CorruptionCheck:
@@ -114,15 +114,15 @@ class CorruptionCheck:
     ) -> None:
         """Register the peer calls, which a member serves even if its own checks are turned off."""
         self._world = world
-        self._member = node
+        self._node = node
         self._peer_calls = peer_calls
-        self._seconds = seconds
+        self._interval_seconds = seconds
         self._compaction_seconds = compaction_seconds
         self._peer_timeout = peer_timeout
         self._catch_up_seconds = _CATCH_UP_TIMEOUTS * peer_timeout
-        self._checked = 0  # newest compaction on which all voters agreed
+        self._verified_compaction = 0  # the newest one on which all voters have agreed
         self._hashing_seconds = 0.0  # spent since the last periodic check began
-        peer_calls.register(_METHOD, self._serve_kv_hash)
+        peer_calls.register(_KEYS_METHOD, self._serve_kv_hash)
         peer_calls.register(_STATE_METHOD, self._serve_state_hash)
 
     async def check_at_start(self) -> None:
@@ -137,10 +137,7 @@ class CorruptionCheck:
         clock = self._world.clock
         voters = self._voters()
         deadline = clock.monotonic() + _MAJORITY_TIMEOUTS * self._peer_timeout
-        # Let the connections open first, because a member that does not respond is not compared.
-        with clock.timeout(self._peer_timeout):
-            while self._count_disconnected(voters):
-                await clock.sleep(_POLL_SECONDS)
+        await self._wait_for_connections(voters)  # a member that does not respond is not compared
         comparisons = [await self._compare_keys_at_start(voters, deadline)]
         self._stop_if_corrupt(comparisons)
         has_quorum = self._count_disconnected(voters) < len(voters) / 2
@@ -155,33 +152,41 @@ class CorruptionCheck:
         if not accused_ids:
             self._world.probe.log("info", "initial corruption checking passed; no corruption")
 
+    async def _wait_for_connections(self, voters: list[int]) -> None:
+        """Wait until this member is connected to all other voters, for at most one peer timeout."""
+        clock = self._world.clock
+        with clock.timeout(self._peer_timeout):
+            while self._count_disconnected(voters):
+                await clock.sleep(_POLL_SECONDS)
+
     def _count_disconnected(self, voters: Iterable[int]) -> int:
         """Return the number of other voters to which this member has no connection."""
-        member = self._member
-        return sum(voter != member.member_id and member.connected_since(voter) is None for voter in voters)
+        node = self._node
+        return sum(voter != node.member_id and node.connected_since(voter) is None for voter in voters)
 
     async def _compare_keys_at_start(self, voters: list[int], deadline: float) -> _Comparison:
-        """Collect the hashes of the keys, repeatedly until they are conclusive or ``deadline`` passes."""
+        """Collect the hashes of the keys. Repeat until ``deadline`` while a missing voter could decide."""
         clock = self._world.clock
         while True:
-            local = await self._hash(_NEWEST)
+            local = await self._hash_keys(_NEWEST)
             hashes = await self._comparable_hashes(local, local.revision)
-            is_conclusive = dissenters(hashes, voters) is not None or hashes.keys() >= set(voters)
-            if is_conclusive or clock.monotonic() > deadline:
+            is_undecided = dissenters(hashes, voters) is None  # the hashes differ, and none has a majority
+            has_all_voters = hashes.keys() >= set(voters)
+            if not is_undecided or has_all_voters or clock.monotonic() > deadline:
                 return _Comparison(_KEYS, f"revision {local.revision}", hashes)
             await clock.sleep(self._peer_timeout)
 
-    async def _comparable_hashes(self, local: _Hash, revision: int) -> dict[int, int]:
+    async def _comparable_hashes(self, local: _KeysHash, revision: int) -> dict[int, int]:
         """Return by member ID the ``local`` hash at ``revision``, and those of equally compacted peers."""
-        hashes = {self._member.member_id: local.hash}
-        for member_id, remote in await self._query_peers(_METHOD, revision, _Hash):
+        hashes = {self._node.member_id: local.hash}
+        for member_id, remote in await self._query_peers(_KEYS_METHOD, revision, _KeysHash):
             if remote.compacted == local.compacted:
                 hashes[member_id] = remote.hash
         return hashes
 
     def _stop_if_corrupt(self, comparisons: Iterable[_Comparison]) -> None:
         """Raise ``InconsistentData`` if this member differs from the majority in any comparison."""
-        member_id = self._member.member_id
+        member_id = self._node.member_id
         for comparison in comparisons:
             minority = dissenters(comparison.hashes, self._voters())
             if minority and member_id in minority:
@@ -195,30 +200,36 @@ class CorruptionCheck:
         """Run the periodic checks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._expire_captures)
-            nursery.start_soon(self._repeat, self._interval, self.check, self.check_state)
+            nursery.start_soon(self._repeat, self._start_interval, self.check, self.check_state)
             nursery.start_soon(self._repeat, lambda: self._compaction_seconds, self.check_compaction)
-            has_restarted = self._member.machine.applied_index > 0
+            has_restarted = self._node.machine.applied_index > 0
             # The default includes one check after a restart. This member runs it even if it is a follower.
-            if self._seconds is None and has_restarted:
-                while not self._member.leader_id:
-                    await self._world.clock.sleep(self._peer_timeout)
-                await self._attempt(self.check_state)
+            if self._interval_seconds is None and has_restarted:
+                await self._check_state_after_restart()
 
-    def _interval(self) -> float:
+    async def _check_state_after_restart(self) -> None:
+        """Wait for a leader, because the check needs a log entry, and then run it once."""
+        while not self._node.leader_id:
+            await self._world.clock.sleep(self._peer_timeout)
+        await self._run_and_log_failure(self.check_state)
+
+    def _start_interval(self) -> float:
         """Return the seconds until the next periodic check, and restart the count of the hashing time."""
-        spent = self._hashing_seconds
+        hashing_seconds = self._hashing_seconds
         self._hashing_seconds = 0.0
-        return max(DEFAULT_SECONDS, spent * PAUSE_FACTOR) if self._seconds is None else self._seconds
+        if self._interval_seconds is not None:
+            return self._interval_seconds
+        return max(DEFAULT_SECONDS, hashing_seconds * PAUSE_FACTOR)
 
     async def _repeat(self, interval: Callable[[], float], *checks: Callable[[], Awaitable[None]]) -> None:
         """Run ``checks`` after each interval while this member leads. An interval of 0 ends this."""
         while (seconds := interval()) > 0:
             await self._world.clock.sleep(seconds)
             for check in checks:
-                if self._member.is_leader:
-                    await self._attempt(check)
+                if self._node.is_leader:
+                    await self._run_and_log_failure(check)
 
-    async def _attempt(self, check: Callable[[], Awaitable[None]]) -> None:
+    async def _run_and_log_failure(self, check: Callable[[], Awaitable[None]]) -> None:
         try:
             await check()
         except RpcError as error:
@@ -227,9 +238,9 @@ class CorruptionCheck:
     async def _expire_captures(self) -> None:
         """Release captures that are never requested, for example because their proposer crashed."""
         while True:
-            applied_before_sleep = self._member.machine.applied_index
+            applied_before_sleep = self._node.machine.applied_index
             await self._world.clock.sleep(_KEY_HASH_SECONDS + self._catch_up_seconds)
-            pending = self._member.machine.captures.pending
+            pending = self._node.machine.captures.pending
             expired = [index for index in pending if index <= applied_before_sleep]
             for index in expired:
                 del pending[index]
@@ -240,53 +251,59 @@ class CorruptionCheck:
         Raises:
             RpcError: There is no quorum. The alarm may or may not have been raised.
         """
-        member = self._member
-        before = await self._hash(_NEWEST)
-        responses = await self._query_peers(_METHOD, before.revision, _Hash)
+        node = self._node
+        before = await self._hash_keys(_NEWEST)
+        responses = await self._query_peers(_KEYS_METHOD, before.revision, _KeysHash)
         # Catch up, so that no correct peer can have reported a later revision than ``after`` has.
-        await wait_for(member.read_index)
-        after = await self._hash(_NEWEST)
+        await wait_for(node.read_index)
+        after = await self._hash_keys(_NEWEST)
         position = f"revision {before.revision}"
         is_same_history = before.revision == after.revision and before.compacted == after.compacted
-        if is_same_history and before.hash != after.hash:  # this member disagrees with itself
+        disagrees_with_itself = is_same_history and before.hash != after.hash
+        if disagrees_with_itself:
             self._world.probe.log(
-                "error", "found hash mismatch", component=_KEYS, at=position, members=f"{member.member_id:x}",
+                "error", "found hash mismatch", component=_KEYS, at=position, members=f"{node.member_id:x}",
                 hashes=f"first {before.hash}, then {after.hash}",
             )  # fmt: skip
-            await self._raise_alarm(member.member_id)
+            await self._raise_alarm(node.member_id)
             return
-        hashes: dict[int, int] = {member.member_id: before.hash}
+        hashes: dict[int, int] = {node.member_id: before.hash}
         for member_id, remote in responses:
-            if remote.revision > after.revision or remote.compacted > after.compacted:
+            is_ahead_of_leader = remote.revision > after.revision or remote.compacted > after.compacted
+            if is_ahead_of_leader:
                 hashes[member_id] = _AHEAD
-            elif remote.compacted == before.compacted:
+            elif remote.compacted == before.compacted:  # a hash after another compaction is not comparable
                 hashes[member_id] = remote.hash
         await self._report([_Comparison(_KEYS, position, hashes)])
 
     async def check_state(self) -> None:
-        """Compare all components except the keys once; otherwise like ``check``."""
+        """Compare all components except the keys once. Raises alarms and errors as ``check`` does."""
         await self._report(await self._compare_state())
 
     async def check_compaction(self) -> None:
-        """Compare the keys at the last compaction, until all voters have agreed; otherwise like ``check``."""
-        member = self._member
-        compacted = member.machine.store.compacted
-        if compacted <= self._checked:
+        """Compare the keys at the last compaction once, unless all voters have already agreed on them.
+
+        Raises alarms and errors as ``check`` does.
+        """
+        node = self._node
+        compacted = node.machine.store.compacted
+        if compacted <= self._verified_compaction:
             return
-        local = await self._hash(compacted)
+        local = await self._hash_keys(compacted)
         hashes = await self._comparable_hashes(local, compacted)
         await self._report([_Comparison(_KEYS, f"compacted revision {compacted}", hashes)])
-        have_all_agreed = len(set(hashes.values())) == 1 and hashes.keys() >= set(self._voters())
-        if have_all_agreed and member.machine.store.compacted == compacted:
-            self._checked = compacted
+        are_all_equal = len(set(hashes.values())) == 1
+        has_all_voters = hashes.keys() >= set(self._voters())
+        if are_all_equal and has_all_voters and node.machine.store.compacted == compacted:
+            self._verified_compaction = compacted
         self._world.probe.log(
             "info", "finished compaction hash check", revision=compacted, number_of_members=len(hashes)
         )
 
     async def _compare_state(self) -> list[_Comparison]:
         """Capture the state on all members and return their hashes, grouped by component and layout."""
-        member = self._member
-        outcome = await member.propose_and_wait(Command.CAPTURE_STATE, b"")
+        node = self._node
+        outcome = await node.propose_and_wait(Command.CAPTURE_STATE, b"")
         # The result of the entry is its own log index, which identifies the capture on every member.
         index = int.from_bytes(b"".join((outcome.body, *outcome.parts)), "big")
         responses: list[tuple[int, _StateHashes]] = []
@@ -297,15 +314,10 @@ class CorruptionCheck:
         capture = self._take_capture(index)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(query_peers)
-            local_hashes = await self._timed(hash_capture(capture))
-            responses.append((member.member_id, local_hashes))
-        groups: dict[tuple[str, str], dict[int, int]] = {}
-        for member_id, hashes in responses:
-            for component, component_hash in hashes.items():
-                group = groups.setdefault((component, component_hash.layout), {})
-                group[member_id] = component_hash.value
+            local_hashes = await self._run_hashing(hash_capture(capture))
+            responses.append((node.member_id, local_hashes))
         self._world.probe.log("debug", "compared state hashes", index=index, number_of_members=len(responses))
-        return [_Comparison(name, f"index {index}", group) for (name, _), group in sorted(groups.items())]
+        return _group_by_component(responses, index)
 
     async def _report(self, comparisons: Iterable[_Comparison]) -> None:
         """Log every mismatch, then raise the alarms."""
@@ -337,21 +349,21 @@ class CorruptionCheck:
         return member_ids
 
     def _voters(self) -> list[int]:
-        return [voter.id for voter in self._member.machine.members.voters()]
+        return [voter.id for voter in self._node.machine.members.voters()]
 
     async def _raise_alarm(self, member_id: int) -> None:
-        if Alarm(member_id, rpc.CORRUPT) in self._member.machine.alarms:
+        if Alarm(member_id, rpc.CORRUPT) in self._node.machine.alarms:
             return
         alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc.CORRUPT)
-        await self._member.propose_and_wait(Command.ALARM, alarm.SerializeToString())
+        await self._node.propose_and_wait(Command.ALARM, alarm.SerializeToString())
 
-    async def _hash(self, revision: int) -> _Hash:
+    async def _hash_keys(self, revision: int) -> _KeysHash:
         """Hash the keys up to a revision (0: the newest). Raises ``RpcError`` if it is not available."""
-        member = self._member
-        steps = restarting(lambda: member.machine, lambda machine: _hash_history(machine, revision))
-        return await self._timed(steps)
+        node = self._node
+        steps = restarting(lambda: node.machine, lambda machine: _hash_history(machine, revision))
+        return await self._run_hashing(steps)
 
-    async def _timed(self, steps: Steps[T]) -> T:
+    async def _run_hashing(self, steps: Steps[T]) -> T:
         """Run ``steps`` within the work budget, and add the duration to the hashing time."""
         began = self._world.clock.monotonic()
         result = await self._world.budget.run(steps)
@@ -363,13 +375,13 @@ class CorruptionCheck:
 
         Raises ``RpcError`` if the member lags, or skipped the entry because of a snapshot or restart.
         """
-        capture = self._member.machine.captures.pending.pop(index, None)
+        capture = self._node.machine.captures.pending.pop(index, None)
         if capture is None:
             raise RpcError(Status.UNAVAILABLE, f"etcdserver: the state at index {index} is not available")
         return capture
 
     async def _serve_kv_hash(self, payload: bytes) -> bytes:
-        return msgspec.msgpack.encode(await self._hash(_decode_request(payload)))
+        return msgspec.msgpack.encode(await self._hash_keys(_decode_request(payload)))
 
     async def _serve_state_hash(self, payload: bytes) -> bytes:
         """Wait until the requested index is applied, and return the encoded hashes of its capture.
@@ -379,7 +391,7 @@ class CorruptionCheck:
         index = _decode_request(payload)
         clock = self._world.clock
         with clock.timeout(self._catch_up_seconds):
-            while self._member.machine.applied_index < index:
+            while self._node.machine.applied_index < index:
                 await clock.sleep(_POLL_SECONDS)
         hashes = await self._world.budget.run(hash_capture(self._take_capture(index)))
         return msgspec.msgpack.encode(hashes)
@@ -405,10 +417,26 @@ class CorruptionCheck:
                 )
 
         async with trio.open_nursery() as nursery:
-            for member in self._member.machine.members.all():
-                if member.id != self._member.member_id:
+            for member in self._node.machine.members.all():
+                if member.id != self._node.member_id:
                     nursery.start_soon(query, member.id)
         return sorted(responses.items())
+
+
+def _group_by_component(responses: list[tuple[int, _StateHashes]], index: int) -> list[_Comparison]:
+    """Turn each member's hashes of the state at ``index`` into one comparison per component.
+
+    Hashes of different layouts are not comparable, so each layout of a component gets its own comparison.
+    """
+    groups: dict[tuple[str, str], dict[int, int]] = {}
+    for member_id, hashes in responses:
+        for component, component_hash in hashes.items():
+            hashes_by_member = groups.setdefault((component, component_hash.layout), {})
+            hashes_by_member[member_id] = component_hash.value
+    return [
+        _Comparison(component, f"index {index}", hashes_by_member)
+        for (component, _layout), hashes_by_member in sorted(groups.items())
+    ]
 
 
 def _decode_request(payload: bytes) -> int:
@@ -438,8 +466,9 @@ def dissenters(hashes: Mapping[int, int], voters: Collection[int]) -> tuple[int,
 
 
 def _format_hashes(hashes: Mapping[int, int]) -> str:
-    """Format the hash of each member."""
-    texts = {
-        member_id: "ahead" if value == _AHEAD else str(value) for member_id, value in sorted(hashes.items())
-    }
-    return ", ".join(f"{member_id:x}: {value}" for member_id, value in texts.items())
+    """Format the hash of each member, such as "a1: 4711, b2: ahead"."""
+    parts = []
+    for member_id, value in sorted(hashes.items()):
+        text = "ahead" if value == _AHEAD else str(value)
+        parts.append(f"{member_id:x}: {text}")
+    return ", ".join(parts)

@@ -9,7 +9,8 @@ An expiry entry includes the expected expiration time, so a key whose TTL has si
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -43,55 +44,57 @@ class V2Expiry:
         self._node = node
         self._deadlines = Deadlines[str]()
         self._tracked: dict[str, int] = {}  # expiration time of each tracked key
-        self._tracking = False  # whether keys that existed at startup are tracked
-        self._proposed: dict[str, None] = {}  # the keys with an expiry in flight
-        self._failed = False  # the last proposal failed, so delay the next one
-        self._changed = trio.Event()
+        self._tracks_old_keys = False  # whether keys that existed at startup are tracked
+        self._expiring: dict[str, None] = {}  # the keys with an expiry in flight
+        self._has_last_expiry_failed = False  # if so, the next one is delayed
+        self._check_now = trio.Event()
         node.subscribe_v2(self._on_events)
-        node.on_installed.append(lambda _: self._track_all())
-        node.on_soft_state.append(lambda _: self._changed.set())
+        node.on_installed.append(lambda _: self._track_by_wall_clock())
+        node.on_soft_state.append(lambda _: self._check_now.set())
 
     async def run(self) -> None:
         """Propose the expiry of overdue keys until cancelled."""
         while True:
-            self._changed = trio.Event()
-            with self._clock.timeout(self._pause()):
-                await self._changed.wait()
-            self._failed = False
+            self._check_now = trio.Event()
+            with self._clock.timeout(self._seconds_until_check()):
+                await self._check_now.wait()
+            self._has_last_expiry_failed = False
             if self._is_ready_leader():
-                self._expire()
+                self._ensure_old_keys_tracked()
+                self._expire_overdue()
 
     def _is_ready_leader(self) -> bool:
-        """Return whether this member leads and has applied all entries of earlier terms.
-
-        If so, it also starts tracking the keys that existed at startup, unless it has done that.
-        """
+        """Return whether this member leads and has applied all entries of earlier terms."""
         node = self._node
-        if not node.is_leader or node.machine.applied_term < node.term:
-            return False
-        if not self._tracking:
-            self._track_all()
-        return True
+        return node.is_leader and node.machine.applied_term >= node.term
 
-    def _pause(self) -> float:
-        """Return the seconds until the next check."""
+    def _ensure_old_keys_tracked(self) -> None:
+        """Start tracking the keys that existed at startup, unless that has been done."""
+        if not self._tracks_old_keys:
+            self._track_by_wall_clock()
+
+    def _seconds_until_check(self) -> float:
+        """Return how long ``run`` waits if nothing changes. Only a leader waits for the next deadline."""
         if not self._node.is_leader:
             return _IDLE_SECONDS
-        if self._proposed or self._failed or not self._is_ready_leader():
+        if self._expiring or self._has_last_expiry_failed or not self._is_ready_leader():
             return _RETRY_SECONDS
+        self._ensure_old_keys_tracked()
         deadline = self._deadlines.next_deadline()
-        return _IDLE_SECONDS if deadline is None else max(0.0, deadline - self._clock.monotonic())
+        if deadline is None:
+            return _IDLE_SECONDS
+        return max(0.0, deadline - self._clock.monotonic())
 
-    def _track_all(self) -> None:
+    def _track_by_wall_clock(self) -> None:
         """Track all keys by wall-clock expiration time. Unchanged keys keep their deadline."""
-        self._tracking = True
+        self._tracks_old_keys = True
         now = self._clock.monotonic()
         wall_now = int(self._clock.wall() * SECOND)
         for path, expiration in self._node.machine.v2.tree.expirations.items():
             if self._tracked.get(path) != expiration:
                 seconds_left = max(0.0, (expiration - wall_now) / SECOND)
                 self._track(path, expiration, deadline=now + seconds_left)
-        self._changed.set()
+        self._check_now.set()
 
     def _track(self, path: str, expiration: int, deadline: float) -> None:
         self._tracked[path] = expiration
@@ -104,7 +107,7 @@ class V2Expiry:
     def _on_events(self, events: Sequence[Event], is_replayed: bool) -> None:
         """Start, restart or drop the deadlines of the keys that a batch of entries has changed."""
         expirations = self._node.machine.v2.tree.expirations
-        # A replayed write is old, so its TTL must not start now. ``_track_all`` uses its expiration time.
+        # A replayed write is old, so its TTL must not start now. It is tracked by the wall clock instead.
         if is_replayed or not (expirations or self._tracked):
             return
         now = self._clock.monotonic()
@@ -114,56 +117,65 @@ class V2Expiry:
             if expiration is None:
                 if path in self._tracked:
                     self._forget(path)
-            elif self._tracked.get(path) != expiration and node.expiration is not None:
+                continue
+            has_new_expiration = self._tracked.get(path) != expiration
+            if has_new_expiration and node.expiration is not None:
                 self._track(path, expiration, now + node.ttl)
-                self._changed.set()
-        # Keys that were deleted with their directory have no events, so their deadlines accumulate.
-        if len(self._tracked) > 2 * len(expirations) + _STALE_MAX:
-            stale_paths = [
-                path for path, tracked in self._tracked.items() if expirations.get(path) != tracked
-            ]
-            for path in stale_paths:
-                self._forget(path)
+                self._check_now.set()
+        self._forget_stale_if_many()
         # This comes last, so that the keys above keep the deadlines that do not depend on the wall clock.
-        if not self._tracking:
-            self._track_all()
+        self._ensure_old_keys_tracked()
 
-    def _expire(self) -> None:
-        """Propose one entry that expires overdue keys, as many as fit into half of the request limit."""
+    def _forget_stale_if_many(self) -> None:
+        """Drop the deadlines of the keys that were deleted with their directory, once there are many.
+
+        Such keys have no events of their own, so their deadlines accumulate.
+        """
         expirations = self._node.machine.v2.tree.expirations
-        due: list[tuple[str, int]] = []
+        if len(self._tracked) <= 2 * len(expirations) + _STALE_MAX:
+            return
+        stale_paths = [path for path, tracked in self._tracked.items() if expirations.get(path) != tracked]
+        for path in stale_paths:
+            self._forget(path)
+
+    def _expire_overdue(self) -> None:
+        """Propose one entry that expires overdue keys, if there are any."""
+        overdue = self._select_overdue()
+        if not overdue:
+            return
+        paths = list(overdue)
+        self._expiring.update(dict.fromkeys(paths))
+        expiry = Expiry(int(self._clock.wall() * SECOND), tuple(overdue.items()))
+        # A member with a higher --max-request-bytes may have accepted a path that exceeds this one's.
+        self._node.propose_internal(
+            Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), partial(self._on_expiry_outcome, paths)
+        )
+
+    def _select_overdue(self) -> dict[str, int]:
+        """Return the expiration times of as many overdue keys as fit into half of the request limit.
+
+        Keys with an expiry in flight are skipped, and keys that no longer exist are forgotten.
+        """
+        expirations = self._node.machine.v2.tree.expirations
+        overdue: dict[str, int] = {}
         room_bytes = self._node.limits.max_request_bytes // 2
         for path in self._deadlines.due(self._clock.monotonic(), _EXPIRED_PER_ENTRY):
             expiration = self._tracked[path]
             if expirations.get(path) != expiration:  # deleted with its directory
                 self._forget(path)
-            elif path not in self._proposed:
+            elif path not in self._expiring:
                 room_bytes -= len(path.encode()) + _PATH_OVERHEAD_BYTES
                 # The first key is always included, or a very long path would never expire.
-                if room_bytes < 0 and due:
+                if room_bytes < 0 and overdue:
                     break
-                due.append((path, expiration))
-        if due:
-            self._proposed.update(dict.fromkeys(path for path, _ in due))
-            expiry = Expiry(int(self._clock.wall() * SECOND), tuple(due))
-            # A member with a higher --max-request-bytes may have accepted a path that exceeds this one's.
-            self._node.propose_internal(
-                Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), self._expiry_done(due)
-            )
+                overdue[path] = expiration
+        return overdue
 
-    def _expiry_done(self, due: Sequence[tuple[str, int]]) -> Callable[[ApplyResult | RpcError], None]:
-        """Return the callback for the proposal that expires the ``due`` (path, expiration time) pairs.
-
-        Success wakes ``run`` for the next overdue keys. A failure does not, so that the keys are proposed
-        again only when ``run`` polls, which it does every ``_RETRY_SECONDS`` in that case.
-        """
-
-        def done(outcome: ApplyResult | RpcError) -> None:
-            for path, _ in due:
-                self._proposed.pop(path, None)
-            if isinstance(outcome, ApplyResult) and outcome.error is None:
-                self._changed.set()
-            else:
-                self._failed = True
-
-        return done
+    def _on_expiry_outcome(self, paths: list[str], outcome: ApplyResult | RpcError) -> None:
+        """Record that the proposal to expire ``paths`` has ended, so that they may be proposed again."""
+        for path in paths:
+            self._expiring.pop(path, None)
+        if isinstance(outcome, ApplyResult) and outcome.error is None:
+            self._check_now.set()  # more keys may be overdue
+        else:
+            self._has_last_expiry_failed = True  # ``run`` retries after ``_RETRY_SECONDS``, not immediately

@@ -58,9 +58,9 @@ class VersionMonitor:
         self, world: World, node: Node, peer_calls: PeerCalls, reported: str, seconds: float
     ) -> None:
         self._world = world
-        self._member = node
+        self._node = node
         self._peer_calls = peer_calls
-        self._reported = reported
+        self._reported_version = reported
         self._seconds = seconds
         peer_calls.register(_METHOD, self._serve_version)
 
@@ -68,7 +68,7 @@ class VersionMonitor:
         """Check the members' versions periodically until cancelled."""
         while True:
             await self._world.clock.sleep(self._seconds)
-            if self._member.is_leader and self._member.machine.cluster_version:
+            if self._node.is_leader and self._node.machine.cluster_version:
                 try:
                     await self.check()
                 except RpcError as error:
@@ -76,10 +76,10 @@ class VersionMonitor:
 
     async def check(self) -> None:
         """Poll the members and update the cluster version if needed. Raises ``RpcError``."""
-        machine = self._member.machine
-        local_version = minor_version(self._reported)
+        machine = self._node.machine
+        local_version = minor_version(self._reported_version)
         cluster_version = minor_version(machine.cluster_version)
-        target = minor_version(machine.downgrade)
+        target = minor_version(machine.downgrade)  # None unless a downgrade is in progress
         if target is None and local_version == cluster_version:
             return
         versions = await self._query_members()
@@ -90,30 +90,34 @@ class VersionMonitor:
         wanted = min(versions if target is None else [*versions, target])
         if wanted != cluster_version:
             await self._set_version(wanted)
-        if target is not None and max(versions) <= target:
-            end_of_downgrade = internal.Downgrade().SerializeToString()
-            await self._member.propose_and_wait(Command.DOWNGRADE, end_of_downgrade)
-            version_text = self._member.machine.cluster_version
-            self._world.probe.log("info", "the cluster has been downgraded", cluster_version=version_text)
+        is_downgrade_complete = target is not None and max(versions) <= target
+        if is_downgrade_complete:
+            await self._end_downgrade()
+
+    async def _end_downgrade(self) -> None:
+        without_target = internal.Downgrade().SerializeToString()
+        await self._node.propose_and_wait(Command.DOWNGRADE, without_target)
+        version_text = self._node.machine.cluster_version
+        self._world.probe.log("info", "the cluster has been downgraded", cluster_version=version_text)
 
     async def _set_version(self, version: tuple[int, int]) -> None:
-        before = self._member.machine.cluster_version
+        before = self._node.machine.cluster_version
         major, minor = version
         after = f"{major}.{minor}.0"
         payload = internal.ClusterVersion(version=after).SerializeToString()
-        await self._member.propose_and_wait(Command.CLUSTER_VERSION, payload)
+        await self._node.propose_and_wait(Command.CLUSTER_VERSION, payload)
         fields = {"from": before, "to": after}
         self._world.probe.log("info", "updated cluster version", **fields)
 
     async def _serve_version(self, payload: bytes) -> bytes:
-        return self._reported.encode()
+        return self._reported_version.encode()
 
     async def _query_members(self) -> list[tuple[int, int]] | None:
         """Return every member's version, or None if any member fails to report one."""
-        responses = await call_other_members(self._member, self._peer_calls, _METHOD)
+        responses = await call_other_members(self._node, self._peer_calls, _METHOD)
         texts = [(response or b"").decode("ascii", "replace") for response in responses.values()]
         versions = []
-        for text in (self._reported, *texts):
+        for text in (self._reported_version, *texts):
             version = minor_version(text)
             if version is None:
                 return None

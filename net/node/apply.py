@@ -67,11 +67,11 @@ class Applier:
         self._pending = pending
         self._budget = budget
         self._observer = observer
-        self._entry_started = 0.0  # when the first queued entry began to be applied
+        self._entry_started_at = 0.0  # when the first queued entry began to be applied
         self._replay_end_index = replayed  # 0 once the replay is complete
         self._queue: deque[Entry] = deque()
         self._remaining_steps: Steps[ApplyResult] | None = None  # remaining steps of the first queued entry
-        self._published: list[Any] = []  # events that only wait to be freed
+        self._events_to_free: list[Any] = []
 
     @property
     def is_mid_entry(self) -> bool:
@@ -81,9 +81,9 @@ class Applier:
     @property
     def has_work(self) -> bool:
         """Whether committed entries can be applied, or the events of a large one wait to be freed."""
-        return bool((self._queue and self._may_continue()) or self._published)
+        return bool((self._queue and self._has_room_to_apply()) or self._events_to_free)
 
-    def _may_continue(self) -> bool:
+    def _has_room_to_apply(self) -> bool:
         """Return False while the next entry has to wait for a backend commit."""
         # One AppendEntries can hold 1,000 puts with ``ignore_value``, each of which copies a megabyte.
         return self.machine.counters.unsaved_kept_bytes < UNSAVED_BYTES_MAX or self.is_mid_entry
@@ -114,7 +114,7 @@ class Applier:
         A proposal completes as soon as its entry is applied. Subscribers receive all events at the end.
 
         Each entry is charged to the budget and reported to the observer separately, except consecutive small
-        puts, which ``_end_puts`` handles together.
+        puts, which ``_charge_puts`` handles together.
         """
         entries_max = self._chunk_entries_max()
         # The loop runs for every write, so it uses local names.
@@ -127,32 +127,33 @@ class Applier:
         events: list[Any] = []
         revision = 0  # of the last of those events
         applied_count = 0
-        untimed_puts = 0
+        untimed_puts = 0  # small puts that are applied, but not yet charged to the budget
         last_put: Entry | None = None
 
-        # Free a part of the events of an earlier, large chunk.
-        del self._published[-_FREED_EVENTS:]
+        del self._events_to_free[-_FREED_EVENTS:]
         budget.renew()
         # The v2 store's queue drops events when it is full, so the chunk ends while half of it is free.
         while applied_count < entries_max and not budget.is_spent and len(v2_events) < UNPUBLISHED_MAX // 2:
-            if counters.unsaved_kept_bytes and not self._may_continue():
+            # The first test only avoids a call in the usual case.
+            if counters.unsaved_kept_bytes and not self._has_room_to_apply():
                 break
             entry = queue[0]
             is_small_put = (
                 entry.data[:1] == _PUT and len(entry.data) <= _SMALL_BYTES and entry.kind == _NORMAL
             )
-            if untimed_puts and (untimed_puts == _PUTS_PER_STEP or not is_small_put):
-                self._end_puts(untimed_puts, last_put)
+            ends_run_of_puts = untimed_puts == _PUTS_PER_STEP or not is_small_put
+            if untimed_puts and ends_run_of_puts:
+                self._charge_puts(untimed_puts, last_put)
                 untimed_puts = 0
 
             # Apply the entry, or the next step of an expensive one.
             result: ApplyResult | Steps[ApplyResult] | None = self._remaining_steps
             if result is None:
-                self._entry_started = budget.step_started
+                self._entry_started_at = budget.step_started
                 result = machine.begin(entry)
             if not isinstance(result, ApplyResult):
                 result = self._run_step(result)
-                if result is None:
+                if result is None:  # further steps remain
                     budget.end_step()
                     continue
             queue.popleft()
@@ -165,7 +166,7 @@ class Applier:
                 untimed_puts += 1
                 last_put = entry
             elif observer is not None:
-                observer.on_applied(machine, entry, result, self._entry_started)
+                observer.on_applied(machine, entry, result, self._entry_started_at)
             if result.events:
                 events += result.events
                 revision = result.revision
@@ -178,15 +179,17 @@ class Applier:
             if not is_timed_later:
                 budget.end_step()
         if untimed_puts:
-            self._end_puts(untimed_puts, last_put)
+            self._charge_puts(untimed_puts, last_put)
         self._end_chunk(events, revision)
         return applied_count
 
     def _chunk_entries_max(self) -> int:
         """Return how many of the queued entries the next chunk may finish."""
+        # A chunk that continues an expensive entry ends with it. Other tasks then run at a moment when no
+        # entry is partially applied, even if the next entry is expensive too.
         if self._remaining_steps is not None:
-            return 1  # end between two entries, so that requests that wait for that moment can run
-        if self._replay_end_index:  # a chunk is either replayed or new, never both
+            return 1
+        if self._replay_end_index:  # a chunk holds either replayed entries or new ones, never both
             return min(len(self._queue), self._replay_end_index - self.applied_index)
         return len(self._queue)
 
@@ -194,17 +197,21 @@ class Applier:
         """Pass a chunk's events, which end at ``revision``, to the subscribers. End a finished replay."""
         if self.machine.v2.unpublished:
             self._notify_v2(self.machine.v2.unpublished)
-        if self._replay_end_index and self.applied_index >= self._replay_end_index:
+        has_finished_replay = self._replay_end_index and self.applied_index >= self._replay_end_index
+        if has_finished_replay:
             self._replay_end_index = 0
-            self.machine.counters.clear()
+            self.machine.counters.clear()  # the metrics do not count replayed entries
         if events:
             for subscriber in self.subscribers:
                 subscriber(events, revision)
             if len(events) > _FREED_EVENTS:
-                self._published = events  # later chunks free them in parts
+                self._events_to_free = events  # freeing them all now would take too long
 
-    def _end_puts(self, count: int, last: Entry | None) -> None:
-        """Time consecutive small puts together. Timing each would add 5% to its cost."""
+    def _charge_puts(self, count: int, last: Entry | None) -> None:
+        """Charge ``count`` consecutive small puts to the budget, and report them to the observer.
+
+        They are timed together, because timing each one would add 5% to its cost.
+        """
         started = self._budget.step_started
         self._budget.end_step(count)
         if self._observer is not None and last is not None:

@@ -45,8 +45,7 @@ class Backlog:
         #: Whether a leader may append proposals.
         self.has_room = True
         self._saved_index = state.applied_index
-        # Running totals of the entries' sizes. The first is that of ``_saved_index``, and one follows for
-        # each later entry.
+        # Running totals of the entries' sizes: position i holds the total up to index ``_saved_index + i``.
         self._totals = [0]
         self._stall_seconds = STALL_TIMEOUTS * peer_timeout
         self._full_seconds = 0.0  # since the backlog became full, or ``tick`` last returned True
@@ -71,7 +70,8 @@ class Backlog:
         if not entries:
             return
         totals = self._totals
-        del totals[entries[0].index - self._saved_index :]
+        first_position = entries[0].index - self._saved_index
+        del totals[first_position:]
         total = totals[-1]
         for entry in entries:
             total += len(entry.data) + ENTRY_OVERHEAD_BYTES
@@ -107,7 +107,8 @@ class Backlog:
         if state.persisted_index <= state.commit_index:
             return 0
         durable_total = self._totals[state.persisted_index - self._saved_index]
-        return durable_total - self._totals[state.commit_index - self._saved_index]
+        committed_total = self._totals[state.commit_index - self._saved_index]
+        return durable_total - committed_total
 
     def tick(self, state: RaftState) -> bool:
         """Advance one tick. Return True if this member is the leader and should transfer its leadership.
@@ -123,10 +124,10 @@ class Backlog:
             self._full_seconds += seconds
         else:
             self._full_seconds = 0.0
-        if self._full_seconds < self._stall_seconds or not _has_successor(state):
-            return False
-        self._full_seconds = 0.0
-        return True
+        should_transfer = self._full_seconds >= self._stall_seconds and _has_successor(state)
+        if should_transfer:
+            self._full_seconds = 0.0  # if the transfer fails, wait as long again before the next one
+        return should_transfer
 
 
 def _has_successor(state: RaftState) -> bool:

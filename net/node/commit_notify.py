@@ -25,7 +25,7 @@ class CommitNotifier:
 
     def __init__(self) -> None:
         self._held: dict[int, HeartbeatRequest] = {}
-        self._iterations = 0
+        self._iterations_waited = 0
 
     def __bool__(self) -> bool:
         return bool(self._held)
@@ -36,10 +36,10 @@ class CommitNotifier:
         outgoing: list[Message] = []
         for message in messages:
             # A commit notification is a quiet heartbeat, one to which the follower does not respond.
-            # With ``lost``, it also reports that the follower has lost an entry, which no append would do.
+            # One that also reports a ``lost`` entry is sent now, because an append would not carry that.
             if type(message) is HeartbeatRequest and message.quiet and not message.lost:
                 if not held:
-                    self._iterations = 0
+                    self._iterations_waited = 0
                 held[message.to] = message
                 continue
             if held and type(message) is AppendRequest:
@@ -55,8 +55,8 @@ class CommitNotifier:
         Args:
             is_busy: Whether a proposal is in progress. If not, all notifications are due immediately.
         """
-        self._iterations += 1
-        if is_busy and self._iterations < DELAY_ITERATIONS:
+        self._iterations_waited += 1
+        if is_busy and self._iterations_waited < DELAY_ITERATIONS:
             return []
         return self.release()
 

@@ -31,35 +31,41 @@ class LeaderChange:
         self.is_in_progress = False
         self._pending = pending  # all proposals without a result
         self._queue = queue  # those of them that no leader has yet
-        self._submitted: list[int] = []  # the sequence numbers of the others, when the term changed
-        self._wait_until = 0.0  # for the former leader
+        self._sent_sequences: list[int] = []  # of the others, when the term changed
+        self._former_leader_deadline = 0.0
         self._is_announced = False  # whether ``on_replaced`` has been called
 
     def begin(self, before: RaftState, now: float) -> None:
         """Record that the term has changed. ``before`` is the last state of the previous term."""
         queued = self._queue.all_sequences()
-        self._submitted = [sequence for sequence in self._pending if sequence not in queued]
-        self._wait_until = now
-        config = before.config
-        if before.leadership is not None or _has_live_leader(before):
-            self._wait_until += config.election_ticks * config.tick_ms / 1000
+        self._sent_sequences = [sequence for sequence in self._pending if sequence not in queued]
+        self._former_leader_deadline = now
+        may_be_transfer = before.leadership is not None or _has_live_leader(before)
+        if may_be_transfer:
+            election_seconds = before.config.election_ticks * before.config.tick_ms / 1000
+            self._former_leader_deadline += election_seconds
         self._is_announced = False
         self.is_in_progress = True
 
     def advance(self, state: RaftState, now: float) -> int:
-        """End the requests that are due, and return the number of proposals that have failed."""
-        if not state.leader_id or now < self._wait_until:
+        """End the requests to the former leader, and return the number of proposals that have failed.
+
+        Nothing happens until a new leader is known and the former one has had its time to respond. Then
+        ``on_replaced`` ends the peer calls. The proposals fail once an entry of the new term is applied.
+        """
+        if not state.leader_id or now < self._former_leader_deadline:
             return 0
         if not self._is_announced:
             self._is_announced = True
             for listener in self.on_replaced:
                 listener(state.leader_id)
-        if state.log.term_at(state.applied_index) != state.current_term:
+        has_applied_new_term = state.log.term_at(state.applied_index) == state.current_term
+        if not has_applied_new_term:
             return 0  # an inherited entry may still complete one of the proposals
-        submitted = self._submitted
-        self._submitted = []
+        sent_sequences = self._sent_sequences
+        self._sent_sequences = []
         self.is_in_progress = False
-        return self._pending.fail(submitted, rpc_errors.TIMEOUT_LEADER_FAIL)
+        return self._pending.fail(sent_sequences, rpc_errors.TIMEOUT_LEADER_FAIL)
 
 
 def _has_live_leader(state: RaftState) -> bool:

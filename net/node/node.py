@@ -139,7 +139,7 @@ class Node:
         self._state = state  # of the Raft core
         self._outbox = outbox
         self._snapshots = snapshots
-        self._flush = flush
+        self._flush_responses = flush
         self._tick_seconds = state.config.tick_ms / 1000
         self._serves_lease_reads = state.config.read_only_lease  # while it is the leader
         self._warnings = NodeWarnings(world)
@@ -197,7 +197,7 @@ class Node:
             self.member_id, self._pending, limits.propose_bytes, limits.peer_timeout
         )
         self._proposal_observer: ProposalObserver | None = None
-        self._proposal_limit = limits.max_request_bytes  # in bytes, or ``_REJECT_ALL``
+        self._proposal_bytes_max = limits.max_request_bytes  # or ``_REJECT_ALL``
         election_seconds = self._state.config.election_ticks * self._tick_seconds
         self._reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
         #: Ends the requests that a former leader has left without a response.
@@ -233,19 +233,19 @@ class Node:
         self._last_leader_id = 0  # the most recent known leader, even if it was lost
         self._leader_replaced_at = float("-inf")  # when one leader last followed another
         self._members_version = -1  # of the membership that this node has last acted on; -1: none
-        self._fast_start = True  # at startup, a sole voter skips the election timeout
+        self._may_skip_election_timeout = True  # true until the loop is first idle
         self._stopped = False  # ``run`` has ended
 
         # Queued inputs other than proposals and reads.
         self._tick_due = False
-        self._stall_seconds: float | None = None  # requested by a failpoint
-        self._durable: list[WalBatch] = []  # the WAL writes that have been synced
+        self._failpoint_stall_seconds: float | None = None
+        self._durable_batches: list[WalBatch] = []
         self._inbox: list[Message] = []  # from peers
-        self._events: list[Event] = []  # reported by drivers
+        self._driver_events: list[Event] = []
 
         # Collected during one iteration.
-        self._send: list[Message] = []  # to peers
-        self._soft_state: SoftState | None = None  # a change that ``on_soft_state`` has yet to receive
+        self._outgoing: list[Message] = []  # to peers
+        self._unreported_soft_state: SoftState | None = None  # for ``on_soft_state``
         self._commit_notifier = CommitNotifier()
 
     # Status.
@@ -343,10 +343,11 @@ class Node:
             if error:
                 done(error)
                 return
-        # One comparison covers the usual case: the limit is ``_REJECT_ALL`` on a member that has stopped, is
-        # a learner, or has too many entries to apply.
-        is_allowed = size <= self._proposal_limit or self._is_exempt_from_gap(size, client)
-        if not (is_allowed and pending.sizes.admits(client, self.limits.waiting_bytes, size)):
+        # ``_proposal_bytes_max`` is normally the request size limit. It is ``_REJECT_ALL`` on a member that
+        # has stopped, is a learner, or has too many entries to apply, so one comparison checks all of that.
+        is_allowed = size <= self._proposal_bytes_max or self._is_exempt_from_apply_gap(size, client)
+        is_admitted = is_allowed and pending.sizes.admits(client, self.limits.waiting_bytes, size)
+        if not is_admitted:
             done(self._rejection(size))
             return
         # The same steps as in ``_register``, without a further call for each write.
@@ -359,7 +360,7 @@ class Node:
         if self._waker.task is not None:
             self._waker.wake()
 
-    def _is_exempt_from_gap(self, size: int, client: object) -> bool:
+    def _is_exempt_from_apply_gap(self, size: int, client: object) -> bool:
         """Return whether to admit a proposal although too many entries are not applied.
 
         A client that has no other proposal in progress has not caused the backlog, so it may have one until
@@ -367,7 +368,7 @@ class Node:
         """
         if client is None or client in self._pending.sizes:
             return False
-        # ``_proposal_limit`` rejects a proposal for these reasons too, and no client is exempt from them.
+        # ``_proposal_bytes_max`` rejects a proposal for these reasons too, and no client is exempt from them.
         if self._stopped or self.is_learner or size > self.limits.max_request_bytes:
             return False
         return self._state.commit_index <= self._applier.applied_index + 2 * self.limits.apply_gap
@@ -393,7 +394,7 @@ class Node:
         A cluster processes one change at a time. Other changes wait until their deadline.
         """
         size = len(payload)
-        if size > self._proposal_limit:
+        if size > self._proposal_bytes_max:
             done(self._rejection(size))
             return
         header = self._register(command, size, done, deadline, origin)
@@ -504,7 +505,7 @@ class Node:
 
         A fully received snapshot is also posted this way, as ``Receive(SnapshotRequest)``.
         """
-        self._events.append(event)
+        self._driver_events.append(event)
         if self._waker.task is not None:
             self._waker.wake()
 
@@ -535,18 +536,18 @@ class Node:
                 await self._waker.run(self._loop)
         finally:
             self._stopped = True
-            self._proposal_limit = _REJECT_ALL
+            self._proposal_bytes_max = _REJECT_ALL
             self._pending.fail_all(rpc_errors.STOPPED)
             self._reads.fail_all(rpc_errors.STOPPED)
             for listener in self.on_stopped:
                 listener()
-            self._flush()
+            self._flush_responses()
 
     async def _loop(self) -> None:
         """Run one iteration after another, and sleep between them while there is no work. Never returns."""
         while True:
             is_idle = self._is_idle()
-            if is_idle and self._fast_start:
+            if is_idle and self._may_skip_election_timeout:
                 has_campaigned = self._campaign_if_sole_voter()
                 is_idle = not has_campaigned
             if is_idle:
@@ -557,12 +558,12 @@ class Node:
             if self._commit_notifier:
                 notifications = self._commit_notifier.end_iteration(is_busy=bool(self._pending))
                 self._outbox.send(notifications)
-            if self._stall_seconds:
-                await self._stall(self._stall_seconds)
+            if self._failpoint_stall_seconds:
+                await self._stall(self._failpoint_stall_seconds)
 
     async def _stall(self, seconds: float) -> None:
         """Do not step the core for a failpoint's ``seconds``, but keep serving the connections."""
-        self._stall_seconds = None
+        self._failpoint_stall_seconds = None
         with self._world.clock.timeout(seconds):
             while True:
                 await self._waker.sleep()
@@ -572,16 +573,18 @@ class Node:
 
         The loop calls this once, when it has replayed the log and first has no work.
         """
-        self._fast_start = False
+        self._may_skip_election_timeout = False
         state = self._state
-        if state.leader_id or state.configuration.voters != (self.member_id,):
+        is_sole_voter = state.configuration.voters == (self.member_id,)
+        if state.leader_id or not is_sole_voter:
             return False
-        # The last leader has removed itself, and has yet to apply that. Its lease may still depend on this
-        # member's promise, which the ticks below would cut short.
-        if state.lease_guard and self.machine.members.removed:
+        promise_ticks = state.lease_guard  # for which this member has promised a leader not to vote
+        # If a member has been removed, it may be the last leader, which has yet to apply its own removal. Its
+        # lease may still depend on this member's promise, which the ticks below would cut short.
+        if promise_ticks and self.machine.members.removed:
             return False
-        # These ticks cover the promise not to vote, and the longest randomized election timeout.
-        for _ in range(state.lease_guard + 2 * state.config.election_ticks):
+        longest_timeout_ticks = 2 * state.config.election_ticks
+        for _ in range(promise_ticks + longest_timeout_ticks):
             self._step(Tick())
             if self._state.role != Role.FOLLOWER:
                 return True
@@ -605,9 +608,9 @@ class Node:
         """Return whether an iteration would do nothing. Proposals and reads may be waiting for a leader."""
         return not (
             self._inbox
-            or self._durable
+            or self._durable_batches
             or self._tick_due
-            or self._events
+            or self._driver_events
             or (self._proposals.ready and self._may_propose())
             or (self._reads.should_start_round and self.leader_id)
             or self._applier.has_work
@@ -625,9 +628,9 @@ class Node:
         elif self._tick_due:
             self._ticked_until = self._world.clock.monotonic()
             self._step(Tick())
-            self._sweep()
+            self._expire_requests()
         self._tick_due = False
-        if self._durable:
+        if self._durable_batches:
             self._process_durable()
         if self._inbox:
             inbox = self._inbox
@@ -637,14 +640,8 @@ class Node:
                     self._step(Receive(message))
                 else:
                     self._receive_without_room(message)
-        if self._events:
-            events = self._events
-            self._events = []
-            for event in events:
-                self._step(event)
-                is_snapshot = type(event) is Receive  # all other messages go to the inbox
-                if is_snapshot and not self._installer.pending:
-                    self._snapshots.forget()  # Raft has ignored it
+        if self._driver_events:
+            self._process_driver_events()
         if self._proposals.ready and self._may_propose():
             for event in self._proposals.take():
                 self._step(event)
@@ -653,14 +650,24 @@ class Node:
             self._step(ReadIndex(context))
         self._execute_effects()
 
+    def _process_driver_events(self) -> None:
+        """Step the core with the events of ``post_event``, and discard a snapshot that it ignores."""
+        events = self._driver_events
+        self._driver_events = []
+        for event in events:
+            self._step(event)
+            is_snapshot = type(event) is Receive  # all other messages go to the inbox
+            if is_snapshot and not self._installer.pending:
+                self._snapshots.forget()
+
     def _receive_without_room(self, message: Message) -> None:
         """Pass a peer's message to the core, unless it would extend the backlog, which has no room."""
-        # Only a full backlog rejects entries. One that merely has no room may need a further entry to commit
-        # those that it holds.
+        # Drop entries only if the backlog is also full. Otherwise uncommitted entries take up its room, and
+        # it may need a further entry, such as the no-op of a new leader, to commit them.
         if type(message) is AppendRequest and self.backlog.is_full and message.entries:
             return  # as if it were lost: the leader sends the entries again
         if type(message) is ProposeRequest and self.role == Role.LEADER:
-            self._proposals.defer(message, self._now)  # the follower has no copy
+            self._proposals.defer(message, self._now)  # the follower never sends a proposal again
             return
         self._step(Receive(message))
 
@@ -674,7 +681,7 @@ class Node:
     def _execute_effects(self) -> None:
         """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
         self._update_backlog()
-        if self._send:
+        if self._outgoing:
             self._send_now()
         self._persister.start()
         applier = self._applier
@@ -683,28 +690,31 @@ class Node:
         if self.machine.members.version != self._members_version:
             self._on_members_changed()
             self._notify_applied()
-        if self._send:  # the step for the applied entries can produce further messages
+        if self._outgoing:  # the step for the applied entries can produce further messages
             self._send_now()
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
         is_behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
-        self._proposal_limit = _REJECT_ALL if is_behind or self.is_learner else self.limits.max_request_bytes
-        if self._soft_state is not None:
+        rejects_proposals = is_behind or self.is_learner
+        self._proposal_bytes_max = _REJECT_ALL if rejects_proposals else self.limits.max_request_bytes
+        if self._unreported_soft_state is not None:
             self._notify_soft_state()
         if self.leader_change.is_in_progress:
             self.failed_proposals += self.leader_change.advance(self._state, self._now)
         self._reads.release(applier.applied_index)
-        self._flush()
+        self._flush_responses()
 
     def _apply(self) -> None:
         """Apply one chunk of committed entries, and report the new applied index to the core."""
         started = self._world.clock.monotonic()
         entry_count = self._applier.apply_chunk()
-        self._stall_seconds = self._world.probe.point("loop.applied")
+        self._failpoint_stall_seconds = self._world.probe.point("loop.applied")
         seconds = self._world.clock.monotonic() - started
         if seconds > self.limits.slow_apply_seconds:
             self._warn_slow_apply(entry_count, seconds)
-        # After a membership change, the caller first sends the commit index to the removed members.
-        if self.machine.members.version == self._members_version:
+        # After a membership change, ``_execute_effects`` reports the applied index instead. It first sends
+        # the commit index to the removed members, before they are disconnected.
+        are_members_unchanged = self.machine.members.version == self._members_version
+        if are_members_unchanged:
             self._notify_applied()
 
     def _notify_applied(self) -> None:
@@ -730,7 +740,7 @@ class Node:
         try:
             transition = raft.step(before, event)
         except Exception as error:
-            if record_step is not None:  # or the trace would show the message that stops this member as lost
+            if record_step is not None:  # a trace must include the event that has stopped the member
                 record_step(event, Raised.of(error), before)
             raise
         self._state = transition.state
@@ -749,7 +759,7 @@ class Node:
             self._persister.enqueue(effects.hard_state, effects.entries, self._state.current_term)
             self.backlog.add(effects.entries)
         if effects.send:
-            self._send += effects.send
+            self._outgoing += effects.send
         if effects.send_after_persist:
             self._send_when_durable(effects.send_after_persist)
         if effects.committed:
@@ -773,7 +783,8 @@ class Node:
         A step accepts or drops all of its entries, so the reported rule applies to all of them.
         """
         dropped = effects.dropped
-        if any(rejection.rule == UNCOMMITTED_LIMIT_RULE for rejection in effects.rejections):
+        is_over_limit = any(rejection.rule == UNCOMMITTED_LIMIT_RULE for rejection in effects.rejections)
+        if is_over_limit:
             self.failed_proposals += self._proposals.reject(dropped, rpc_errors.TOO_MANY_REQUESTS)
             dropped = ()
         if dropped or effects.dropped_conf_changes:
@@ -781,8 +792,8 @@ class Node:
 
     def _send_now(self) -> None:
         """Send the collected messages; requeue proposals and reads that could not be forwarded."""
-        messages = self._commit_notifier.hold(self._send)
-        self._send = []
+        messages = self._commit_notifier.hold(self._outgoing)
+        self._outgoing = []
         if any(type(message) is SnapshotRequest for message in messages):
             messages = self._divert_snapshots(messages)
         if self.backlog.is_paused:
@@ -822,7 +833,7 @@ class Node:
     def _send_when_durable(self, messages: tuple[Message, ...]) -> None:
         is_held = self._persister.hold_until_durable(messages)
         if not is_held:  # all earlier writes are durable already
-            self._send += messages
+            self._outgoing += messages
 
     # Persistence.
 
@@ -830,16 +841,16 @@ class Node:
         """Queue a batch whose fsync has returned. Any task may call this, so it must not step the core."""
         if batch.hard_state is not None:
             self.durable_term = batch.hard_state.current_term
-        self._durable.append(batch)
+        self._durable_batches.append(batch)
         if self._waker.task is not None:
             self._waker.wake()
 
     def _process_durable(self) -> None:
         """Release the messages that waited for the synced batches, and report their entries to the core."""
-        finished = self._durable
-        self._durable = []
+        finished = self._durable_batches
+        self._durable_batches = []
         for batch in finished:
-            self._send += batch.messages
+            self._outgoing += batch.messages
             if batch.entries:
                 last = batch.entries[-1]
                 self._step(Persisted(last.index, last.term, batch.term))
@@ -850,22 +861,26 @@ class Node:
         """Make a tick due once per heartbeat interval, and measure how late it is, until cancelled."""
         clock = self._world.clock
         loop_lag = histogram_of(self._world.probe, "tercet_event_loop_lag_seconds")
-        due = clock.monotonic() + self._tick_seconds
+        next_tick_at = clock.monotonic() + self._tick_seconds
         while True:
-            await clock.sleep(max(0.0, due - clock.monotonic()))
+            await clock.sleep(max(0.0, next_tick_at - clock.monotonic()))
             now = clock.monotonic()
-            late_seconds = max(0.0, now - due)
+            late_seconds = max(0.0, now - next_tick_at)
             loop_lag.observe(late_seconds)
             if late_seconds > self._tick_seconds and self.role == Role.LEADER:
-                self._world.probe.count("etcd_server_heartbeat_send_failures_total")
-                if len(self._state.configuration.members) > 1:
-                    self._warnings.on_late_heartbeat(late_seconds, self._tick_seconds)
-            due += self._tick_seconds
-            if due <= now:  # more than one tick late: drop the missed ticks
-                due = now + self._tick_seconds
+                self._report_late_heartbeat(late_seconds)
+            next_tick_at += self._tick_seconds
+            if next_tick_at <= now:  # more than one tick late: drop the missed ticks
+                next_tick_at = now + self._tick_seconds
             self._tick_due = True
             self._tick_monitors()
             self._waker.wake()
+
+    def _report_late_heartbeat(self, late_seconds: float) -> None:
+        self._world.probe.count("etcd_server_heartbeat_send_failures_total")
+        has_followers = len(self._state.configuration.members) > 1
+        if has_followers:
+            self._warnings.on_late_heartbeat(late_seconds, self._tick_seconds)
 
     def _tick_monitors(self) -> None:
         """Advance the monitors by one tick. A leader whose disk hangs or is too slow hands over."""
@@ -894,19 +909,20 @@ class Node:
             self._ticked_until += whole_ticks * self._tick_seconds
             for _ in range(min(whole_ticks, self._state.config.election_ticks)):
                 self._step(Tick())
-            self._sweep()
+            self._expire_requests()
 
-    def _sweep(self) -> None:
+    def _expire_requests(self) -> None:
         """Read the clock, fail the requests that have timed out, and allow retries. Called after a tick."""
         now = self._world.clock.monotonic()
         self._now = now
         self._default_deadline = now + self.limits.request_timeout
-        timeout_error: RpcError = rpc_errors.TIMEOUT
+        timeout_error: RpcError = rpc_errors.TIMEOUT  # unused unless a request is pending
         if self._pending or self._reads.pending_count:
             timeout_error = self._timeout_error(began=now - self.limits.request_timeout)
         proposals = self._proposals
         if proposals.entries and not self._may_propose():
-            # No log has these, so their error is definite, unlike that of the other proposals.
+            # Proposals that are still queued are in no log, so their clients learn that they have failed.
+            # The outcome of all other proposals that time out is unknown.
             self.failed_proposals += self._pending.expire(
                 now, rpc_errors.NOT_PROPOSED, among=proposals.sequences()
             )
@@ -933,19 +949,13 @@ class Node:
         if self.role != Role.LEADER:
             return is_connected(self.leader_id)
         configuration = self._state.configuration
-        return bool(reached(configuration, [is_connected(member) for member in configuration.members]))
+        connected = [is_connected(member_id) for member_id in configuration.members]
+        return bool(reached(configuration, connected))  # the value that a quorum has reached
 
     def _update_soft_state(self, soft_state: SoftState) -> None:
         """Record a new role, leader or term. Listeners receive it at the end of the iteration."""
         if soft_state.leader_id != self.leader_id:
-            if soft_state.leader_id:
-                if self._last_leader_id:
-                    self._leader_replaced_at = self._now
-                self._last_leader_id = soft_state.leader_id
-                self.leader_changes += 1
-            # Retry now what was dropped or lost under the previous leader.
-            self._reads.leader_changed()
-            self._proposals.held = False
+            self._on_leader_changed(soft_state.leader_id)
         # A leader steps down within its term for only two reasons: CheckQuorum, and its own removal.
         has_stepped_down = self.role == Role.LEADER and soft_state.role != Role.LEADER
         is_same_term = soft_state.current_term == self.term
@@ -954,11 +964,23 @@ class Node:
         self.role = soft_state.role
         self.leader_id = soft_state.leader_id
         self.term = soft_state.current_term
-        self._soft_state = soft_state
+        self._unreported_soft_state = soft_state
+
+    def _on_leader_changed(self, leader_id: int) -> None:
+        """Count a new leader, and allow the retry of requests. ``leader_id`` is 0 if the leader is lost."""
+        if leader_id:
+            is_first_leader = not self._last_leader_id
+            if not is_first_leader:
+                self._leader_replaced_at = self._now
+            self._last_leader_id = leader_id
+            self.leader_changes += 1
+        # Retry now what was dropped or lost under the previous leader.
+        self._reads.leader_changed()
+        self._proposals.held = False
 
     def _notify_soft_state(self) -> None:
-        soft_state = self._soft_state
-        self._soft_state = None
+        soft_state = self._unreported_soft_state
+        self._unreported_soft_state = None
         assert soft_state is not None
         for listener in self.on_soft_state:
             listener(soft_state)

@@ -63,9 +63,13 @@ class ApplyObserver:
             self._report_slow(entry, seconds)
         if success and kind in ADMIN_COMMANDS:
             self._admin_log.record(entry.index, data, machine.alarms)
+        # The search for ``OPERATIONS_MARK`` avoids decoding the entries that have nothing to log.
         elif success and data[0] == _MACHINE_WRITES and OPERATIONS_MARK in data:
-            for message, fields in operation_log_lines(data[HEADER.size :]):
-                self._probe.log("info", message, **fields, index=entry.index)
+            self._log_machine_operations(entry.index, payload=data[HEADER.size :])
+
+    def _log_machine_operations(self, index: int, payload: bytes) -> None:
+        for message, fields in operation_log_lines(payload):
+            self._probe.log("info", message, **fields, index=index)
 
     def on_puts(self, count: int, seconds: float, last: Entry) -> None:
         """Record ``count`` successful puts that took ``seconds`` together. A warning names ``last``."""

@@ -55,7 +55,8 @@ class WalBatch:
     def add_entries(self, entries: tuple[Entry, ...]) -> None:
         """Append entries, replacing any existing entries from the first new index onward."""
         existing = self.entries
-        if existing and entries[0].index <= existing[-1].index:
+        overlaps = existing and entries[0].index <= existing[-1].index
+        if overlaps:
             kept_count = max(0, entries[0].index - existing[0].index)
             del existing[kept_count:]
         assert not existing or existing[-1].index + 1 == entries[0].index, "gap in the entries to persist"
@@ -68,7 +69,7 @@ class Persister:
     def __init__(self, storage: LogStorage, waker: IoWaker, durable: Callable[[WalBatch], None]) -> None:
         self._storage = storage
         self._waker = waker  # of the Raft task
-        self._durable = durable
+        self._on_durable = durable
         self._next: WalBatch | None = None  # collects what is queued during a write
         self._needs_segment = trio.Event()  # set if ``run`` has to write ``writing``
         #: The batch whose fsync has not returned yet; None: no write is in flight.
@@ -127,7 +128,7 @@ class Persister:
         batch = self.writing
         assert batch is not None
         self.writing = None
-        self._durable(batch)
+        self._on_durable(batch)
 
 
 #: Warn when a write is pending for this many peer timeouts, and again each time the duration doubles.
@@ -149,7 +150,7 @@ class DiskMonitor:
         self._persister = persister
         self._tick_seconds = tick_seconds
         self._stall_seconds = STALL_TIMEOUTS * peer_timeout
-        self._write: WalBatch | None = None  # in flight at the last tick
+        self._write_at_last_tick: WalBatch | None = None
         self._next_warning_seconds = self._stall_seconds
         #: Seconds for which the current write has been pending.
         self.stalled_seconds = 0.0
@@ -168,8 +169,9 @@ class DiskMonitor:
         doubles.
         """
         write = self._persister.writing
-        if write is None or write is not self._write:  # no write has been pending since the last tick
-            self._write = write
+        is_same_write_pending = write is not None and write is self._write_at_last_tick
+        if not is_same_write_pending:
+            self._write_at_last_tick = write
             self.stalled_seconds = 0.0
             self._next_warning_seconds = self._stall_seconds
             return False

@@ -94,8 +94,10 @@ class ProposalQueue:
         member forwards them to the next leader.
         """
         self.held = True
-        self.entries = [data for data in entries if self._is_awaited(data)] + self.entries
-        self.changes = [change for change in changes if self._is_awaited(change.context)] + self.changes
+        own_entries = [data for data in entries if self._is_awaited(data)]
+        own_changes = [change for change in changes if self._is_awaited(change.context)]
+        self.entries = own_entries + self.entries
+        self.changes = own_changes + self.changes
         self._forwarded.keep(entries, changes, now)
 
     def defer(self, request: ProposeRequest, now: float) -> None:
@@ -183,7 +185,8 @@ class ForwardedProposals:
 
         Those beyond the limits are dropped. All stored proposals expire together with the oldest one.
         """
-        if not self:
+        is_first = not (self.proposals or self.changes)
+        if is_first:
             self._expires_at = now + self._retention_seconds
         for data in proposals:
             has_room = len(self.proposals) < PROPOSALS_MAX and self._size_bytes < FORWARDED_BYTES_MAX
@@ -191,7 +194,8 @@ class ForwardedProposals:
                 self.proposals.append(data)
                 self._size_bytes += len(data)
         foreign_changes = [change for change in changes if self._is_foreign(change.context)]
-        self.changes += foreign_changes[: PROPOSALS_MAX - len(self.changes)]
+        room_for_changes = PROPOSALS_MAX - len(self.changes)
+        self.changes += foreign_changes[:room_for_changes]
 
     def _is_foreign(self, data: bytes) -> bool:
         """Return whether another member has proposed a command, rather than this one or Raft itself."""

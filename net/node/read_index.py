@@ -50,8 +50,8 @@ class ReadIndexQueue:
         self._confirmed: list[tuple[int, list[_Reader]]] = []  # with the read index that they wait for
         self._confirmed_context = 0  # of the latest confirmed round
         # The callbacks of ``enqueue_confirmation``, each with the latest context when it arrived.
-        self._unconfirmed: deque[tuple[int, Done]] = deque()
-        self._held = False  # after a dropped round: wait for the next tick or leader change
+        self._leadership_checks: deque[tuple[int, Done]] = deque()
+        self._awaits_retry = False  # after a dropped round: wait for the next tick or leader change
         self.overdue_rounds = 0  # since startup
         self.timed_out_reads = 0  # since startup
 
@@ -59,10 +59,10 @@ class ReadIndexQueue:
     def should_start_round(self) -> bool:
         """Whether a read needs a round, and one may start."""
         if self._waiting:
-            return len(self._rounds) < ROUNDS_IN_FLIGHT and not self._held
+            return len(self._rounds) < ROUNDS_IN_FLIGHT and not self._awaits_retry
         # A requested read needs a retry only when no round is left in flight. If one is left, that round
         # either confirms the read or ends soon.
-        return bool(self._requested) and not self._rounds and not self._held
+        return bool(self._requested) and not self._rounds and not self._awaits_retry
 
     @property
     def pending_count(self) -> int:
@@ -85,8 +85,10 @@ class ReadIndexQueue:
                 has_completed = True
                 done(error)
 
-        self._unconfirmed.append((self._context, complete_once))
-        self.enqueue(complete_once, deadline)  # the ordinary read starts a round and enforces the deadline
+        # The callback is registered twice. As a leadership check, it runs when a later round is confirmed.
+        # As an ordinary read, it causes that round to start, and it fails at the deadline.
+        self._leadership_checks.append((self._context, complete_once))
+        self.enqueue(complete_once, deadline)
 
     def start_round(self, now: float) -> int:
         """Start a round for all unconfirmed reads and return its context. ``now`` is monotonic."""
@@ -100,10 +102,12 @@ class ReadIndexQueue:
     def confirm(self, states: tuple[ReadState, ...]) -> None:
         """Confirm the reads that arrived before these rounds began, however late the responses are."""
         for state in states:
-            # The contexts of earlier incarnations are lower than any of this one, so they match no read.
-            if not self._confirmed_context < state.context <= self._context:
+            is_new_confirmation = self._confirmed_context < state.context <= self._context
+            if not is_new_confirmation:
                 continue
             self._confirmed_context = state.context
+            # This round began after all earlier ones, so it confirms their reads too. A context of an earlier
+            # incarnation is lower than all of these, so it matches no read.
             for context in list(self._rounds):
                 if context <= state.context:
                     del self._rounds[context]
@@ -118,8 +122,8 @@ class ReadIndexQueue:
         """
         if not self._confirmed:
             return False
-        if self._unconfirmed:
-            self._release_confirmations()
+        if self._leadership_checks:
+            self._release_leadership_checks()
         ready = [readers for index, readers in self._confirmed if index <= applied_index]
         if not ready:
             return False
@@ -129,29 +133,29 @@ class ReadIndexQueue:
                 done(None)
         return True
 
-    def _release_confirmations(self) -> None:
+    def _release_leadership_checks(self) -> None:
         """Complete the calls of ``enqueue_confirmation`` that arrived before a confirmed round began."""
-        while self._unconfirmed:
-            context_at_arrival, done = self._unconfirmed[0]
+        while self._leadership_checks:
+            context_at_arrival, done = self._leadership_checks[0]
             if context_at_arrival >= self._confirmed_context:
                 return
-            self._unconfirmed.popleft()
+            self._leadership_checks.popleft()
             done(None)
 
     def drop(self, contexts: tuple[int, ...]) -> None:
         """Retry, at the next tick, the rounds that the core or the transport has dropped."""
         for context in contexts:
             self._rounds.pop(context, None)
-        self._held = True
+        self._awaits_retry = True
 
     def leader_changed(self) -> None:
         """Retry all rounds immediately with the new leader."""
         self._rounds.clear()
-        self._held = False
+        self._awaits_retry = False
 
     def sweep(self, now: float, error: RpcError) -> None:
         """Let overdue rounds be retried, and fail timed-out reads with ``error``. Called every tick."""
-        self._held = False
+        self._awaits_retry = False
         for context, started_at in list(self._rounds.items()):
             if started_at + self._retry_seconds <= now:
                 del self._rounds[context]

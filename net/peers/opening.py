@@ -27,9 +27,9 @@ class Opening:
         #: Set when the member has finished with the connection, or has given up.
         self.closed = trio.Event()
         # The pings that the peer has sent on its own connection in the meantime.
-        self._pings = 0
+        self._ping_count = 0
         # Encloses the attempt to dial that is in progress, if it began before the first of those pings.
-        self._early_attempt: trio.CancelScope | None = None
+        self._attempt_before_first_ping: trio.CancelScope | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -40,25 +40,29 @@ class Opening:
     def attempt(self) -> Iterator[trio.CancelScope]:
         """Enclose one attempt to dial, which ``on_ping`` may cancel. The caller then has to dial again."""
         with trio.CancelScope() as scope:
-            if self._pings == 0:
-                self._early_attempt = scope
+            if self._ping_count == 0:
+                self._attempt_before_first_ping = scope
             try:
                 yield scope
             finally:
-                self._early_attempt = None
+                self._attempt_before_first_ping = None
 
     def on_ping(self) -> bool:
-        """Record a ping from the peer, and return whether to ask the peer for a reverse connection."""
+        """Record a ping from the peer, and return whether to ask the peer for a reverse connection.
+
+        A ping shows that the peer is running and can dial this member. The member asks only if its own
+        attempts fail although the peer is running.
+        """
         if not self.is_waiting:
             return False
-        self._pings += 1
-        # A restarted peer pings at once. The member's own attempt may still succeed before the second ping.
-        if self._pings == 1:
+        self._ping_count += 1
+        # A restarted peer pings immediately. Give the member's own attempt time until the second ping.
+        if self._ping_count == 1:
             return False
-        # A proxy has accepted the attempt while the peer was down, and will never respond. That does not show
-        # that the peer is unreachable now, so a new attempt comes first.
-        if self._early_attempt is not None:
-            self._early_attempt.cancel()
+        # This attempt began while the peer may have been down. A proxy may have accepted it, and would then
+        # never respond. Dial again before concluding that the peer is unreachable.
+        if self._attempt_before_first_ping is not None:
+            self._attempt_before_first_ping.cancel()
             return False
         return True
 

@@ -52,8 +52,10 @@ class Pings:
 
     def on_pong(self, pong: Pong) -> float | None:
         """Process a pong. Return the round-trip time in seconds, or None if it matches no ping."""
-        if self._in_flight and pong.read_bytes >= self._in_flight[0].end_offset:
-            return None  # the receiver has read past a ping without seeing it, so this proves nothing
+        # The response to a ping has the offset 0. An unsolicited pong has the receiver's read offset.
+        has_missed_ping = self._in_flight and pong.read_bytes >= self._in_flight[0].end_offset
+        if has_missed_ping:
+            return None  # the receiver is misreading the stream, so the connection must time out
         self.alive_at = self._clock.monotonic()
         is_unsolicited = pong.read_bytes != 0
         if is_unsolicited or not self._in_flight:

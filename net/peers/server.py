@@ -127,7 +127,7 @@ class PeerServer:
         try:
             await self._serve(connection)
         except PeerProtocolError as error:
-            self._log("closing a peer connection", connection, str(error))
+            self._warn("closing a peer connection", connection, str(error))
         except _CONNECTION_ERRORS:
             pass
         finally:
@@ -143,20 +143,18 @@ class PeerServer:
         oldest.close()
         return True
 
-    def _log(self, what: str, connection: Connection, reason: str) -> None:
+    def _warn(self, what: str, connection: Connection, reason: str) -> None:
         self._world.probe.log("warn", what, remote=connection.remote, error=reason)
 
     async def _serve(self, connection: Connection) -> None:
-        """Read the hello, and pass the connection to the handler for its protocol and purpose."""
+        """Read the first bytes, and serve the connection either as a peer's or as HTTP."""
         prefix = b""
         decoder = FrameDecoder()
         frames: list[Frame] = []
         with self._world.clock.timeout(self._hello_seconds) as scope:
             prefix = await _read_prefix(connection)
             if prefix.startswith(MAGIC):
-                frames = decoder.feed(prefix.removeprefix(MAGIC))
-                if not frames:
-                    frames = await read_frames(connection, decoder)
+                frames = await _read_first_frames(connection, decoder, prefix.removeprefix(MAGIC))
         if scope.cancelled_caught or not prefix:
             return
         if not prefix.startswith(MAGIC):
@@ -165,24 +163,30 @@ class PeerServer:
         if not frames:  # the connection has ended before its hello
             return
         hello = await self._admit(connection, frames)
-        if hello is None:
-            return
-        if hello.reverse:
+        if hello is not None:
+            await self._serve_admitted(hello, connection, decoder)
+
+    async def _serve_admitted(self, hello: Hello, connection: Connection, decoder: FrameDecoder) -> None:
+        """Pass a connection to the handler for the purpose that its hello states, if there is one."""
+        if hello.reverse:  # the peer has dialed at this member's request, so this member sends on it
             if self._outgoing is not None:
                 await self._outgoing.use_reverse(hello, connection)
-        elif hello.purpose is not Purpose.SNAPSHOT:
+        elif hello.purpose is Purpose.SNAPSHOT:
+            if self._snapshot_handler is not None:
+                decoder.bytes_max = FRAME_BYTES_MAX
+                await self._snapshot_handler(hello.sender, connection, decoder)
+        else:
             await self._serve_peer(hello, connection, decoder)
-        elif self._snapshot_handler is not None:
-            decoder.bytes_max = FRAME_BYTES_MAX
-            await self._snapshot_handler(hello.sender, connection, decoder)
 
     async def _serve_http(self, connection: Connection, prefix: bytes) -> None:
         """Serve a connection that did not begin with the peer protocol, if it may be HTTP."""
         clock = self._world.clock
-        if prefix.startswith(_ETCD_REQUESTS) and clock.monotonic() >= self._warn_about_etcd_at:
+        is_etcd_member = prefix.startswith(_ETCD_REQUESTS)
+        if is_etcd_member and clock.monotonic() >= self._warn_about_etcd_at:
             self._warn_about_etcd_at = clock.monotonic() + ETCD_WARNING_SECONDS
-            self._log("rejected a peer connection", connection, _ETCD_PEER)
-        if self._http_handler is not None and prefix[:1].isalpha():  # the first letter of a method
+            self._warn("rejected a peer connection", connection, _ETCD_PEER)
+        may_start_with_method = prefix[:1].isalpha()
+        if self._http_handler is not None and may_start_with_method:
             await self._http_handler(connection, prefix)
 
     def is_connected(self, member_id: int) -> bool:
@@ -201,7 +205,7 @@ class PeerServer:
             raise PeerProtocolError("the first frame must be a single Hello")
         rejection = self._check_hello(hello)
         if rejection is not None:
-            self._log("rejected a peer connection", connection, rejection.reason)
+            self._warn("rejected a peer connection", connection, rejection.reason)
             await connection.send_all(encode(rejection))
             return None
         self._unadmitted.pop(connection, None)
@@ -264,7 +268,7 @@ class PeerServer:
                     failure = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
         finally:
-            self._forget(sender, connection)
+            self._remove_active(sender, connection)
         if failure is not None:
             raise failure
 
@@ -280,15 +284,17 @@ class PeerServer:
         A handshake alone does not count as activity, because it can be replayed.
         """
         active = self._accepted.setdefault(sender, [])
-        if not active or active[-1] is not connection:
-            if connection in active:
-                active.remove(connection)
-            active.append(connection)
-            if len(active) > MEMBER_CONNECTIONS_MAX:
-                least_recent = active.pop(0)
-                least_recent.close()
+        is_most_recent = active and active[-1] is connection
+        if is_most_recent:
+            return
+        if connection in active:
+            active.remove(connection)
+        active.append(connection)
+        if len(active) > MEMBER_CONNECTIONS_MAX:
+            least_recent = active.pop(0)
+            least_recent.close()
 
-    def _forget(self, sender: int, connection: Connection) -> None:
+    def _remove_active(self, sender: int, connection: Connection) -> None:
         active = self._accepted.get(sender, [])
         if connection in active:
             active.remove(connection)
@@ -308,7 +314,7 @@ class PeerServer:
             self._deliver(frame.messages)
         elif isinstance(frame, Ping):
             pongs.on_ping()
-            # ``Opening`` measures time in pings, so only one of the two connections may report them.
+            # ``Opening`` counts pings to measure time. The priority connection's would double the count.
             if self._outgoing is not None and hello.purpose is Purpose.MAIN:
                 for request in self._outgoing.on_ping(sender):
                     channel.send(encode(request))
@@ -361,7 +367,7 @@ class _Calls:
         RESPONSE_CHANNEL.set(self._channel)
         try:
             payload = await self._handler(call.method, call.payload)
-            response = CallResponse(call.number, 0, "", payload)
+            response = CallResponse(call.number, code=0, text="", payload=payload)
         except RpcError as error:
             response = _error_response(call.number, error)
         except DecodeError:
@@ -392,6 +398,11 @@ async def _read_prefix(connection: Connection) -> bytes:
     return prefix
 
 
+async def _read_first_frames(connection: Connection, decoder: FrameDecoder, received: bytes) -> list[Frame]:
+    """Like ``read_frames``, but start with the bytes that were already ``received``."""
+    return decoder.feed(received) or await read_frames(connection, decoder)
+
+
 def _has_append(frame: Frame) -> bool:
     return type(frame) is Batch and bool(frame.messages) and type(frame.messages[-1]) is AppendRequest
 
@@ -409,7 +420,8 @@ def _is_valid(message: Message) -> bool:
         if not entries:
             return True
         first_index = message.prev_log_index + 1
-        if [entry.index for entry in entries] != list(range(first_index, first_index + len(entries))):
+        expected_indexes = list(range(first_index, first_index + len(entries)))
+        if [entry.index for entry in entries] != expected_indexes:
             return False
         terms = [message.prev_log_term, *(entry.term for entry in entries), message.term]
         return terms == sorted(terms)  # terms never decrease and never exceed the leader's

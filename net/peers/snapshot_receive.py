@@ -112,9 +112,9 @@ class SnapshotReceiver:
         self._world = world
         self._idle_seconds = SENDER_IDLE_TIMEOUTS * peer_timeout
         self._member_id = member_id
-        self._create = create
-        self._discard = discard
-        self._deliver = deliver
+        self._create_backend = create
+        self._discard_backend = discard
+        self._deliver_to_raft = deliver
         self._require_space = require_space
         self._partial: _Partial | None = None
         self._last_completed: SnapshotOffer | None = None  # offer of the last completed snapshot
@@ -145,12 +145,13 @@ class SnapshotReceiver:
 
     def _drop_if_obsolete(self) -> None:
         """Delete an incomplete snapshot that has no sender, if the member has applied its index."""
-        # The leader crashes during a transfer, and its successor still has the entries that this member
-        # lacks. No further snapshot would replace the incomplete one, whose file can be as large as the data.
+        # Suppose that the leader crashes during a transfer, and its successor sends entries instead. No
+        # further snapshot would then replace the incomplete one, whose file can be as large as the data.
         partial = self._partial
-        if partial is None or partial.complete or partial.connection is not None or self._busy.locked():
+        if partial is None or partial.complete:
             return
-        if partial.offer.request.meta.index <= self._applied_index:
+        is_in_use = partial.connection is not None or self._busy.locked()
+        if not is_in_use and partial.offer.request.meta.index <= self._applied_index:
             self._drop(partial)
 
     async def _keep_alive(self, connection: Connection) -> None:
@@ -171,8 +172,8 @@ class SnapshotReceiver:
             while frames := await self._read_frames(connection, decoder):
                 for frame in frames:
                     if isinstance(frame, SnapshotOffer) and partial is None:
-                        partial = await self._begin(sender, connection, frame)
-                        if partial is None:
+                        partial = await self._start_or_resume(sender, connection, frame)
+                        if partial is None:  # the offer was declined
                             return
                     elif partial is None or partial is not self._partial:
                         raise PeerProtocolError("superseded by another snapshot")
@@ -208,7 +209,7 @@ class SnapshotReceiver:
         if partial is not None and partial.complete:
             self._partial = None
             if not taken:
-                self._discard(partial.backend)
+                self._discard_backend(partial.backend)
 
     async def _read_frames(self, connection: Connection, decoder: FrameDecoder) -> list[Frame]:
         """Return the next frames, however slowly they arrive, or [] on EOF or idle timeout."""
@@ -220,26 +221,36 @@ class SnapshotReceiver:
             if frames or not data:
                 return frames
 
-    async def _begin(self, sender: int, connection: Connection, offer: SnapshotOffer) -> _Partial | None:
-        """Start or resume the offered transfer. Return None if the offer gets an immediate result instead."""
+    async def _start_or_resume(
+        self, sender: int, connection: Connection, offer: SnapshotOffer
+    ) -> _Partial | None:
+        """Return the transfer for an offer, which ``connection`` carries from now on.
+
+        If no chunks are wanted, send the final result to the sender instead, and return None.
+        """
         request = offer.request
         if request.sender != sender or request.to != self._member_id:
             raise PeerProtocolError("snapshot sender or receiver does not match the connection")
+        partial = await self._transfer_for(offer)
+        if isinstance(partial, SnapshotResult):
+            await connection.send_all(encode(partial))
+            return None
+        if partial.connection is not None:  # the sender has reconnected
+            partial.connection.close()
+        partial.connection = connection
+        return partial
+
+    async def _transfer_for(self, offer: SnapshotOffer) -> _Partial | SnapshotResult:
+        """Return the existing or a new transfer for an offer, or the result with which to decline it."""
         current = self._partial
         # Resume without waiting for a commit in progress, or the sender would time out.
-        if current is None or current.complete or current.offer != offer:
-            async with self._busy:
-                immediate_result = self._check_offer(offer)
-                if immediate_result is None:
-                    current = await self._stage(offer)
+        if current is not None and not current.complete and current.offer == offer:
+            return current
+        async with self._busy:
+            immediate_result = self._check_offer(offer)
             if immediate_result is not None:
-                await connection.send_all(encode(immediate_result))
-                return None
-        assert current is not None
-        if current.connection is not None:  # the sender has reconnected
-            current.connection.close()
-        current.connection = connection
-        return current
+                return immediate_result
+            return await self._stage(offer)
 
     def _check_offer(self, offer: SnapshotOffer) -> SnapshotResult | None:
         """Return the immediate result for an offer, or None if the transfer should proceed."""
@@ -260,7 +271,7 @@ class SnapshotReceiver:
         if current is not None:
             self._drop(current)
         sender = offer.request.sender
-        backend = await self._create()
+        backend = await self._create_backend()
         self._partial = _Partial(offer, sender, backend, began=self._world.clock.monotonic())
         self._world.probe.point("snapshot.receive.begun")
         self._world.probe.log(
@@ -270,7 +281,7 @@ class SnapshotReceiver:
 
     def _drop(self, partial: _Partial) -> None:
         self._partial = None
-        self._discard(partial.backend)
+        self._discard_backend(partial.backend)
 
     async def _add_chunk(self, partial: _Partial, chunk: SnapshotChunk) -> None:
         """Buffer the next chunk, and commit once ``COMMIT_CHUNKS`` are pending. A gap is an error."""
@@ -287,18 +298,21 @@ class SnapshotReceiver:
         with trio.CancelScope(shield=True):
             async with self._busy:
                 if partial is self._partial:  # otherwise another snapshot has replaced it meanwhile
-                    clock = self._world.clock
-                    started = clock.monotonic()
-                    try:
-                        await partial.write(self._require_space)
-                    except OSError as error:  # rows were lost, so the transfer must restart
-                        self._world.probe.log("warn", "failed to save a snapshot", error=str(error))
-                        self._drop(partial)
-                        raise
-                    self._world.probe.point("snapshot.receive.written")
-                    self._world.probe.observe(
-                        "etcd_snap_db_fsync_duration_seconds", clock.monotonic() - started
-                    )
+                    await self._commit_or_drop(partial)
+
+    async def _commit_or_drop(self, partial: _Partial) -> None:
+        """Commit the pending rows. After an ``OSError`` they are lost, so the transfer is deleted."""
+        clock = self._world.clock
+        probe = self._world.probe
+        started = clock.monotonic()
+        try:
+            await partial.write(self._require_space)
+        except OSError as error:
+            probe.log("warn", "failed to save a snapshot", error=str(error))
+            self._drop(partial)
+            raise
+        probe.point("snapshot.receive.written")
+        probe.observe("etcd_snap_db_fsync_duration_seconds", clock.monotonic() - started)
 
     async def _finish(self, partial: _Partial, connection: Connection, end: SnapshotEnd) -> None:
         """Commit the last rows and verify the snapshot. Deliver it to Raft or discard it, and respond."""
@@ -309,7 +323,8 @@ class SnapshotReceiver:
         if partial is not self._partial:
             raise PeerProtocolError("superseded by another snapshot")
         partial.complete = True
-        if (end.chunks, end.checksum) != (partial.chunks, partial.checksum):
+        is_intact = end.chunks == partial.chunks and end.checksum == partial.checksum
+        if not is_intact:
             probe.log("warn", "received snapshot failed verification", sender=sender)
             self.forget()  # deletes it, because it is marked complete
             await partial.send(connection, SnapshotResult("snapshot checksum mismatch"))
@@ -320,5 +335,5 @@ class SnapshotReceiver:
         probe.log("info", "received and saved database snapshot", sender=sender, bytes=partial.bytes)
         probe.point("snapshot.receive.whole")
         self._last_completed = offer
-        self._deliver(offer.request)
+        self._deliver_to_raft(offer.request)
         await partial.send(connection, _ACCEPTED)

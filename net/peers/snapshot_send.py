@@ -109,9 +109,9 @@ class SnapshotSender:
         self._peers = peers
         self._open_view = open_view
         self._report = report
-        self._ids = world.rng.stream("snapshot")
+        self._id_rng = world.rng.stream("snapshot")
         self._tasks = Tasks()
-        self._limit = trio.CapacityLimiter(TRANSFERS_MAX)
+        self._transfer_slots = trio.CapacityLimiter(TRANSFERS_MAX)
         self._sending: dict[int, None] = {}
 
     async def run(self) -> None:
@@ -138,25 +138,22 @@ class SnapshotSender:
         accepted_index = 0
         try:
             while result is AttemptResult.INTERRUPTED:
-                async with self._limit:  # released between attempts, so that other transfers can run
+                async with self._transfer_slots:  # released between attempts, so that other transfers can run
                     if transfer is None:
-                        started = clock.monotonic()  # the duration excludes the first wait for the limit
-                        transfer = self._begin(request)
+                        started = clock.monotonic()  # the duration excludes the first wait for a slot
+                        transfer = self._open_transfer(request)
                     result = await transfer.attempt()
                 if result is AttemptResult.INTERRUPTED:
-                    await clock.sleep(RETRY_SECONDS * transfer.attempts)
+                    await clock.sleep(RETRY_SECONDS * transfer.attempts_without_progress)
             assert transfer is not None
             if result is AttemptResult.ACCEPTED:
                 accepted_index = transfer.offer.request.meta.index
-                elapsed = clock.monotonic() - started
-                probe.count("etcd_network_snapshot_send_success", To=to)
-                probe.observe("etcd_network_snapshot_send_total_duration_seconds", elapsed, To=to)
-                probe.log("info", "sent database snapshot", to=to, bytes=transfer.bytes, seconds=elapsed)
+                self._record_success(transfer, to, seconds=clock.monotonic() - started)
             elif transfer.restarts >= RESTARTS_MAX:
-                transfer.close()
+                transfer.close()  # now, because the leader cannot defragment while the view is open
                 transfer = None
                 probe.log("warn", "peer cannot save a snapshot; pausing, check its log and disk", to=to)
-                await clock.sleep(PAUSE_SECONDS)  # Raft requests the next transfer right after the report
+                await clock.sleep(PAUSE_SECONDS)  # before the report, upon which Raft starts a new transfer
         except (OSError, _Unreadable) as error:  # attempt() handles connection errors
             probe.log("warn", "cannot read the snapshot to be sent", to=to, error=str(error))
         finally:
@@ -168,10 +165,16 @@ class SnapshotSender:
                 probe.count("etcd_network_snapshot_send_failures", To=to)
             self._report(SnapshotSent(request.to, is_accepted, accepted_index))
 
-    def _begin(self, request: SnapshotRequest) -> _Transfer:
+    def _record_success(self, transfer: _Transfer, to: str, seconds: float) -> None:
+        probe = self._world.probe
+        probe.count("etcd_network_snapshot_send_success", To=to)
+        probe.observe("etcd_network_snapshot_send_total_duration_seconds", seconds, To=to)
+        probe.log("info", "sent database snapshot", to=to, bytes=transfer.bytes, seconds=seconds)
+
+    def _open_transfer(self, request: SnapshotRequest) -> _Transfer:
         """Open a view of the newest durable state, and return a transfer of it with a random ID."""
         probe = self._world.probe
-        snapshot_id = self._ids.getrandbits(63)
+        snapshot_id = self._id_rng.getrandbits(63)
         source = self._open_view(request.to)
         transfer = _Transfer(self._world, self._peers, request, source, snapshot_id, self._peer_timeout)
         index = transfer.offer.request.meta.index
@@ -201,7 +204,7 @@ class _Transfer:
         self._to = request.to
         self.offer = SnapshotOffer(snapshot_id, replace(request, meta=meta))
         self.bytes = 0  # key and value bytes read so far
-        self.attempts = 0  # connections since the last progress
+        self.attempts_without_progress = 0
         self.restarts = 0  # times that the receiver has lost its chunks
         self._max_acked = 0  # highest acknowledged chunk count
         self._ack_received = trio.Event()  # set on each acknowledgment
@@ -212,9 +215,14 @@ class _Transfer:
     def _begin_reading(self) -> None:
         self._chunks = self._read_chunks()
         self._window: deque[SnapshotChunk] = deque()  # read but not acknowledged
-        self._next = 0  # next chunk to read
+        self._read_chunk_count = 0
         self._checksum = 0
         self._has_read_all = False
+
+    @property
+    def acked_chunks(self) -> int:
+        """The number of chunks that the receiver has acknowledged. The window starts after them."""
+        return self._read_chunk_count - len(self._window)
 
     def close(self) -> None:
         """Close the view."""
@@ -231,15 +239,35 @@ class _Transfer:
             self._probe.log(
                 "warn", "sending a snapshot was interrupted", to=f"{self._to:x}", error=str(error)
             )
-        acked = self._next - len(self._window)
-        if acked > self._max_acked:  # this connection has made progress
-            self._max_acked = acked
-            self.attempts = 0
-        self.attempts += 1
-        return AttemptResult.INTERRUPTED if self.attempts < ATTEMPTS_MAX else AttemptResult.FAILED
+        has_made_progress = self.acked_chunks > self._max_acked
+        if has_made_progress:
+            self._max_acked = self.acked_chunks
+            self.attempts_without_progress = 0
+        self.attempts_without_progress += 1
+        if self.attempts_without_progress >= ATTEMPTS_MAX:
+            return AttemptResult.FAILED
+        return AttemptResult.INTERRUPTED
 
     async def _transfer_over(self, connection: Connection, decoder: FrameDecoder) -> bool:
-        """Send the missing chunks and return whether the snapshot was accepted. Raises on failure."""
+        """Send the missing chunks and return whether the snapshot was accepted.
+
+        Raises one of ``_INTERRUPTED`` if another connection should be tried.
+        """
+        result = await self._send_until_result(connection, decoder)
+        is_accepted = not result.reason
+        if is_accepted:
+            return True
+        # The receiver has declined the offer, not the data. This error makes the sender offer it again.
+        if not self._has_sent_all:
+            raise PeerProtocolError(result.reason)
+        self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=result.reason)
+        return False
+
+    async def _send_until_result(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
+        """Send chunks, while a second task receives the acknowledgments and finally the result.
+
+        The first of them to fail cancels the other one, and its error is raised.
+        """
         result: SnapshotResult | None = None
         failure: Exception | None = None
         async with trio.open_nursery() as nursery:
@@ -263,30 +291,30 @@ class _Transfer:
             nursery.cancel_scope.cancel()
         if result is None:
             raise failure or ConnectionAbortedError("snapshot was not sent")
-        if not result.reason:
-            return True
-        # The receiver has declined the offer, not the data. This error makes ``attempt`` offer it again.
-        if not self._has_sent_all:
-            raise PeerProtocolError(result.reason)
-        self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=result.reason)
-        return False
+        return result
 
     async def _send_chunks(self, connection: Connection) -> None:
         """Send the offer, chunks and end marker. The receiving task enforces the timeouts."""
         await connection.send_all(encode(self.offer))
-        await self._wait_until(lambda: self._has_first_ack)
+        await self._wait_until(lambda: self._has_first_ack)  # it removes what the receiver already has
         for unacknowledged in list(self._window):
             await connection.send_all(encode(unacknowledged))
+        await self._send_unread_chunks(connection)
+        self._has_sent_all = True
+        await connection.send_all(encode(SnapshotEnd(self._read_chunk_count, self._checksum)))
+
+    async def _send_unread_chunks(self, connection: Connection) -> None:
+        """Read and send the rest of the view, within the window and the rate limit."""
         started = self._clock.monotonic()
         sent_bytes = 0
         while not self._has_read_all:
             await self._wait_until(lambda: len(self._window) < WINDOW_CHUNKS)
-            chunk = self._read()
+            chunk = self._read_next_chunk()
             if chunk is None:
                 self._has_read_all = True
                 break
             self._window.append(chunk)
-            self._next = chunk.number + 1
+            self._read_chunk_count = chunk.number + 1
             data = encode(chunk)
             await connection.send_all(data)
             self._probe.point("snapshot.send.chunk")
@@ -295,10 +323,8 @@ class _Transfer:
             ahead_seconds = sent_bytes / BYTES_PER_SECOND - (self._clock.monotonic() - started)
             if ahead_seconds > 0:
                 await self._clock.sleep(ahead_seconds)
-        self._has_sent_all = True
-        await connection.send_all(encode(SnapshotEnd(self._next, self._checksum)))
 
-    def _read(self) -> SnapshotChunk | None:
+    def _read_next_chunk(self) -> SnapshotChunk | None:
         """Return the next chunk or None. A read error must not look like the end or a disconnect."""
         try:
             return next(self._chunks, None)
@@ -322,7 +348,7 @@ class _Transfer:
                 acked = frame.chunks
                 progressed_at = self._clock.monotonic()
             if self._has_first_ack:
-                self._acknowledge(acked)
+                self._release_acked_chunks(acked)
             else:  # the response to the offer, which reports where to continue
                 self._resume(acked)
                 self._has_first_ack = True
@@ -333,16 +359,18 @@ class _Transfer:
     def _resume(self, acked: int) -> None:
         """Resume after ``acked`` chunks, or restart if the receiver has lost its data."""
         # Resuming is possible only if each chunk that the receiver lacks is in the window or not read yet.
-        if self._next - len(self._window) <= acked <= self._next:
-            self._acknowledge(acked)
-        elif acked == 0:
+        if self.acked_chunks <= acked <= self._read_chunk_count:
+            self._release_acked_chunks(acked)
+        elif acked == 0:  # start again with the first chunk
             self.restarts += 1
             self._chunks.close()
             self._begin_reading()
         else:
-            raise PeerProtocolError(f"receiver reports {acked} chunks, but {self._next} were sent")
+            raise PeerProtocolError(
+                f"receiver reports {acked} chunks, but {self._read_chunk_count} were sent"
+            )
 
-    def _acknowledge(self, acked: int) -> None:
+    def _release_acked_chunks(self, acked: int) -> None:
         while self._window and self._window[0].number < acked:
             self._window.popleft()
 

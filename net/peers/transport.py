@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -89,6 +89,13 @@ NO_HANDSHAKE: Final = (
 )
 
 
+class _Route(NamedTuple):
+    """Where to dial a peer. The host name in a URL may have several addresses."""
+
+    url: str
+    first_address: int  # the one to try first, modulo their number
+
+
 class Peer:
     """A dialed member: its connections, if any, and the calls in flight on them."""
 
@@ -103,7 +110,7 @@ class Peer:
         self.unknown = False  # not in the local membership
         self.advertised_urls: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
         self.other_urls: tuple[str, ...] = ()  # of all members, once one of them has responded in its place
-        self.reached_at = ("", 0)  # the URL and the ``lap`` of the last attempt to dial that succeeded
+        self.last_good_route = _Route("", 0)  # of the last attempt to dial that succeeded
         self.was_listening = False  # whether the last attempt to dial the main connection succeeded
         self.openings: dict[Purpose, Opening] = {}
         self.reverse_dials: set[Purpose] = set()  # the reverse connections that are being dialed
@@ -113,36 +120,35 @@ class Peer:
         self.lost_appends = 0  # append batches that could not be sent
         self.latency = Latency()
         self.calls: dict[int, _PendingCall] = {}  # by number: sent, and without a response
-        self.windows = Slots(calls_max)  # by method; each of ``calls`` holds a slot
+        self.call_slots = Slots(calls_max)  # by method; each of ``calls`` holds a slot
         self._attempt = 0
-
-    @property
-    def lap(self) -> int:
-        """How often ``next_url`` has gone through all URLs. Each lap prefers the next address of a name."""
-        return self._attempt // max(len(self._all_urls()), 1)
 
     def _all_urls(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys((*self.urls, *self.advertised_urls, *self.other_urls)))
 
-    def next_url(self) -> str:
-        """Return the URL that last worked, else the next in round-robin order; "" if there is none.
+    def next_route(self) -> _Route:
+        """Return the route that last worked, else the next in round-robin order. Its URL is "" if none.
 
         Self-advertised URLs come later, because they are wrong if the peer was started without the flag.
+        Each pass through all URLs starts with the next address of each host name.
         """
         urls = self._all_urls()
         if not urls:
-            return ""
-        url = urls[self._attempt % len(urls)]
+            return _Route("", self._attempt)
+        passes, position = divmod(self._attempt, len(urls))
         self._attempt += 1
-        return url
+        return _Route(urls[position], first_address=passes)
 
     def mark_reached(self) -> None:
-        """Record that the last URL worked, so that it is tried first next time."""
-        self._attempt -= 1  # undo the increment of ``next_url``
+        """Record that the last route worked, so that it is tried first next time."""
+        self._attempt -= 1  # undo the increment of ``next_route``
+        if not self.other_urls:
+            return
         urls = self._all_urls()
-        # The peer is back at one of its own URLs, so stop trying those of the other members.
-        if self.other_urls and urls[self._attempt % len(urls)] in self.urls:
-            self._attempt %= len(urls)  # so that it selects the same URL in the shorter list
+        position = self._attempt % len(urls)
+        # If the peer is back at one of its own URLs, stop trying those of the other members.
+        if urls[position] in self.urls:
+            self._attempt = position  # so that it selects the same URL in the shorter list
             self.other_urls = ()
 
     def channel_for(self, *, is_bulk: bool) -> Channel | None:
@@ -162,7 +168,7 @@ class Peer:
         if call is not None:
             call.response = response
             call.finished.set()
-            self.windows.release(call.method)
+            self.call_slots.release(call.method)
 
 
 class _PendingCall:
@@ -258,7 +264,8 @@ class Peers:
         """
         self._member_urls = tuple(url for _, urls in sorted(peer_urls.items()) for url in urls)
         for member_id, peer in list(self.peers.items()):
-            if member_id not in peer_urls and (not peer.unknown or member_id in removed):
+            may_be_new_member = peer.unknown and member_id not in removed
+            if member_id not in peer_urls and not may_be_new_member:
                 del self.peers[member_id]
                 peer.scope.cancel()
         for member_id, urls in sorted(peer_urls.items()):
@@ -343,7 +350,7 @@ class Peers:
             raise rpc_errors.NO_LEADER.with_traceback(None)
         pending = None
         with self._world.clock.timeout(timeout):
-            await peer.windows.acquire(method)
+            await peer.call_slots.acquire(method)
             pending = self._send_call(peer, method, payload)
             # If the caller gives up, the call keeps its slot, because the peer is still running it.
             await pending.finished.wait()
@@ -364,7 +371,7 @@ class Peers:
         channel = peer.channel_for(is_bulk=method in BULK_METHODS)
         is_sent = channel is not None and channel.send(encode(Call(number, method, payload)))
         if not is_sent:
-            peer.windows.release(method)
+            peer.call_slots.release(method)
             raise rpc_errors.NO_LEADER.with_traceback(None)
         pending = _PendingCall(method)
         peer.calls[number] = pending
@@ -392,7 +399,7 @@ class Peers:
         backoff = Backoff(self._world.clock)
         while True:
             with _opening(peer, Purpose.MAIN) as opening:
-                with opening.dialing:
+                with opening.dialing:  # cancelled if a reverse connection arrives first
                     await self._dial_until_connected(peer, opening, backoff)
                 assert opening.result is not None
                 connection, decoder = opening.result
@@ -401,32 +408,27 @@ class Peers:
                 try:
                     await self._run_connections(peer, connection, decoder)
                 finally:
-                    peer.connected_since = None
-                    peer.channel = None
-                    peer.priority_channel = None
-                    peer.fail_calls()
-                    self._count_lost(peer)
-                    self.on_lost(peer.member_id)
+                    self._on_disconnected(peer)
             backoff.reset_if_stable(connected_at)
             await self._back_off(peer, backoff, was_rejected=False, error="connection closed by peer")
 
     async def _dial_until_connected(self, peer: Peer, opening: Opening, backoff: Backoff) -> None:
         """Try the peer's URLs in rotation, with backoff, until ``opening`` has a connection."""
         while True:
-            lap = peer.lap
-            url = peer.next_url()
+            route = peer.next_route()
             was_listening = peer.was_listening
             peer.was_listening = False
             try:
                 with opening.attempt() as attempt:
-                    await self._dial(peer, url, lap, opening)
+                    await self._dial(peer, route, opening)
                     peer.mark_reached()
                 if attempt.cancelled_caught:  # by a ping from the peer
                     continue  # the peer is running, so there is no reason to back off
                 peer.was_listening = True
                 return
             except (OSError, trio.ClosedResourceError) as error:
-                # A URL that has never worked, or a firewall that rejects this direction, proves nothing.
+                # A refusal shows that the peer has exited only if the previous attempt has succeeded.
+                # Otherwise the URL may be wrong, or a firewall may reject this direction.
                 if was_listening and isinstance(error, ConnectionRefusedError):
                     self.on_refused(peer.member_id)
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
@@ -434,7 +436,7 @@ class Peers:
             except PeerProtocolError as error:
                 reason = str(error)
                 was_rejected = True
-            await self._back_off(peer, backoff, was_rejected=was_rejected, url=url, error=reason)
+            await self._back_off(peer, backoff, was_rejected=was_rejected, url=route.url, error=reason)
 
     async def _back_off(self, peer: Peer, backoff: Backoff, *, was_rejected: bool, **fields: str) -> None:
         """Log a failure with ``fields``, and sleep until the next attempt is due."""
@@ -442,23 +444,34 @@ class Peers:
         if not self.has_leader():
             fields["hint"] = f"this member has no leader; {LOST_QUORUM_ADVICE}"
         self._log(level, "cannot reach peer", peer, **fields)
-        jitter = 0.5 + self._world.rng.stream("peers").random() / 2
+        jitter = 0.5 + self._world.rng.stream("peers").random() / 2  # from 0.5 to 1
         await self._world.clock.sleep(backoff.next_delay(was_rejected=was_rejected) * jitter)
 
-    async def _dial(self, peer: Peer, url: str, lap: int, opening: Opening) -> None:
+    async def _dial(self, peer: Peer, route: _Route, opening: Opening) -> None:
         """Make one attempt, and offer the connection. Raises as ``open_for_snapshot`` does."""
-        connection = await self._dialer.dial(url, first_address=lap, timeout=self._connect_seconds)
+        connection = await self._connect(route)
         try:
             decoder = await self._handshake(peer, connection, opening.purpose)
         except BaseException:
             connection.close()
             raise
-        peer.reached_at = url, lap
+        peer.last_good_route = route
         opening.offer(connection, decoder)
 
-    def _count_lost(self, peer: Peer) -> None:
+    async def _connect(self, route: _Route) -> Connection:
+        return await self._dialer.dial(
+            route.url, first_address=route.first_address, timeout=self._connect_seconds
+        )
+
+    def _on_disconnected(self, peer: Peer) -> None:
+        """Mark a peer as disconnected, fail its calls, and report the loss."""
+        peer.connected_since = None
+        peer.channel = None
+        peer.priority_channel = None
+        peer.fail_calls()
         labels = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
         self._world.probe.count("etcd_network_disconnected_peers_total", **labels)
+        self.on_lost(peer.member_id)
 
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
@@ -490,7 +503,8 @@ class Peers:
             if response.removed:
                 self.on_removed()
             if response.wrong_member:
-                # Two members have swapped addresses. Each reaches only itself at the other's URL.
+                # Another member listens at the peer's URL. If the two have swapped addresses, the peer is
+                # at that member's URL, so try the URLs of all members.
                 peer.other_urls = self._member_urls
             raise PeerProtocolError(f"rejected by peer: {response.reason}")
         if not isinstance(response, HelloAck) or response.sender != peer.member_id:
@@ -511,12 +525,12 @@ class Peers:
             raise ConnectionAbortedError(f"member {member_id:x} is not known")
         with _opening(peer, Purpose.SNAPSHOT) as opening:
             with opening.dialing:
-                lap = peer.lap
                 try:
-                    await self._dial(peer, peer.next_url(), lap, opening)
+                    await self._dial(peer, peer.next_route(), opening)
                     peer.mark_reached()
                 except (OSError, PeerProtocolError):
-                    if peer.channel is not None:  # the peer is running, so it may still dial
+                    # A running peer may open a reverse connection instead, which cancels this sleep.
+                    if peer.channel is not None:
                         await self._world.clock.sleep(self._reverse_seconds)
                     if opening.result is None:
                         raise
@@ -543,8 +557,10 @@ class Peers:
         Raises as ``open_for_snapshot`` does.
         """
         peer = self.peers.get(hello.sender)
-        opening = None if peer is None else peer.openings.get(hello.purpose)
-        if peer is None or opening is None or not opening.is_waiting:
+        if peer is None:
+            return
+        opening = peer.openings.get(hello.purpose)
+        if opening is None or not opening.is_waiting:
             return
         decoder = await self._handshake(peer, connection, hello.purpose)
         is_taken = opening.offer(connection, decoder)
@@ -558,20 +574,20 @@ class Peers:
         # The peer repeats its request at each ping, also while this member waits for a slow lookup.
         if purpose in peer.reverse_dials or peer.reverse_connections >= REVERSE_CONNECTIONS_MAX:
             return
-        url, lap = peer.reached_at
+        route = peer.last_good_route
         # A host that takes over the address of an http:// peer URL could otherwise send Raft messages.
-        if self._requires_certificates and not self._dialer.verifies(url):
+        if self._requires_certificates and not self._dialer.verifies(route.url):
             return
         assert self._nursery is not None
         peer.reverse_dials.add(purpose)
         peer.reverse_connections += 1
-        self._nursery.start_soon(self._serve_reverse, peer, url, lap, purpose)
+        self._nursery.start_soon(self._serve_reverse, peer, route, purpose)
 
-    async def _serve_reverse(self, peer: Peer, url: str, lap: int, purpose: Purpose) -> None:
+    async def _serve_reverse(self, peer: Peer, route: _Route, purpose: Purpose) -> None:
         """Dial a reverse connection and serve it. After a failure, the peer asks again."""
         with suppress(OSError, trio.ClosedResourceError):
             try:
-                connection = await self._dialer.dial(url, first_address=lap, timeout=self._connect_seconds)
+                connection = await self._connect(route)
             finally:
                 peer.reverse_dials.remove(purpose)
             with closing(connection):
@@ -597,10 +613,10 @@ class Peers:
         with _opening(peer, Purpose.PRIORITY) as opening:
             with opening.dialing:
                 while True:  # ``opening.offer`` ends this loop by cancelling ``dialing``
-                    url, lap = peer.reached_at
-                    # The main connection works, so a failure is no outage, and the peer can dial instead.
+                    route = peer.last_good_route
+                    # Failures are not logged: the main connection carries all messages in the meantime.
                     with suppress(OSError, trio.ClosedResourceError, PeerProtocolError), opening.attempt():
-                        await self._dial(peer, url, lap, opening)
+                        await self._dial(peer, route, opening)
                     await self._world.clock.sleep(backoff.next_delay(was_rejected=False))
             assert opening.result is not None
             connection, decoder = opening.result

@@ -58,7 +58,7 @@ class _Leader:
         """
         self.expirer = expirer
         self._report = report
-        self._member = expirer._member
+        self._member = expirer._node
         self._now = expirer._clock.monotonic
         self._bounds_by_id: dict[int, _Bounds] = {}
         # A restarted member may already lead, and then its TTLs have started at an unknown time.
@@ -107,7 +107,7 @@ class _Leader:
     def _extend_after_pause(self, now: float) -> None:
         """After a pause of the leader, forbid the expiry of the leases whose holders could not renew."""
         # The leader adds a whole grace period. The checker requires half of it, and only once per renewal.
-        until = now + self.expirer._grace / 2
+        until = now + self.expirer._grace_seconds / 2
         for bounds in self._bounds_by_id.values():
             was_valid_before_pause = bounds.earliest > self._observed_at
             if was_valid_before_pause and bounds.earliest < until and not bounds.is_extended:
@@ -139,7 +139,9 @@ class _Leader:
     def _report_overdue_leases(self, now: float) -> None:
         """Report each lease whose expiry the leader should have proposed, even on the latest deadline."""
         for bounds in self._bounds_by_id.values():
-            latest_ttl_start = max(bounds.restarted_at, self._stalled_or_elected_at + self.expirer._grace)
+            latest_ttl_start = max(
+                bounds.restarted_at, self._stalled_or_elected_at + self.expirer._grace_seconds
+            )
             deadline = max(latest_ttl_start + bounds.lease.ttl, self._expiry_pending_at)
             if now > deadline + _LATE_SECONDS and not bounds.renewals_in_flight:
                 detail = (

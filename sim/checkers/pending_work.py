@@ -258,7 +258,11 @@ class _Member:
         node = self._node
         if node._waker.task is not None:
             has_input = (
-                node._inbox or node._durable or node._events or node._tick_due or node._commit_notifier
+                node._inbox
+                or node._durable_batches
+                or node._driver_events
+                or node._tick_due
+                or node._commit_notifier
             )
             can_propose = node._proposals.ready and (node.backlog.has_room or not node.is_leader)
             if has_input:
@@ -416,9 +420,9 @@ class _Member:
             yield _Wait(
                 "a renewal holds its leases", Component.LEASES, next(iter(expirer._renewing)), renewal_seconds
             )
-        if expirer._blocking:
+        if expirer._log_wait_starts:
             yield _Wait(
-                "a renewal waits for the log", Component.LEASES, expirer._blocking[0], renewal_seconds
+                "a renewal waits for the log", Component.LEASES, expirer._log_wait_starts[0], renewal_seconds
             )
         oldest_sequence = next(iter(node._pending._proposals), None)
         if oldest_sequence is not None:
@@ -457,7 +461,7 @@ class _Member:
     def _snapshot_waits(self) -> Iterator[_Wait]:
         """Yield the current waits for a received snapshot, for transfers, and of followers that need one."""
         node = self._node
-        if node._events:  # they may report the end of a transfer
+        if node._driver_events:  # they may report the end of a transfer
             return
         received = self._components[SnapshotReceiver]._partial
         if received is not None and received.complete and not node._installer.pending:
@@ -649,7 +653,7 @@ def _transfer_positions(sender: snapshot_send.SnapshotSender) -> set[tuple[objec
     tasks = () if nursery is None else nursery.child_tasks
     values = chain.from_iterable(map(local_variables, tasks))
     transfers = [value for value in values if type(value) is snapshot_send._Transfer]
-    return {(transfer, transfer.attempts, transfer._next - len(transfer._window)) for transfer in transfers}
+    return {(transfer, transfer.attempts_without_progress, transfer.acked_chunks) for transfer in transfers}
 
 
 def _attempt_seconds(peer_timeout: float) -> float:

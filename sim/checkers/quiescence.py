@@ -46,17 +46,17 @@ __all__ = ["PENDING_WORK", "QuiescenceChecker"]
 #: By class of ``net``: the attributes that hold pending work. A dotted name refers to a part of an attribute.
 PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     # The Raft driver.
-    "Node": "_inbox _events _durable _send _soft_state _tick_due _fast_start "
-            "machine.store._pins machine.purging",
-    "Applier": "_queue _remaining_steps _published rejected",
+    "Node": "_inbox _driver_events _durable_batches _outgoing _unreported_soft_state _tick_due "
+            "_may_skip_election_timeout machine.store._pins machine.purging",
+    "Applier": "_queue _remaining_steps _events_to_free rejected",
     "Backlog": "is_full is_paused",
     "CommitNotifier": "_held",
     "ForwardedProposals": "proposals changes _size_bytes",
-    "LeaderChange": "is_in_progress _submitted",
+    "LeaderChange": "is_in_progress _sent_sequences",
     "PeerCalls": "_forwarded",
     "PendingProposals": "_proposals total_bytes",
     "ProposalQueue": "entries changes held",
-    "ReadIndexQueue": "_waiting _requested _rounds _confirmed _unconfirmed _held",
+    "ReadIndexQueue": "_waiting _requested _rounds _confirmed _leadership_checks _awaits_retry",
     # Storage and snapshots.
     "Committer": "_busy _staging _has_discarded_snapshot _compaction_waiters _chunks._dirty "
     "_chunks.repacking",
@@ -67,7 +67,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "PlainIoWaker": "_write",
     "SnapshotInstaller": "_pending",
     "SnapshotReceiver": "_partial _busy",
-    "SnapshotSender": "_sending _limit",
+    "SnapshotSender": "_sending _transfer_slots",
     "SpaceAlarm": "_is_proposing",
     "Storage": "_appending",
     # Connections and memory.
@@ -82,7 +82,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "Slots": "_used _waiting",
     "WorkBudget": "_competitors",
     "_Member": "_failed",
-    "_Pool": "total line _oldest _newest",
+    "_Pool": "total waiters _exempt_oldest _exempt_newest",
     # Services.
     "AutoPromoter": "_is_promoting",
     "Dispatcher": "_calls _request_bytes",
@@ -93,7 +93,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "KeyWaiters": "_waiting _index _unsubscribe _stopped",
     "KeysHandler": "_compute_lock",
     "LeaderCalls": "_windows",
-    "LeaseExpirer": "_untracked _checkpoint_queue _expiring _renewing _blocking",
+    "LeaseExpirer": "_untracked _checkpoint_queue _expiring _renewing _log_wait_starts",
     "MaintenanceService": "_defragmented",
     "MetricsHandler": "_scrapes",
     "Overview": "_lock",
@@ -102,7 +102,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "ReadScheduler": "_queues _order _needed _queued_bytes",
     "Renewals": "_queue _singles _pending _calls _single_calls",
     "SnapshotService": "_views",
-    "V2Expiry": "_proposed",
+    "V2Expiry": "_expiring",
     "WatchHub": "streams _watchers _index",
     "WatchRetention": "_pin",
     "WatchService": "_streams _need_leader long_read",
@@ -391,8 +391,8 @@ def _overdue(member: Components) -> Iterator[tuple[str, object]]:
     if not member[_Member]._ready.is_set():
         yield "the member", "not ready"
     # A negative limit rejects all proposals. A learner always has it, and a voter only while it lags.
-    if node._proposal_limit < 0 and not node.is_learner:
-        yield "Node._proposal_limit", node._proposal_limit
+    if node._proposal_bytes_max < 0 and not node.is_learner:
+        yield "Node._proposal_bytes_max", node._proposal_bytes_max
     yield (
         "the number of applied entries that the backend lacks",
         node.applied_index - member[Committer].meta.index,

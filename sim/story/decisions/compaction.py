@@ -46,7 +46,7 @@ def _auto_compaction(log: DecisionLog, compactor: Compactor, revision: int) -> N
         compactor._mode,
         f"{compactor._retention:g}",
         revision,
-        compactor._member.machine.revision,
+        compactor._node.machine.revision,
         log.memory.get(("samples",), "none"),
         about=[ObjectId.revision(revision)],
     )

@@ -70,18 +70,19 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
 @_LEASES.describes(LeaseExpirer, "_sync_role")
 def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
     """Describe when the expirer starts or stops tracking, and when it continues for a past leadership."""
-    earlier_term = expirer._term
-    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._member.term else None
+    earlier_term = expirer._tracked_term
+    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._node.term else None
     yield
-    node = expirer._member
-    if expirer._term != earlier_term:
+    node = expirer._node
+    if expirer._tracked_term != earlier_term:
         kept = [
             name
             for name, end in expirer._deadlines._ends.items()
             if (earlier_deadlines or {}).get(name) == end
         ]
+        verb = "starts" if expirer._tracked_term else "stops"
         log.add(
-            f"{'starts' if expirer._term else 'stops'} as {{}}, at applied index {{}} of commit index {{}}, "
+            f"{verb} as {{}}, at applied index {{}} of commit index {{}}, "
             "with {} leases; keeps {} earlier deadlines",
             log.role(),
             node.applied_index,
@@ -90,21 +91,21 @@ def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
             len(kept),
             about=map(ObjectId.lease, kept),
         )
-    is_stale = bool(expirer._term) and (not node.is_leader or expirer._term != node.term)
+    is_stale = bool(expirer._tracked_term) and (not node.is_leader or expirer._tracked_term != node.term)
     if log.has_changed(("stale expirer",), is_stale, False) and is_stale:
         pattern = "continues for term {} as {}"
-        log.add(pattern, expirer._term, log.role(), importance=Importance.NOTABLE)
+        log.add(pattern, expirer._tracked_term, log.role(), importance=Importance.NOTABLE)
 
 
-@_LEASES.describes(LeaseExpirer, "_refresh")
+@_LEASES.describes(LeaseExpirer, "_sync_deadlines")
 def _late_sweep(log: DecisionLog, expirer: LeaseExpirer) -> None:
     late_seconds = log.clock.monotonic() - expirer._sweep_at
-    is_late = late_seconds > _LATE_SECONDS and expirer._term and len(expirer._deadlines)
+    is_late = late_seconds > _LATE_SECONDS and expirer._tracked_term and len(expirer._deadlines)
     if is_late and log.has_changed(("late sweep",), expirer._sweep_at):
         log.add("the sweep is {} s late", late_seconds, about=map(ObjectId.lease, expirer._deadlines._ends))
 
 
-@_LEASES.describes(LeaseExpirer, "_expire")
+@_LEASES.describes(LeaseExpirer, "_expire_overdue")
 def _sweep(log: DecisionLog, expirer: LeaseExpirer) -> Description:
     """Describe the leases that a sweep leaves overdue, and those for which it has no deadline."""
     expiring_before = set(expirer._expiring)
@@ -123,7 +124,7 @@ def _sweep(log: DecisionLog, expirer: LeaseExpirer) -> Description:
             about=left_overdue,
             importance=Importance.NOTABLE,
         )
-    lessor = expirer._member.machine.lessor
+    lessor = expirer._node.machine.lessor
     untracked = [ObjectId.lease(lease.id) for lease in lessor if lease.id not in ends]
     # A new leader gives its leases their deadlines a page at a time, so some may lack one until it has
     # finished.
@@ -146,11 +147,11 @@ def _expiry(log: DecisionLog, expirer: LeaseExpirer, lease_id: int) -> None:
         _lease_terms(log, lease_id),
         _due(log, end),
         about=[ObjectId.lease(lease_id)],
-        importance=notable_if(end is None or end > log.clock.monotonic() or not expirer._member.is_leader),
+        importance=notable_if(end is None or end > log.clock.monotonic() or not expirer._node.is_leader),
     )
 
 
-@_LEASES.describes(LeaseExpirer, "_restart")
+@_LEASES.describes(LeaseExpirer, "_restart_ttl")
 def _renewal(
     log: DecisionLog, expirer: LeaseExpirer, lease_id: int, arrived: float, now: float
 ) -> Description:
@@ -205,14 +206,14 @@ def _v2_update(log: DecisionLog, expiry: V2Expiry, events: Sequence[Any], old: b
             log.add("leaves {} {}, after a write with {}", key, _due(log, end), ttl, about=[key])
 
 
-@_V2.describes(V2Expiry, "_expire")
+@_V2.describes(V2Expiry, "_expire_overdue")
 def _v2_sweep(log: DecisionLog, expiry: V2Expiry) -> Description:
     """Describe the v2 keys whose expiry a sweep proposes, and the overdue ones that it leaves."""
-    proposed_before = set(expiry._proposed)
+    proposed_before = set(expiry._expiring)
     ends = dict(expiry._deadlines._ends)
     now = log.clock.monotonic()
     yield
-    for path in expiry._proposed:
+    for path in expiry._expiring:
         if path not in proposed_before:
             key = ObjectId.key(path)
             log.add(
@@ -220,7 +221,7 @@ def _v2_sweep(log: DecisionLog, expiry: V2Expiry) -> Description:
             )
     paths = expiry._node.machine.v2.tree.expirations
     left_overdue = [
-        ObjectId.key(path) for path in paths if ends.get(path, now) <= now and path not in expiry._proposed
+        ObjectId.key(path) for path in paths if ends.get(path, now) <= now and path not in expiry._expiring
     ]
     if log.has_changed(("v2 keys left",), left_overdue, []) and left_overdue:
         pattern = "the sweep leaves keys that are overdue or have no deadline: {}"

@@ -38,7 +38,7 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
     expirer = LeaseExpirer(world, node, node, election_timeout=1.0)
     now[0] = 2.5
     if is_known:
-        expirer._expire()
+        expirer._expire_overdue()
     results: list[int | TercetError] = []
 
     async def renew() -> None:

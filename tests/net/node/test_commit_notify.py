@@ -70,7 +70,7 @@ def test_notification_queued_during_a_tick_is_sent_promptly() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.sent.messages.clear()
-        bench.node._send.append(notice(2))
+        bench.node._outgoing.append(notice(2))
         while not (beats := bench.sent.take(HeartbeatRequest)):  # sent by a tick
             await bench.settle()
         await bench.settle()

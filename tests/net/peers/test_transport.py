@@ -122,7 +122,7 @@ async def test_pending_call_fails_on_timeout_or_disconnect() -> None:
         with trio.CancelScope() as scope:
             scope.cancel()
             await peers.call(2, "never", b"", 60)
-        assert len(peers.peers[2].windows) == 2, "the peer is still running both"
+        assert len(peers.peers[2].call_slots) == 2, "the peer is still running both"
 
         async def cut() -> None:
             while len(peers.peers[2].calls) < 3:
@@ -149,7 +149,7 @@ async def test_calls_beyond_the_window_queue_and_delay_no_other_method() -> None
                 nursery.start_soon(peers.call, 2, "echo", b"", 90)
         one.connections[-1].close()
         await until(lambda: not peer.calls)
-        assert not peer.windows
+        assert not peer.call_slots
 
 
 async def test_call_to_a_disconnected_peer_fails_as_unavailable() -> None:
@@ -222,10 +222,10 @@ async def test_advertised_url_is_tried_only_after_the_known_url_fails() -> None:
         peer = peers.peers[2]
         peer.advertised_urls = ("http://127.0.0.1:1",)
         for _ in range(3):
-            assert peer.next_url() == f"http://{one.address}"
+            assert peer.next_route().url == f"http://{one.address}"
             peer.mark_reached()
-        assert peer.next_url() == f"http://{one.address}"
-        assert peer.next_url() == "http://127.0.0.1:1"  # the known URL failed
+        assert peer.next_route().url == f"http://{one.address}"
+        assert peer.next_route().url == "http://127.0.0.1:1"  # the known URL failed
 
 
 async def test_peer_that_has_swapped_addresses_with_this_member_is_found() -> None:

@@ -45,14 +45,14 @@ NOT_PENDING_WORK = {
     "Router": "_should_pause",
     "WriteQueue": "_entry_bytes _guaranteed_bytes _is_entry_waiting credit",
     # These describe live leases and keys, or background tasks.
-    "LeaseExpirer": "_checkpointing _deadlines _extended",
-    "V2Expiry": "_failed _tracked _tracking",
+    "LeaseExpirer": "_deadlines _last_extensions _proposed_checkpoints",
+    "V2Expiry": "_has_last_expiry_failed _tracked _tracks_old_keys",
     "WaitList": "_tasks",
     # The checker has its own rules for these.
     "Channel": "_pending _pending_bytes _sending",
     "ConnectionLimiter": "_by_host _warned active",
     "LogRetention": "_tracked",
-    "Node": "_proposal_limit _stopped",
+    "Node": "_proposal_bytes_max _stopped",
     "Peer": "_attempt calls openings reverse_connections reverse_dials unknown was_listening",
     "_Total": "size",
 }  # fmt: skip

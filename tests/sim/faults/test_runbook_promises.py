@@ -14,7 +14,7 @@ from tercet.core.wire.peer import Purpose
 from tercet.jepsen_like.campaign.design import COVERING_RUNS, OPENING_RUNS, Design
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, resolve_plan, run_plan
 from tercet.net.client.rpc import RpcClient
-from tercet.net.peers.transport import Peer, Peers
+from tercet.net.peers.transport import Peer, Peers, _Route
 from tercet.net.startup import auto_promote, force_flag, restore, survivors
 from tercet.sim.faults.runbooks import RUNBOOKS
 
@@ -65,8 +65,8 @@ def ignore_uncommitted_changes(
     return force_new_cluster(own_id, state, without_changes, *others)
 
 
-async def dial_in_reverse_once(self: Peers, peer: Peer, url: str, lap: int, purpose: Purpose) -> None:
-    await _serve_reverse(self, peer, url, lap, purpose)
+async def dial_in_reverse_once(self: Peers, peer: Peer, route: _Route, purpose: Purpose) -> None:
+    await _serve_reverse(self, peer, route, purpose)
     peer.reverse_dials.add(purpose)
 
 

@@ -346,7 +346,7 @@ def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.Mon
     compact = Compactor._compact
 
     async def compact_all(compactor: Compactor, _: int) -> bool:
-        return await compact(compactor, compactor._member.machine.revision)
+        return await compact(compactor, compactor._node.machine.revision)
 
     monkeypatch.setattr(Compactor, "_compact", compact_all)
     outcomes = (run_workload("auto-compaction", 6.0, seed)[0] for seed in scan(range(3, 13)))
