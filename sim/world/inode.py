@@ -235,14 +235,11 @@ class Inode:
             self._make_durable(sector)
 
     def _tear(self, pending: list[_Operation], rng: random.Random) -> str:
-        """Persist all but a part of the last write. Return "tear", or "lose" if that cannot be split.
-
-        The last operation is removed from ``pending``.
-        """
+        """Persist all but a part of the last write. Return "tear", or "lose" if that cannot be split."""
         if not pending:
             return "lose"
-        offset, data = pending.pop()
-        for operation in pending:
+        offset, data = pending[-1]
+        for operation in pending[:-1]:
             self._make_durable(operation)
 
         sectors = _split_into_sectors(offset, data) if data else []

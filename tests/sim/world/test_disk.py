@@ -83,6 +83,16 @@ def test_torn_write_ends_at_sector_boundary() -> None:
     assert len(seen) > 3
 
 
+def test_tear_of_the_only_unsynced_write_is_counted() -> None:
+    async def body(sim: SimWorld) -> None:
+        file = await durable_file(sim.world_for("a"), bytes(4 * SECTOR))
+        file.write_at(0, b"x" * (4 * SECTOR))
+        assert 0 < after_power_cut(sim, "tear").count(b"x") < 4 * SECTOR
+        assert sim.host("a").points.get("disk.torn") == 1
+
+    in_world(body)
+
+
 def test_scatter_keeps_or_loses_whole_sectors() -> None:
     mixed = 0
     for seed in range(20):
