@@ -66,19 +66,34 @@ class Alarms:
         request = rpc.AlarmRequest.FromString(payload)
         requested = Alarm(request.memberID, request.alarm)
         reported: tuple[Alarm, ...] = ()
-        if request.action == rpc.AlarmRequest.GET:  # the type NONE selects all alarms
-            reported = tuple(alarm for alarm in self.raised if request.alarm in (rpc.NONE, alarm.kind))
+        if request.action == rpc.AlarmRequest.GET:
+            reported = self._alarms_of_kind(requested.kind)
         elif request.action == rpc.AlarmRequest.DEACTIVATE:
-            reported = (requested,) if requested in self.raised else ()
-            self.raised = tuple(alarm for alarm in self.raised if alarm != requested)
-            self._change("alarm", _KEY.pack(requested.member, requested.kind), None)
-        elif request.action == rpc.AlarmRequest.ACTIVATE and requested != Alarm(0, rpc.NONE):
-            reported = (requested,)
-            if requested not in self.raised:
-                self.raised = tuple(sorted((*self.raised, requested)))
-                self._change("alarm", _KEY.pack(requested.member, requested.kind), b"")
+            reported = self._disarm(requested)
+        elif request.action == rpc.AlarmRequest.ACTIVATE:
+            reported = self._activate(requested)
         members = [rpc.AlarmMember(memberID=alarm.member, alarm=alarm.kind) for alarm in reported]  # type: ignore[arg-type]
         return rpc.AlarmResponse(alarms=members).SerializeToString(), ()
+
+    def _alarms_of_kind(self, kind: int) -> tuple[Alarm, ...]:
+        """Return the active alarms of one type, or all of them for the type NONE."""
+        return tuple(alarm for alarm in self.raised if kind in (rpc.NONE, alarm.kind))
+
+    def _disarm(self, alarm: Alarm) -> tuple[Alarm, ...]:
+        """Remove an alarm. Return it if it was active, and otherwise no alarms."""
+        was_active = alarm in self.raised
+        self.raised = tuple(other for other in self.raised if other != alarm)
+        self._change("alarm", _KEY.pack(alarm.member, alarm.kind), None)
+        return (alarm,) if was_active else ()
+
+    def _activate(self, alarm: Alarm) -> tuple[Alarm, ...]:
+        """Raise an alarm and return it. As in etcd, one with neither a member nor a type is ignored."""
+        if alarm == Alarm(member=0, kind=rpc.NONE):
+            return ()
+        if alarm not in self.raised:
+            self.raised = tuple(sorted((*self.raised, alarm)))
+            self._change("alarm", _KEY.pack(alarm.member, alarm.kind), b"")
+        return (alarm,)
 
     def check_command(self, kind: int, payload: bytes) -> None:
         """Raise ``RpcError`` (CORRUPT or NO_SPACE) if an active alarm rejects the command."""

@@ -8,7 +8,7 @@ configuration at that index, and the base of the matching log.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
@@ -96,11 +96,8 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
         UnsupportedFormat: The backend has another format version.
     """
     members = Members()
-    row = rows.get(META_BUCKET, META_KEY)
-    meta = None if row is None else decode_meta(row)
-    for bucket, load in members.loaders().items():
-        for key, value in rows.scan(bucket):
-            load(key, value)
+    meta = _read_meta(rows)
+    _load_buckets(rows, members.loaders())
     return meta, members
 
 
@@ -116,23 +113,51 @@ def load_machine(rows: Rows) -> LoadedState:
     """
     machine = Machine()
     chunks = ChunkMap()
+    meta = _read_meta(rows)
+    if meta is None:
+        return LoadedState(machine, chunks, meta=None)
+    _load_buckets(rows, machine.loaders())
+    machine.changes.clear()  # the loaded rows need not be written again
+    compacted_chunks = _load_records(rows, meta, machine, chunks)
+    machine.applied_index = meta.index
+    machine.applied_term = meta.term
+    # The member may have stopped before it had removed what the last compaction made obsolete.
+    holds = machine.store.holds
+    for chunk in compacted_chunks:
+        obsolete = (record for record in chunk if not holds(record.key, record.mod_revision, record.sub))
+        chunks.drop(map(position_of, obsolete))
+    chunks.purged = meta.compacted
+    return LoadedState(machine, chunks, meta)
+
+
+def _read_meta(rows: Rows) -> Meta | None:
+    """Return the decoded meta row, or None if the backend is empty."""
     row = rows.get(META_BUCKET, META_KEY)
-    if row is None:
-        return LoadedState(machine, chunks, None)
-    meta = decode_meta(row)
-    for bucket, load in machine.loaders().items():
+    return None if row is None else decode_meta(row)
+
+
+def _load_buckets(rows: Rows, loaders: Mapping[str, Callable[[bytes, bytes], None]]) -> None:
+    """Pass each row of each bucket in ``loaders`` to the loader of that bucket."""
+    for bucket, load in loaders.items():
         for key, value in rows.scan(bucket):
             load(key, value)
-    machine.changes.clear()
+
+
+def _load_records(rows: Rows, meta: Meta, machine: Machine, chunks: ChunkMap) -> list[Chunk]:
+    """Load the MVCC records into ``machine``, and register their chunks in ``chunks``.
+
+    Returns:
+        The chunks with a record at or before the compacted revision. Only those can have obsolete records.
+    """
     dropped_by_chunk = {key: decode_gone(row) for key, row in rows.scan(GONE_BUCKET)}
-    compacted_chunks: list[Chunk] = []  # with records that may be obsolete
+    compacted_chunks: list[Chunk] = []
 
     def records() -> Iterator[Record]:
-        """Yield the stored records in order, and register their chunks on the way."""
+        """Yield the stored records in order, except those that the backend lists as dropped."""
         for key, index_row in rows.scan(INDEX_BUCKET):
-            chunk, sizes = decode_index_with_sizes(index_row)
+            chunk, value_sizes = decode_index_with_sizes(index_row)
             dropped = dropped_by_chunk.get(key, ())
-            chunks.add(position_of_key(key), sizes, dropped)
+            chunks.add(position_of_key(key), value_sizes, dropped)
             if dropped:
                 chunk = [record for record in chunk if position_of(record) not in dropped]
             share_revisions(chunk)
@@ -142,13 +167,4 @@ def load_machine(rows: Rows) -> LoadedState:
                 compacted_chunks.append(chunk)
 
     machine.load_records(meta.revision, meta.compacted, records())
-    machine.applied_index = meta.index
-    machine.applied_term = meta.term
-    # The member may have stopped before it had removed what the last compaction made obsolete.
-    holds = machine.store.holds
-    for chunk in compacted_chunks:
-        chunks.drop(
-            position_of(record) for record in chunk if not holds(record.key, record.mod_revision, record.sub)
-        )
-    chunks.purged = meta.compacted
-    return LoadedState(machine, chunks, meta)
+    return compacted_chunks

@@ -13,29 +13,32 @@ from typing import Final
 
 from .errors import Rejected
 
-__all__ = ["DATA_FORMAT", "UnsupportedFormat", "check_format"]
+__all__ = ["DATA_FORMAT", "UnsupportedFormat", "check_format", "missing_format"]
 
 DATA_FORMAT: Final = 4
+
+_REMEDY: Final = "use the build of Tercet that wrote it"
 
 
 class UnsupportedFormat(Rejected):
     """Stored data has a format version that this build cannot read. Nothing was modified."""
 
 
-def check_format(version: int | bytes | None, source: str) -> None:
+def missing_format(source: str) -> UnsupportedFormat:
+    """Return the error for a file or directory that has no format version."""
+    return UnsupportedFormat(f"{source} has no format version: {_REMEDY}")
+
+
+def check_format(version: int | bytes, source: str) -> None:
     """Raise ``UnsupportedFormat`` unless ``version`` is this build's.
 
     Args:
         version: a number, or its decimal digits as stored. Other bytes are an unknown version.
-            None: the data has no version.
         source: the file or directory that has this version, for the message.
     """
-    remedy = "use the build of Tercet that wrote it"
-    if version is None:
-        raise UnsupportedFormat(f"{source} has no format version: {remedy}")
     digits = str(version) if isinstance(version, int) else version.strip()[:20].decode("ascii", "replace")
     if digits != str(DATA_FORMAT):
         shown = digits if digits.isdigit() else repr(digits)
         raise UnsupportedFormat(
-            f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {remedy}"
+            f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {_REMEDY}"
         )

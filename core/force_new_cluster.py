@@ -58,31 +58,40 @@ def force_new_cluster(
     Raises:
         ForceNewClusterError: The member was removed or never added, or the configuration is joint.
     """
-    voters, learners, applied = _configuration(configuration)
+    voters, learners, applied = _members_and_index(configuration)
     for entry in entries:
         if entry.kind == EntryKind.CONF_CHANGE and entry.index > applied:
             _apply_conf_change(voters, learners, entry)
     last_index = entries[-1].index if entries else applied
+    changes = _changes_to_sole_voter(own_id, own_urls, voters, learners)
+    term = hard_state.current_term + 1
+    new_entries = tuple(
+        Entry(term, index, data, EntryKind.CONF_CHANGE) for index, data in enumerate(changes, last_index + 1)
+    )
+    return HardState(term, voted_for=0, commit_index=last_index + len(new_entries)), new_entries
+
+
+def _changes_to_sole_voter(
+    own_id: int, own_urls: tuple[str, ...], voters: dict[int, None], learners: dict[int, None]
+) -> list[bytes]:
+    """Return the encoded changes that first make ``own_id`` a voter, and then remove all other members."""
     member_ids = sorted({**voters, **learners})
-    if member_ids and own_id not in member_ids:
+    if not member_ids:
+        return [_encode_change(MemberCommand.ADD, rpc.Member(ID=own_id, peerURLs=own_urls))]
+    if own_id not in member_ids:
         raise ForceNewClusterError(
             f"member {own_id:x} is not a member according to its own log: it was removed or never added"
         )
-    commands: list[tuple[MemberCommand, rpc.Member]] = []
-    if not member_ids:
-        commands.append((MemberCommand.ADD, rpc.Member(ID=own_id, peerURLs=own_urls)))
-    elif own_id not in voters:  # it is a learner
-        commands.append((MemberCommand.PROMOTE, rpc.Member(ID=own_id)))
-    commands += [(MemberCommand.REMOVE, rpc.Member(ID=other)) for other in member_ids if other != own_id]
-    term = hard_state.current_term + 1
-    added = tuple(
-        Entry(term, last_index + number, _command(command, member), EntryKind.CONF_CHANGE)
-        for number, (command, member) in enumerate(commands, 1)
-    )
-    return HardState(term, 0, last_index + len(added)), added
+    changes = []
+    if own_id not in voters:  # it is a learner
+        changes.append(_encode_change(MemberCommand.PROMOTE, rpc.Member(ID=own_id)))
+    for member_id in member_ids:
+        if member_id != own_id:
+            changes.append(_encode_change(MemberCommand.REMOVE, rpc.Member(ID=member_id)))
+    return changes
 
 
-def _configuration(meta: SnapshotMeta | None) -> tuple[dict[int, None], dict[int, None], int]:
+def _members_and_index(meta: SnapshotMeta | None) -> tuple[dict[int, None], dict[int, None], int]:
     """Return the voters, the learners and the index of a configuration, which must not be joint."""
     if meta is None or not meta.index:
         return {}, {}, 0
@@ -104,7 +113,7 @@ def _apply_conf_change(voters: dict[int, None], learners: dict[int, None], entry
             learners[change.node_id] = None
 
 
-def _command(command: MemberCommand, member: rpc.Member) -> bytes:
+def _encode_change(command: MemberCommand, member: rpc.Member) -> bytes:
     """Encode a membership change.
 
     ``Member`` also serves as a request to promote or remove one: all three have the ID as their first field.

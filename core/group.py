@@ -158,10 +158,10 @@ class Group(MutableMapping[bytes, bytes]):
         # As a shortcut, a root that is an unshared leaf is written directly.
         if type(leaf) is _Branch or id(leaf) not in self._owned:
             leaf = self._writable_leaf(key, path)
-        old = leaf.get(key)
+        old_value = leaf.get(key)
         leaf[key] = value
-        if old is not None:
-            self.size += len(value) - len(old)
+        if old_value is not None:
+            self.size += len(value) - len(old_value)
             return
         self.size += len(key) + len(value)
         self._count += 1
@@ -173,26 +173,27 @@ class Group(MutableMapping[bytes, bytes]):
     def _split(self, leaf: _Leaf, added_key: bytes, path: list[tuple[_Branch, int]]) -> None:
         """Split a leaf that ``added_key`` has overfilled, and then each branch on ``path`` that overflows."""
         keys = sorted(leaf)
-        # Rows that arrive in order, as from a backend, would otherwise leave each leaf half empty.
+        # If the key is the greatest of the whole group, move only that key to the new leaf. Rows that arrive
+        # in order, as from a backend, would otherwise leave each leaf half empty.
         is_appended = added_key == keys[-1] and all(index == len(parent.bounds) for parent, index in path)
-        moved = keys[-1:] if is_appended else keys[len(keys) // 2 :]
-        bound = moved[0]
-        right = self._own({key: leaf.pop(key) for key in moved})
+        moved_keys = keys[-1:] if is_appended else keys[len(keys) // 2 :]
+        bound = moved_keys[0]
+        right_sibling = self._own({key: leaf.pop(key) for key in moved_keys})
         for branch, index in reversed(path):
             bounds = branch.bounds
             children = branch.children
             bounds.insert(index, bound)
-            children.insert(index + 1, right)
+            children.insert(index + 1, right_sibling)
             if len(children) <= NODE_MAX:
                 return
             half = len(children) // 2
             # The bound between the two halves moves up to the parent.
             bound = bounds[half - 1]
-            right = self._own(_Branch(bounds[half:], children[half:]))
+            right_sibling = self._own(_Branch(bounds[half:], children[half:]))
             del bounds[half - 1 :]
             del children[half:]
         # The root itself was split.
-        self._root = self._own(_Branch([bound], [self._root, right]))
+        self._root = self._own(_Branch([bound], [self._root, right_sibling]))
 
     def discard(self, key: bytes) -> bool:
         """Delete a row. Return False if there is none."""
@@ -203,18 +204,22 @@ class Group(MutableMapping[bytes, bytes]):
         self.size -= len(key) + len(leaf.pop(key))
         self._count -= 1
         if not leaf:
-            # Remove the leaf, and each ancestor that this leaves without children.
-            for branch, index in reversed(path):
-                removed = branch.children.pop(index)
-                self._owned.discard(id(removed))
-                if branch.children:
-                    # Remove the bound below that child. The first child has only one above it.
-                    del branch.bounds[max(index - 1, 0)]
-                    break
-            while type(self._root) is _Branch and not self._root.bounds:  # the root has a single child
-                self._owned.discard(id(self._root))
-                self._root = self._root.children[0]
+            self._remove_empty_leaf(path)
         return True
+
+    def _remove_empty_leaf(self, path: list[tuple[_Branch, int]]) -> None:
+        """Remove the leaf at the end of ``path``, and each ancestor that then has no children."""
+        for branch, index in reversed(path):
+            removed = branch.children.pop(index)
+            self._owned.discard(id(removed))
+            if branch.children:
+                # Remove the bound to the left of that child, or to its right if it was the first child.
+                del branch.bounds[max(index - 1, 0)]
+                break
+        # A root with a single child is replaced by that child.
+        while type(self._root) is _Branch and not self._root.bounds:
+            self._owned.discard(id(self._root))
+            self._root = self._root.children[0]
 
     def __delitem__(self, key: bytes) -> None:
         if not self.discard(key):

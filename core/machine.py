@@ -81,8 +81,10 @@ class Machine:
         self.counters = Counters()  # local to this member, for metrics
         #: Backend rows that changed since they were last taken. None marks a deleted row.
         self.changes: dict[tuple[str, bytes], bytes | None] = {}
-        self._staged: dict[tuple[str, bytes], bytes | None] | None = None  # by a partly applied entry
-        self._earlier: list[Iterator[tuple[str, bytes, bytes | None]]] = []  # changed before ``changes``
+        # The changed rows of the entry that is being applied in steps; None if there is no such entry.
+        self._staged: dict[tuple[str, bytes], bytes | None] | None = None
+        # Changed rows that the backend must write before those in ``changes``; see ``delete_rows``.
+        self._earlier: list[Iterator[tuple[str, bytes, bytes | None]]] = []
         self._alarms = Alarms(self.change)
         self.versions = Versions(self.change)
         self._leases = LeaseCommands(
@@ -119,7 +121,7 @@ class Machine:
             Command.V2_EXPIRE: self._v2_expire,
         }
         for kind, changes in COUNTED_BY_V2.items():
-            self._handlers[kind] = self._counted(self._handlers[kind], changes)
+            self._handlers[kind] = self._counting_v2_changes(self._handlers[kind], changes)
 
     def close(self) -> None:
         """Release the whole state. The machine is unusable afterwards.
@@ -192,15 +194,15 @@ class Machine:
         store = self.store
         counters = self.counters
         # The ranges of the transaction may read any revision that is not compacted yet.
-        pinned = store.compacted
-        store.pin(pinned)
+        pinned_revision = store.compacted
+        store.pin(pinned_revision)
         try:
             references = yield from evaluate_txn(store, request, self.lessor, counters, writes=False)
             assert not references.delta
             parts = yield from encode_response(store, references, counters)
             return references.base_revision, parts
         finally:
-            store.unpin(pinned)
+            store.unpin(pinned_revision)
 
     def encode_response(self, references: References) -> Steps[list[bytes]]:
         """Return the body of an applied entry in parts.
@@ -230,14 +232,16 @@ class Machine:
         if entry.index != self.applied_index + 1:
             raise Corruption(f"entry {entry.index} cannot follow {self.applied_index}")
         data = entry.data
-        # Mark the entry as applied now. An unknown or an expensive command takes that back below.
+        # Handlers read the entry's index and term from these attributes, so set them first. They are reset
+        # below if this call does not complete the entry.
+        previous_index = self.applied_index
         previous_term = self.applied_term
         self.applied_index = entry.index
         self.applied_term = entry.term
         if entry.kind == _CONF_CHANGE:
             data = command_of(entry)
-        if not data:  # a no-op, which has no proposer and no sequence number
-            return ApplyResult(0, 0, self.store.revision)
+        if not data:  # a no-op, which has no proposer
+            return ApplyResult(member=0, sequence=0, revision=self.store.revision)
         if len(data) < HEADER.size:
             raise Corruption(
                 f"entry {entry.index} has {len(data)} bytes, but a command needs at least {HEADER.size}"
@@ -247,13 +251,13 @@ class Machine:
         error: RpcError
         try:
             if self.auth.enabled or kind == _AS_USER:
-                handled = self._authorize(kind, payload)
+                handled = self._authorize_and_execute(kind, payload)
             else:
                 handled = self._execute(kind, payload)
         except RpcError as rejected:
             error = rejected.with_traceback(None)
         except CannotApply:
-            self.applied_index = entry.index - 1
+            self.applied_index = previous_index
             self.applied_term = previous_term
             raise
         except DecodeError:
@@ -264,14 +268,14 @@ class Machine:
                 if delta:
                     self._advance(delta)
                 if type(body) is References:  # the response will be encoded later, from the stored values
-                    return ApplyResult(member, sequence, self.store.revision, b"", None, delta, (), body)
-                return ApplyResult(member, sequence, self.store.revision, body, None, delta)  # type: ignore[arg-type]
+                    return ApplyResult(member, sequence, self.store.revision, events=delta, references=body)
+                return ApplyResult(member, sequence, self.store.revision, body, events=delta)  # type: ignore[arg-type]
             # The handler has returned a generator, so the entry is applied only with its last step.
-            self.applied_index = entry.index - 1
+            self.applied_index = previous_index
             self.applied_term = previous_term
-            return self._in_steps(entry, member, sequence, handled)  # type: ignore[arg-type]  # no tuple
+            return self._finish_entry_in_steps(entry, member, sequence, handled)  # type: ignore[arg-type]  # no tuple
         # A rejected command is applied too, and its error is its result.
-        return ApplyResult(member, sequence, self.store.revision, b"", error)
+        return ApplyResult(member, sequence, self.store.revision, error=error)
 
     def _execute(self, kind: int, payload: bytes) -> Handled:
         """Call the handler of a command, unless the apply version or an alarm rejects it."""
@@ -281,13 +285,15 @@ class Machine:
                 f"entry {self.applied_index} has command {kind}, which this build does not know: "
                 "use a newer build of Tercet"
             )
-        if kind in INTRODUCED_IN and (rejection := self.apply_version.rejection(kind)):
-            raise rejection
+        if kind in INTRODUCED_IN:  # older apply versions lack this command
+            rejection = self.apply_version.rejection(kind)
+            if rejection is not None:
+                raise rejection
         if self._alarms.raised:
             self._alarms.check_command(kind, payload)
         return handler(payload)
 
-    def _in_steps(
+    def _finish_entry_in_steps(
         self, entry: Entry, member: int, sequence: int, steps: Steps[tuple[list[bytes] | References, Delta]]
     ) -> Steps[ApplyResult]:
         """Run the remaining steps of an expensive entry. The entry counts as applied after the last one."""
@@ -308,11 +314,12 @@ class Machine:
         self.applied_term = entry.term
         if isinstance(response, References):
             return ApplyResult(member, sequence, self.store.revision, events=delta, references=response)
-        # A single part is returned as the plain body.
-        body = response.pop() if len(response) == 1 else b""
-        return ApplyResult(member, sequence, self.store.revision, body, error, delta, tuple(response))
+        if len(response) == 1:  # a single part is returned as the plain body
+            return ApplyResult(member, sequence, self.store.revision, body=response.pop(), events=delta)
+        parts = tuple(response)
+        return ApplyResult(member, sequence, self.store.revision, error=error, events=delta, parts=parts)
 
-    def _authorize(self, kind: int, payload: bytes) -> Handled:
+    def _authorize_and_execute(self, kind: int, payload: bytes) -> Handled:
         """Unwrap the command and execute it. Raises ``RpcError`` if the user lacks permission."""
         identity = ANONYMOUS
         if kind == _AS_USER:
@@ -320,12 +327,13 @@ class Machine:
             if kind == _AS_USER:  # malformed for every build, so not a reason to stop the member
                 raise rpc_errors.unknown_request("nested user envelope")
         if self.auth.enabled:
-            remaining = run_first_step(authorize_command(self.auth, self.lessor, identity, kind, payload))
-            if remaining is not None:  # the check has steps left; None means that it has passed
-                return self._execute_after(remaining, kind, payload)
+            check = authorize_command(self.auth, self.lessor, identity, kind, payload)
+            unfinished_check = run_first_step(check)  # None if the check has passed in one step
+            if unfinished_check is not None:
+                return self._execute_after_check(unfinished_check, kind, payload)
         return self._execute(kind, payload)
 
-    def _execute_after(
+    def _execute_after_check(
         self, check: Steps[None], kind: int, payload: bytes
     ) -> Steps[tuple[list[bytes] | References, Delta]]:
         """Run the remaining steps of a long authorization ``check``, and then execute the command."""
@@ -407,7 +415,9 @@ class Machine:
         steps = self.v2.begin_expire(payload)
         return (b"", ()) if steps is None else _without_result(steps)
 
-    def _counted(self, handler: Callable[[bytes], Handled], changes: int) -> Callable[[bytes], Handled]:
+    def _counting_v2_changes(
+        self, handler: Callable[[bytes], Handled], changes: int
+    ) -> Callable[[bytes], Handled]:
         """Wrap ``handler`` so that each success also counts as ``changes`` changes of the v2 store."""
 
         def counted(payload: bytes) -> Handled:

@@ -115,12 +115,13 @@ class MachineRows:
         self.groups: dict[str, Group] = {}
         self.last: Position = (0, 0)  # of the last entry that took effect
         self._change = change
-        self._delete = delete
+        self._record_deletions = delete
 
     def follows(self, writes: Writes, term: int) -> bool:
         """Return whether ``writes``, in an entry of ``term``, were computed from the current rows."""
         # A deposed leader forwards its unsent proposals to its successor, which appends them in a later term.
-        return writes.position[0] == term and writes.previous == self.last
+        evaluation_term, _ = writes.position
+        return evaluation_term == term and writes.previous == self.last
 
     def apply(
         self, payload: bytes, term: int, auth_revision: int, latest: Callable[[bytes], Record | None]
@@ -139,44 +140,48 @@ class MachineRows:
             raise STALE_WRITES.with_traceback(None)
         # Store the position in a row, from which ``load`` restores ``last`` after a restart.
         writes.groups[_LAST] = GroupWrites(put={b"": msgspec.msgpack.encode(writes.position)})
-        steps = self._apply(writes)
-        # Even a small entry needs steps if it clears a group. Only in steps does the machine withhold the
-        # entry's rows until the end, so that they follow the deletions and override them.
+        steps = self._write_and_publish(writes)
+        # Even a small entry runs in steps if it clears a group. ``Machine`` then withholds the entry's rows
+        # until the end, so the backend writes them after it has deleted the old rows of that group.
         if len(payload) > _ONE_STEP_BYTES or any(group.clear for group in writes.groups.values()):
             return steps
         finish(steps)
         return b"", ()
 
-    def _apply(self, writes: Writes) -> Steps[tuple[list[bytes], Delta]]:
+    def _write_and_publish(self, writes: Writes) -> Steps[tuple[list[bytes], Delta]]:
         """Write to copies of the changed groups, and publish them in the last step."""
         pace = Pace()
-        change = self._change
+        record_change = self._change
         groups = self.groups.copy()
-        for name, group in writes.groups.items():
+        for name, group_writes in writes.groups.items():
             prefix = name.encode() + b"\0"
-            old = groups.get(name)
-            rows = Group() if old is None or group.clear else old.copy()
+            old_rows = groups.get(name)
+            rows = Group() if old_rows is None or group_writes.clear else old_rows.copy()
             groups[name] = rows
-            for key in group.delete:
+            for key in group_writes.delete:
                 rows.discard(key)
-                change(BUCKET, prefix + key, None)
+                record_change(BUCKET, prefix + key, None)
                 if pace.add():
                     yield
-            for key, value in group.put.items():
+            for key, value in group_writes.put.items():
                 rows.put(key, value)
-                change(BUCKET, prefix + key, value)
+                record_change(BUCKET, prefix + key, value)
                 if pace.add():
                     yield
             if not rows:
                 del groups[name]
-        for name, group in writes.groups.items():
-            if group.clear and name in self.groups:
-                # The keys are produced lazily, so clearing a group takes constant time here.
-                add_prefix = (name.encode() + b"\0").__add__
-                self._delete(BUCKET, map(add_prefix, self.groups[name].releasing_keys()))
+        for name, group_writes in writes.groups.items():
+            if group_writes.clear and name in self.groups:
+                self._record_cleared(name)
         self.groups = groups
         self.last = writes.position
         return [], ()
+
+    def _record_cleared(self, name: str) -> None:
+        """Record the deletion of all published rows of a group, in constant time."""
+        prefix = name.encode() + b"\0"
+        row_keys = self.groups[name].releasing_keys()
+        self._record_deletions(BUCKET, map(prefix.__add__, row_keys))
 
     # ---- persistence
 

@@ -72,6 +72,10 @@ class MemberCommand(IntEnum):
     PROMOTE = 48
 
 
+#: The command header of a bootstrap entry: it adds a member, and has no proposer and no sequence number.
+_BOOTSTRAP_HEADER = _HEADER.pack(MemberCommand.ADD, 0, 0)
+
+
 class MemberView(msgspec.Struct, frozen=True, array_like=True):
     """The replicated description of one member."""
 
@@ -166,17 +170,19 @@ class Members:
             MemberCommand.PROMOTE: self._promote,
         }
 
-    def _set(self, member_id: int, member: MemberView | None) -> None:
-        """Add or replace a member and record its row. None removes it, and its ID can never return."""
+    def _put_member(self, member: MemberView) -> None:
+        """Add or replace a member, and record its row."""
+        self._members[member.id] = member
+        self._record_change("members", member.id.to_bytes(8, "big"), member.message().SerializeToString())
+        self.version += 1
+
+    def _delete_member(self, member_id: int) -> None:
+        """Remove a member and record its ID as removed, so that the ID can never return."""
         key = member_id.to_bytes(8, "big")
-        if member is None:
-            del self._members[member_id]
-            self.removed[member_id] = None
-            self._record_change("members", key, None)
-            self._record_change("members_removed", key, b"removed")
-        else:
-            self._members[member_id] = member
-            self._record_change("members", key, member.message().SerializeToString())
+        del self._members[member_id]
+        self.removed[member_id] = None
+        self._record_change("members", key, None)
+        self._record_change("members_removed", key, b"removed")
         self.version += 1
 
     def _add(self, payload: bytes) -> tuple[bytes, Delta]:
@@ -187,31 +193,31 @@ class Members:
         if request.ID in self._members:
             raise rpc_errors.MEMBER_EXISTS.with_traceback(None)
         self._check_urls_unused(request.peerURLs, except_of=0)
-        learner_count = sum(member.is_learner for member in self._members.values())
+        learner_count = len(self._members) - len(self.voters())
         if request.isLearner and learner_count >= _max_learners(payload):
             raise rpc_errors.TOO_MANY_LEARNERS.with_traceback(None)
-        self._set(request.ID, _view_of(request))
+        self._put_member(_view_of(request))
         reported_member = rpc.Member(ID=request.ID, peerURLs=request.peerURLs, isLearner=request.isLearner)
         return rpc.MemberAddResponse(member=reported_member, members=self._messages()).SerializeToString(), ()
 
     def _remove(self, payload: bytes) -> tuple[bytes, Delta]:
         member_id = rpc.MemberRemoveRequest.FromString(payload).ID
         self._require(member_id)
-        self._set(member_id, None)
+        self._delete_member(member_id)
         return list_body(self), ()
 
     def _promote(self, payload: bytes) -> tuple[bytes, Delta]:
         member = self._require(rpc.MemberPromoteRequest.FromString(payload).ID)
         if not member.is_learner:
             raise rpc_errors.MEMBER_NOT_LEARNER.with_traceback(None)
-        self._set(member.id, msgspec.structs.replace(member, is_learner=False))
+        self._put_member(msgspec.structs.replace(member, is_learner=False))
         return list_body(self), ()
 
     def _update(self, payload: bytes) -> tuple[bytes, Delta]:
         request = rpc.MemberUpdateRequest.FromString(payload)
         member = self._require(request.ID)
         self._check_urls_unused(request.peerURLs, except_of=request.ID)
-        self._set(member.id, msgspec.structs.replace(member, peer_urls=tuple(request.peerURLs)))
+        self._put_member(msgspec.structs.replace(member, peer_urls=tuple(request.peerURLs)))
         return list_body(self), ()
 
     def _attributes(self, payload: bytes) -> tuple[bytes, Delta]:
@@ -220,7 +226,7 @@ class Members:
         member = self._members.get(request.member_id)
         if member is not None:
             urls = tuple(request.client_urls)
-            self._set(member.id, msgspec.structs.replace(member, name=request.name, client_urls=urls))
+            self._put_member(msgspec.structs.replace(member, name=request.name, client_urls=urls))
         return b"", ()
 
     def _require(self, member_id: int) -> MemberView:
@@ -231,13 +237,11 @@ class Members:
 
     def _check_urls_unused(self, urls: Iterable[str], *, except_of: int) -> None:
         """Raise PEER_URL_EXISTS if a member other than ``except_of`` has one of the peer URLs."""
-        taken = {
-            url: None
-            for member in self._members.values()
-            if member.id != except_of
-            for url in member.peer_urls
-        }
-        if any(url in taken for url in urls):
+        taken_urls: set[str] = set()
+        for member in self._members.values():
+            if member.id != except_of:
+                taken_urls.update(member.peer_urls)
+        if not taken_urls.isdisjoint(urls):
             raise rpc_errors.PEER_URL_EXISTS.with_traceback(None)
 
     def _messages(self) -> list[rpc.Member]:
@@ -303,7 +307,7 @@ def bootstrap_entries(members: Iterable[tuple[int, str, tuple[str, ...]]]) -> tu
     entries: list[Entry] = []
     for member_id, name, urls in sorted(members):
         payload = rpc.Member(ID=member_id, name=name, peerURLs=urls).SerializeToString()
-        change = conf_change(MemberCommand.ADD, payload, _HEADER.pack(MemberCommand.ADD, 0, 0))
+        change = conf_change(MemberCommand.ADD, payload, _BOOTSTRAP_HEADER)
         data = encode_conf_change(change)
         entries.append(Entry(_BOOTSTRAP_TERM, len(entries) + 1, data, EntryKind.CONF_CHANGE))
     return tuple(entries)
@@ -316,11 +320,11 @@ def initial_voters(entries: Iterable[Entry]) -> tuple[int, ...]:
     """
     voters: list[int] = []
     for index, entry in enumerate(entries, 1):
-        if entry.index != index or entry.term != _BOOTSTRAP_TERM or entry.kind != EntryKind.CONF_CHANGE:
+        is_at_start_of_log = entry.index == index and entry.term == _BOOTSTRAP_TERM
+        if not is_at_start_of_log or entry.kind != EntryKind.CONF_CHANGE:
             break
         change = decode_conf_change(entry.data)
-        # A bootstrap entry adds a member, and has neither a proposer nor a sequence number.
-        if change.context[: _HEADER.size] != _HEADER.pack(MemberCommand.ADD, 0, 0):
+        if not change.context.startswith(_BOOTSTRAP_HEADER):
             break
         voters += [added.node_id for added in change.changes]
     return tuple(voters)

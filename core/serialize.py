@@ -64,21 +64,23 @@ def pack(machine: Serializable) -> bytes:
         for lease in sorted(machine.lessor, key=lambda lease: lease.id)
     ]
     store = machine.store
+    members, removed_ids = machine.members.dump()
     state = State(
-        machine.applied_index,
-        machine.applied_term,
-        store.revision,
-        store.compacted,
-        _records(store),
-        leases,
-        list(machine.alarms),
-        machine.versions.cluster,
-        *machine.members.dump(),
-        machine.auth.rows(),
-        machine.versions.downgrade,
-        machine.v2.dump(),
-        list(machine.custom.rows()),
-        machine.apply_version.active,
+        applied_index=machine.applied_index,
+        applied_term=machine.applied_term,
+        revision=store.revision,
+        compacted=store.compacted,
+        records=_records(store),
+        leases=leases,
+        alarms=list(machine.alarms),
+        cluster_version=machine.versions.cluster,
+        members=members,
+        removed=removed_ids,
+        auth=machine.auth.rows(),
+        downgrade=machine.versions.downgrade,
+        v2=machine.v2.dump(),
+        custom=list(machine.custom.rows()),
+        apply_version=machine.apply_version.active,
     )
     return msgspec.msgpack.encode(state)
 

@@ -74,21 +74,21 @@ class Captures:
         result = run_first_step(self._capture(machine, machine.applied_index))
         if not isinstance(result, tuple):  # a large state needs further steps
             return result
-        (body,), delta = result
+        (body,), delta = result  # the response has a single part
         return body, delta
 
     def _capture(self, machine: Serializable, index: int) -> Steps[tuple[list[bytes], Delta]]:
         """Copy the rows into ``pending[index]`` in steps, and return the response with no events."""
         capture = Capture()
-        copied = 0
+        rows_in_step = 0
         for source in _sources(machine):
             capture.layouts |= source.layouts
             rows = iter(source.rows)
             while page := dict(islice(rows, PAGE_KEYS)):
                 capture.pages.append((source.encode, page))
-                copied += len(page)
-                if copied >= _PAGES_PER_STEP * PAGE_KEYS:
-                    copied = 0
+                rows_in_step += len(page)
+                if rows_in_step >= _PAGES_PER_STEP * PAGE_KEYS:
+                    rows_in_step = 0
                     yield
         self.pending[index] = capture
         if len(self.pending) > CAPTURES_MAX:
@@ -101,25 +101,30 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
 
     One step hashes at most ``PAGE_KEYS`` rows and about ``PAGE_BYTES`` bytes, or one larger row.
     """
-    sums = dict.fromkeys(capture.layouts, 0)
-    rows = 0
-    size = 0
+    sum_by_component = dict.fromkeys(capture.layouts, 0)
+    rows_in_step = 0
+    bytes_in_step = 0
     while capture.pages:
         encode, page = capture.pages.pop()
         for key, value in page.items():
             name, data = encode(key, value)
-            sums[name] += int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
-            size += len(data)
-            rows += 1
-            if rows >= PAGE_KEYS or size >= PAGE_BYTES:
-                rows = 0
-                size = 0
+            sum_by_component[name] += int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
+            bytes_in_step += len(data)
+            rows_in_step += 1
+            if rows_in_step >= PAGE_KEYS or bytes_in_step >= PAGE_BYTES:
+                rows_in_step = 0
+                bytes_in_step = 0
                 yield
-    return {name: ComponentHash(total % 2**64, capture.layouts[name]) for name, total in sums.items()}
+    return {
+        name: ComponentHash(total % 2**64, capture.layouts[name]) for name, total in sum_by_component.items()
+    }
 
 
 def _sources(machine: Serializable) -> Iterator[_Source]:
-    """Yield all replicated state except the records of the key-value store."""
+    """Yield all replicated state except the records of the key-value store.
+
+    A row is a key and a value. Values that have no key of their own are keyed by their position.
+    """
     store = machine.store
     auth = machine.auth
     v2 = machine.v2
@@ -141,8 +146,10 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     yield _component("v2 keys", v2.tree.nodes.items())
     yield _component("v2 auth", v2.secrets.nodes.items())
     # Members that migrated from etcd data directories start their event histories at different indexes.
-    first = v2.oldest_watchable_index
-    yield _component("v2 events", enumerate(v2.events_from(first)), layout=f"from index {first}")
+    oldest_index = v2.oldest_watchable_index
+    yield _component(
+        "v2 events", enumerate(v2.events_from(oldest_index)), layout=f"from index {oldest_index}"
+    )
     yield _component("state machine groups", dict.fromkeys(custom.groups).items())
     for name, rows in custom.groups.items():
         yield _component(f"state machine {name}", rows.items())

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -149,11 +150,10 @@ class Conditions(msgspec.Struct, frozen=True, omit_defaults=True):
         if isinstance(record, Note):
             return record.conditions or self
         if isinstance(record, Step) and record.error:
-            return msgspec.structs.replace(
-                self,
-                down=tuple(sorted({*self.down, record.node})),
-                held=tuple([(node, component) for node, component in self.held if node != record.node]),
-            )
+            # The step has raised an exception, which stops its node and discards the work held there.
+            down = tuple(sorted({*self.down, record.node}))
+            held = tuple([(node, component) for node, component in self.held if node != record.node])
+            return msgspec.structs.replace(self, down=down, held=held)
         if record.node not in self.down:
             return self
         return msgspec.structs.replace(self, down=tuple([node for node in self.down if node != record.node]))
@@ -271,7 +271,7 @@ def read_trace(data: bytes) -> Trace:
         raise BadTrace("not a trace file: bad magic bytes")
     frames = _frames(data)
     try:
-        end, header_frame = next(frames)
+        decoded_bytes, header_frame = next(frames)
     except StopIteration:
         raise BadTrace("the trace is truncated inside its header") from None
     try:
@@ -285,12 +285,12 @@ def read_trace(data: bytes) -> Trace:
         )
     records: list[Record] = []
     for frame_end, frame in frames:
-        end = frame_end
+        decoded_bytes = frame_end
         try:
             records.append(_decoder.decode(frame))
         except msgspec.DecodeError as problem:
             raise BadTrace(f"record {len(records) + 1} cannot be decoded: {problem}") from None
-    return Trace(header, tuple(records), truncated=end < len(data))
+    return Trace(header, tuple(records), truncated=decoded_bytes < len(data))
 
 
 def write_trace(trace: Trace) -> bytes:
@@ -320,24 +320,35 @@ def merge(traces: Iterable[Trace]) -> Trace:
     trace_list = list(traces)
     if len(trace_list) == 1:
         return trace_list[0]
-    members: dict[int, str] = {}
-    for trace in trace_list:
-        # A name replaces an earlier one, but an empty name does not.
-        members.update((node, name) for node, name in trace.header.members if name or node not in members)
-    end_ns = max((record.time_ns for trace in trace_list for record in trace.records), default=0)
-    keyed: list[tuple[int, int, int, Record]] = []  # time, position of the trace, position in the trace
-    for position, trace in enumerate(trace_list):
+    header = msgspec.structs.replace(trace_list[0].header, members=_merged_members(trace_list))
+    records = mark_down(_in_time_order(trace_list))
+    return Trace(header, records, truncated=any(trace.truncated for trace in trace_list))
+
+
+def _merged_members(traces: list[Trace]) -> tuple[tuple[int, str], ...]:
+    """Return the ID and name of each member in any header, sorted. Its last nonempty name is used."""
+    names: dict[int, str] = {}
+    for trace in traces:
+        for node, name in trace.header.members:
+            if name or node not in names:
+                names[node] = name
+    return tuple(sorted(names.items()))
+
+
+def _in_time_order(traces: list[Trace]) -> list[Record]:
+    """Return the records of all traces by time, with a crash note after each trace that ends early."""
+    end_ns = max((record.time_ns for trace in traces for record in trace.records), default=0)
+    timed_records: list[tuple[int, Record]] = []
+    for trace in traces:
         latest_ns = 0
-        for number, record in enumerate(trace.records):
+        for record in trace.records:
             latest_ns = max(latest_ns, record.time_ns)  # keeps the file's order if its clock goes back
-            keyed.append((latest_ns, position, number, record))
-        keyed += [
-            (latest_ns, position, len(trace.records), note)
-            for note in _crash_note_if_silent(trace, latest_ns, end_ns)
-        ]
-    keyed.sort(key=lambda row: row[:3])
-    header = msgspec.structs.replace(trace_list[0].header, members=tuple(sorted(members.items())))
-    return Trace(header, mark_down(row[3] for row in keyed), any(trace.truncated for trace in trace_list))
+            timed_records.append((latest_ns, record))
+        crash_note = _crash_note_if_silent(trace, latest_ns, end_ns)
+        if crash_note is not None:
+            timed_records.append((latest_ns, crash_note))
+    timed_records.sort(key=itemgetter(0))  # stable, so records of equal time keep the order above
+    return [record for _, record in timed_records]
 
 
 def mark_down(records: Iterable[Record]) -> tuple[Record, ...]:
@@ -363,12 +374,13 @@ def mark_down(records: Iterable[Record]) -> tuple[Record, ...]:
 _SILENCE_NS = 2_000_000_000
 
 
-def _crash_note_if_silent(trace: Trace, latest: int, end: int) -> Iterator[Note]:
-    """Yield a crash note if the trace of a single node ends at ``latest``, long before ``end`` (in ns)."""
+def _crash_note_if_silent(trace: Trace, trace_end_ns: int, run_end_ns: int) -> Note | None:
+    """Return a crash note if the trace is that of a single node, and ends long before the run does."""
     nodes = {record.node: None for record in trace.records if not isinstance(record, Note)}
-    if end - latest > _SILENCE_NS and len(nodes) == 1:
-        for node in nodes:
-            yield Note(node, latest, "crash", "{0} falls silent", (trace.name_of(node),))
+    if run_end_ns - trace_end_ns <= _SILENCE_NS or len(nodes) != 1:
+        return None
+    (node,) = nodes
+    return Note(node, trace_end_ns, "crash", "{0} falls silent", (trace.name_of(node),))
 
 
 class Mismatch(msgspec.Struct, frozen=True):
@@ -409,14 +421,14 @@ class Replay:
         """Replay one record. A mismatch removes the node from ``states``."""
         if isinstance(record, Note):
             return None
-        difference = self._start(record) if isinstance(record, Start) else self._step(record)
+        difference = self._replay_start(record) if isinstance(record, Start) else self._replay_step(record)
         if difference is None:
             return None
         self.states.pop(record.node, None)
         sequence = record.sequence if isinstance(record, Step) else 0
         return Mismatch(position, record.node, sequence, *difference)
 
-    def _start(self, record: Start) -> tuple[str, str] | None:
+    def _replay_start(self, record: Start) -> tuple[str, str] | None:
         """Rebuild a node's state. Return ``what`` and ``text`` of a ``Mismatch``, or None if it matches."""
         try:
             state = record.state()
@@ -428,7 +440,7 @@ class Replay:
             return "start", "the recorded initial state differs from the state rebuilt from disk"
         return None
 
-    def _step(self, record: Step) -> tuple[str, str] | None:
+    def _replay_step(self, record: Step) -> tuple[str, str] | None:
         """Replay one step. Return ``what`` and ``text`` of a ``Mismatch``, or None if there is none."""
         state = self.states.get(record.node)
         if state is None:  # the node has no ``Start`` record, or has diverged since
@@ -437,7 +449,7 @@ class Replay:
         if record.sequence != self._sequences[record.node]:
             return "order", f"step {self._sequences[record.node]} is missing"
         try:
-            after, effects = step(state, record.event)
+            next_state, effects = step(state, record.event)
         except Exception as problem:  # a trace includes the step that stopped its member, with any error
             if record.error:  # the texts are not compared, because they can depend on the Python version
                 return None
@@ -446,9 +458,9 @@ class Replay:
             return "error", f"the core accepts the event, but the recorded step raised: {record.error}"
         if effects != record.effects:
             return "effects", _difference(effects, record.effects)
-        if state_digest(after) != record.digest:
+        if state_digest(next_state) != record.digest:
             return "digest", "the effects are equal, but the resulting states differ"
-        self.states[record.node] = after
+        self.states[record.node] = next_state
         return None
 
 
@@ -463,8 +475,8 @@ def _difference(replayed: Effects, recorded: Effects) -> str:
 def verify(records: Iterable[Record], *, truncated: bool = False) -> Verification:
     """Replay ``records`` through the unmodified core and compare all effects and digests."""
     replay = Replay()
-    steps = 0
-    skipped = 0
+    replayed_steps = 0
+    skipped_steps = 0
     nodes: dict[int, None] = {}
     mismatches: list[Mismatch] = []
     for position, record in enumerate(records):
@@ -477,7 +489,7 @@ def verify(records: Iterable[Record], *, truncated: bool = False) -> Verificatio
             mismatches.append(mismatch)
         elif isinstance(record, Step):
             if is_replayed:
-                steps += 1
+                replayed_steps += 1
             else:
-                skipped += 1
-    return Verification(steps, skipped, tuple(sorted(nodes)), tuple(mismatches), truncated)
+                skipped_steps += 1
+    return Verification(replayed_steps, skipped_steps, tuple(sorted(nodes)), tuple(mismatches), truncated)

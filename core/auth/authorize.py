@@ -115,21 +115,25 @@ def require_leases(auth: AuthStore, identity: Identity, ids: Iterable[int], less
 
 def require_txn(auth: AuthStore, identity: Identity, request: rpc.TxnRequest, lessor: Lessor) -> Steps[None]:
     """Require access for every comparison and every operation in both branches of a transaction."""
-    leases: dict[int, None] = {}
+    put_lease_ids: dict[int, None] = {}
     pace = Pace()
-    for error in _check_txn(auth, identity, request, leases):
+    for error in _check_txn(auth, identity, request, put_lease_ids):
         if error is not None:
             raise error.with_traceback(None)
         if pace.add():
             yield
-    if leases:
-        yield from require_leases(auth, identity, leases, lessor)
+    if put_lease_ids:
+        yield from require_leases(auth, identity, put_lease_ids, lessor)
 
 
 def _check_txn(
-    auth: AuthStore, identity: Identity, request: rpc.TxnRequest, leases: dict[int, None]
+    auth: AuthStore, identity: Identity, request: rpc.TxnRequest, put_lease_ids: dict[int, None]
 ) -> Iterator[RpcError | None]:
-    """Yield the result for each comparison and operation, and add the leases of the puts to ``leases``."""
+    """Check each comparison and operation, and yield its error, or None if it is allowed.
+
+    Args:
+        put_lease_ids: Receives the lease of each put. The caller checks the keys of these leases.
+    """
     for compare in request.compare[:]:
         yield check_keys(auth, identity, compare.key, compare.range_end, READ)
     for operation in request.success[:] + request.failure[:]:
@@ -139,13 +143,13 @@ def _check_txn(
             case "request_put":
                 put = operation.request_put
                 if put.lease:
-                    leases[put.lease] = None
+                    put_lease_ids[put.lease] = None
                 yield check_put(auth, identity, put)
             case "request_delete_range":
                 yield check_delete(auth, identity, operation.request_delete_range)
             case "request_txn":
-                yield None  # an empty transaction takes time too
-                yield from _check_txn(auth, identity, operation.request_txn, leases)
+                yield None  # the caller counts each result as work, so an empty transaction needs one too
+                yield from _check_txn(auth, identity, operation.request_txn, put_lease_ids)
 
 
 def end_to_check(key: bytes, range_end: bytes) -> bytes:

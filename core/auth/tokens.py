@@ -39,7 +39,8 @@ def digest_of(secret: str) -> bytes:
 def split_token(token: str) -> tuple[str, int] | None:
     """Return a token's secret and index, or None if it is not a simple token."""
     secret, dot, digits = token.partition(".")
-    if not dot or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
+    is_number = digits.isascii() and digits.isdigit() and len(digits) <= _DIGITS_MAX
+    if not dot or not is_number:
         return None
     index = int(digits)
     return (secret, index) if index < 1 << 64 else None
@@ -51,7 +52,7 @@ class SimpleTokens:
     def __init__(self, lifetime: float) -> None:
         self._lifetime = lifetime
         self._tokens: dict[tuple[bytes, int], tuple[str, float]] = {}  # digest, index -> user, expiry
-        self._of_user: dict[str, dict[tuple[bytes, int], None]] = {}
+        self._token_keys_by_user: dict[str, dict[tuple[bytes, int], None]] = {}
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -61,14 +62,14 @@ class SimpleTokens:
         for event in events:
             if not event.name:  # all tokens are invalid
                 self._tokens.clear()
-                self._of_user.clear()
+                self._token_keys_by_user.clear()
             elif not event.digest:  # the user's tokens are invalid
-                for key in self._of_user.pop(event.name, {}):
+                for key in self._token_keys_by_user.pop(event.name, {}):
                     del self._tokens[key]
             else:  # a token was issued
                 key = (event.digest, event.index)
                 self._tokens[key] = (event.name, now + self._lifetime)
-                self._of_user.setdefault(event.name, {})[key] = None
+                self._token_keys_by_user.setdefault(event.name, {})[key] = None
 
     def use(self, secret: str, index: int, now: float) -> str | None:
         """Return the token's user and reset its TTL, or return None if it is unknown or expired."""
@@ -96,7 +97,7 @@ class SimpleTokens:
 
     def _drop(self, key: tuple[bytes, int]) -> None:
         name, _ = self._tokens.pop(key)
-        user_tokens = self._of_user[name]
+        user_tokens = self._token_keys_by_user[name]
         del user_tokens[key]
         if not user_tokens:
-            del self._of_user[name]
+            del self._token_keys_by_user[name]

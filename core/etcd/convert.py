@@ -114,9 +114,9 @@ class StoredState:
     def __init__(self, rows: Rows, meta: Meta, keys: Entries) -> None:
         """Load the small components from ``rows``, whose meta row is ``meta``."""
         machine = Machine()
-        unloaded_buckets = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
+        large_buckets = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
         for bucket, load in machine.loaders().items():
-            if bucket not in unloaded_buckets:
+            if bucket not in large_buckets:
                 for key, value in rows.scan(bucket):
                     load(key, value)
         has_machines = any(rows.scan(MACHINE_BUCKET))
@@ -127,13 +127,15 @@ class StoredState:
             machines=partial(rows.scan, MACHINE_BUCKET) if has_machines else None,
             v2=saved_v2(rows.scan),
         )
-        streamed: dict[bytes, Entries] = {
+        streamed_buckets: dict[bytes, Entries] = {
             b"lease": partial(_lease_entries, rows),
             b"authUsers": lambda: _entries_by_name(rows, USERS, decode_user, encode_user),
             b"authRoles": lambda: _entries_by_name(rows, ROLES, decode_role, encode_role),
         }
+        # ``state`` has no leases, users or roles, so their streams replace its empty buckets.
+        all_buckets = dict(encode_state(state, keys)) | streamed_buckets
         #: All buckets, sorted by name, for ``snapshot.Export``.
-        self.buckets = [(name, streamed.get(name, entries)) for name, entries in encode_state(state, keys)]
+        self.buckets = list(all_buckets.items())
         self.cluster_version = state.cluster_version
 
 
@@ -152,7 +154,9 @@ def _entries_by_name(
             named = decode(value)
             yield named.name.encode(), encode(named)
 
-    yield from merge(entries(b"", HASHED_PREFIX), sorted(entries(HASHED_PREFIX, None)))
+    short_names = entries(b"", HASHED_PREFIX)
+    long_names = sorted(entries(HASHED_PREFIX, None))
+    yield from merge(short_names, long_names)
 
 
 class StoredKeys(BatchedEntries):
@@ -179,10 +183,12 @@ class StoredKeys(BatchedEntries):
         self._compacted = compacted
         self._holds = holds
         self._compacted_now = compacted_now
-        self._kinds: bytearray | None = None  # of every stored record, in order; set by the first pass
+        self._first_pass_kinds: bytearray | None = None  # of every stored record, in order
 
     def batches(self) -> Iterator[Batch]:
-        return self._first_pass() if self._kinds is None else self._later_pass(self._kinds)
+        return (
+            self._first_pass() if self._first_pass_kinds is None else self._later_pass(self._first_pass_kinds)
+        )
 
     def _first_pass(self) -> Iterator[Batch]:
         """Yield the batches, and remember the kind of each record."""
@@ -191,7 +197,7 @@ class StoredKeys(BatchedEntries):
             kinds = self._kinds_of(chunk, gone)
             all_kinds += kinds
             yield _batch_of(values, kinds)
-        self._kinds = all_kinds
+        self._first_pass_kinds = all_kinds
 
     def _kinds_of(self, chunk: Chunk, gone: frozenset[RecordPosition]) -> bytearray:
         """Return one byte per record: ``_PUT``, ``_TOMBSTONE``, or ``_SKIPPED`` if it is compacted.
@@ -200,20 +206,20 @@ class StoredKeys(BatchedEntries):
         """
         kinds = bytearray([_PUT if record.version else _TOMBSTONE for record in chunk])
         if gone:
-            for number, record in enumerate(chunk):
+            for index, record in enumerate(chunk):
                 if position_of(record) in gone:
-                    kinds[number] = _SKIPPED
+                    kinds[index] = _SKIPPED
         # Also skip the compacted records that the backend does not list yet. The store identifies them,
         # unless it has compacted again: then it may lack records that this commit needs. In that case the
         # obsolete records stay in the snapshot, which is harmless.
         compacted = self._compacted
         holds = self._holds
         if holds is not None and self._compacted_now() == compacted:
-            for number, record in enumerate(chunk):
+            for index, record in enumerate(chunk):
                 if record.mod_revision > compacted:
                     break
                 if not holds(record.key, record.mod_revision, record.sub):
-                    kinds[number] = _SKIPPED
+                    kinds[index] = _SKIPPED
         return kinds
 
     def _later_pass(self, all_kinds: bytearray) -> Iterator[Batch]:
@@ -221,8 +227,9 @@ class StoredKeys(BatchedEntries):
         end = 0
         for _, row in self._rows.scan(DATA_BUCKET):
             values = values_in(row)
+            revisions, _, _ = values
             begin = end
-            end = end + len(values[0])
+            end = begin + len(revisions)
             yield _batch_of(values, all_kinds[begin:end])
 
 
@@ -232,14 +239,14 @@ def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
     keys = encode_revisions(revisions, subs)
     values = list(stored_values)
     # A put is stored as etcd stores it. Only the tombstones must be encoded again.
-    number = kinds.find(_TOMBSTONE)
-    while number >= 0:
+    position = kinds.find(_TOMBSTONE)
+    while position >= 0:
         try:
-            deleted_key = kv_pb2.KeyValue.FromString(values[number]).key
+            deleted_key = kv_pb2.KeyValue.FromString(values[position]).key
         except DecodeError:  # only a restore that ignores checksums reads a damaged row
-            raise missing_value(revisions[number], subs[number]) from None
-        keys[number], values[number] = tombstone_entry(keys[number], deleted_key)
-        number = kinds.find(_TOMBSTONE, number + 1)
-    if _SKIPPED in kinds:
+            raise missing_value(revisions[position], subs[position]) from None
+        keys[position], values[position] = tombstone_entry(keys[position], deleted_key)
+        position = kinds.find(_TOMBSTONE, position + 1)
+    if _SKIPPED in kinds:  # ``compress`` omits the entries of that kind, because it is 0
         return list(compress(keys, kinds)), list(compress(values, kinds))
     return keys, values

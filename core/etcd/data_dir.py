@@ -26,6 +26,7 @@ from ..v2.store import V2Store
 from ..v2.tree import Tree, parent_of
 from ..wire.proto import stored_pb2 as stored
 from ..wire.varint import encode_varint
+from .bbolt import Bucket
 from .schema import V2_STORE, Entries, StoredMember, encode_revision, no_entries
 from .snapshot import Import
 from .wal import records
@@ -70,14 +71,7 @@ def restored_buckets(
     revision.
     """
     source_buckets = dict(source.buckets())
-    meta = {}
-    if b"meta" in source_buckets:
-        meta = {key: value for key, value in source_buckets[b"meta"].items() if key in _KEPT_META}
-    meta[b"consistent_index"] = _INDEX.pack(len(members))
-    meta[b"term"] = _INDEX.pack(TERM)
-    voters, learners = _voters_and_learners(members)
-    meta[b"confState"] = msgspec.json.encode({"voters": voters, "learners": learners})
-
+    meta = _restored_meta(source_buckets.get(b"meta"), members)
     buckets: dict[bytes, Entries] = {
         name: bucket.items for name, bucket in source_buckets.items() if name != V2_STORE
     }
@@ -88,9 +82,22 @@ def restored_buckets(
         buckets[b"key"] = partial(_followed_by, buckets.get(b"key", no_entries), empty_tombstone)
     buckets[b"cluster"] = no_entries
     buckets[b"members_removed"] = no_entries
-    buckets[b"members"] = partial(sorted, [(b"%x" % member.id, _member_json(member)) for member in members])
+    member_entries = [(b"%x" % member.id, _member_json(member)) for member in members]
+    buckets[b"members"] = partial(sorted, member_entries)
     buckets[b"meta"] = partial(sorted, meta.items())
     return sorted(buckets.items())
+
+
+def _restored_meta(source: Bucket | None, members: Sequence[MemberView]) -> dict[bytes, bytes]:
+    """Return the entries of the new ``meta`` bucket. It keeps only the compaction of the ``source``."""
+    meta = {}
+    if source is not None:
+        meta = {key: value for key, value in source.items() if key in _KEPT_META}
+    meta[b"consistent_index"] = _INDEX.pack(len(members))  # the log has one entry per member
+    meta[b"term"] = _INDEX.pack(TERM)
+    voters, learners = _voters_and_learners(members)
+    meta[b"confState"] = msgspec.json.encode({"voters": voters, "learners": learners})
+    return meta
 
 
 def _voters_and_learners(members: Sequence[MemberView]) -> tuple[list[int], list[int]]:
@@ -124,16 +131,38 @@ def log_file(member_id: int, cluster_id: int, members: Sequence[MemberView]) -> 
     """
     last_index = len(members)
     log = _Log()
-    # The keys below are the field numbers of etcd's protobuf messages.
-    log.add(_METADATA, _message({1: member_id, 2: cluster_id}))
-    log.add(_SNAPSHOT, _message({1: 0, 2: 0}))  # index and term
+    log.add(_METADATA, _wal_metadata(member_id, cluster_id))
+    log.add(_SNAPSHOT, _wal_snapshot(index=0, term=0))
     for index, member in enumerate(members, 1):
-        kind = _ADD_LEARNER if member.is_learner else _ADD
-        change = _message({1: 0, 2: kind, 3: member.id, 4: _member_json(member)})
-        log.add(_ENTRY, _message({1: _CONF_CHANGE, 2: TERM, 3: index, 4: change}))
-    log.add(_STATE, _message({1: TERM, 2: members[0].id, 3: last_index}))  # term, vote and commit index
-    log.add(_SNAPSHOT, _message({1: last_index, 2: TERM, 3: _conf_state(members)}))
+        log.add(_ENTRY, _member_add_entry(index, member))
+    log.add(_STATE, _hard_state(term=TERM, vote=members[0].id, commit_index=last_index))
+    log.add(_SNAPSHOT, _wal_snapshot(index=last_index, term=TERM, conf_state=_conf_state(members)))
     return log.data
+
+
+def _wal_metadata(member_id: int, cluster_id: int) -> bytes:
+    """Encode the record that names the owner of a WAL."""
+    return _message({1: member_id, 2: cluster_id})
+
+
+def _wal_snapshot(*, index: int, term: int, conf_state: bytes | None = None) -> bytes:
+    """Encode etcd's ``walpb.Snapshot``."""
+    if conf_state is None:
+        return _message({1: index, 2: term})
+    return _message({1: index, 2: term, 3: conf_state})
+
+
+def _hard_state(*, term: int, vote: int, commit_index: int) -> bytes:
+    """Encode etcd's ``raftpb.HardState``."""
+    return _message({1: term, 2: vote, 3: commit_index})
+
+
+def _member_add_entry(index: int, member: MemberView) -> bytes:
+    """Encode the ``raftpb.Entry`` whose configuration change adds ``member``."""
+    change_id = 0
+    change_type = _ADD_LEARNER if member.is_learner else _ADD
+    change = _message({1: change_id, 2: change_type, 3: member.id, 4: _member_json(member)})
+    return _message({1: _CONF_CHANGE, 2: TERM, 3: index, 4: change})
 
 
 def log_with_cluster_id(files: Iterable[tuple[str, bytes]], cluster_id: int) -> Iterator[tuple[str, bytes]]:
@@ -148,7 +177,8 @@ def log_with_cluster_id(files: Iterable[tuple[str, bytes]], cluster_id: int) -> 
         for _, record in segment_records:
             data = record.data
             if record.type == _METADATA:
-                data = _message({1: stored.WalMetadata.FromString(data).member_id, 2: cluster_id})
+                member_id = stored.WalMetadata.FromString(data).member_id
+                data = _wal_metadata(member_id, cluster_id)
             log.add(record.type, data)
         checksum = log.checksum
         yield name, log.data
@@ -161,8 +191,9 @@ def store_name(members: int) -> str:
 
 def store_file(members: Sequence[MemberView], v2: V2Store | None = None) -> bytes:
     """Return the content of the ``.snap`` file: ``members`` as in ``log_file``, and the v2 store."""
-    metadata = _message({1: _conf_state(members), 2: len(members), 3: TERM})
-    store = json.dumps(_store(members, v2 or V2Store()), separators=(",", ":")).encode()
+    last_index = len(members)
+    metadata = _message({1: _conf_state(members), 2: last_index, 3: TERM})
+    store = json.dumps(_etcd_store(members, v2 or V2Store()), separators=(",", ":")).encode()
     snapshot = _message({1: store, 2: metadata})
     return _message({1: google_crc32c.value(snapshot), 2: snapshot})
 
@@ -173,7 +204,7 @@ def _member_json(member: MemberView) -> bytes:
     )
 
 
-def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
+def _etcd_store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
     """Return the v2 store after adding the members, one change each.
 
     etcd's tree has the members under ``/0``, the keys under ``/1``, and users and roles under ``/2``.
@@ -181,26 +212,29 @@ def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
     member_nodes = {}
     for index, member in enumerate(members, 1):
         path = f"/0/members/{member.id:x}"
-        leaf = _node(f"{path}/raftAttributes", index, None, _attributes(member))
-        member_nodes[f"{member.id:x}"] = _node(path, index, {"raftAttributes": leaf})
-    members_dir = _node("/0/members", 1, member_nodes)
-    top_level = {"0": _node("/0", 0, {"members": members_dir}), "1": _subtree(v2.tree, "/", "/1")}
+        leaf = _etcd_node(f"{path}/raftAttributes", index, children=None, value=_raft_attributes(member))
+        member_nodes[f"{member.id:x}"] = _etcd_node(path, index, children={"raftAttributes": leaf})
+    members_dir = _etcd_node("/0/members", index=1, children=member_nodes)
+    top_level = {
+        "0": _etcd_node("/0", index=0, children={"members": members_dir}),
+        "1": _etcd_subtree(v2.tree, top="/", prefix="/1"),
+    }
     if "/2" in v2.secrets.nodes:
-        top_level["2"] = _subtree(v2.secrets, "/2", "")
+        top_level["2"] = _etcd_subtree(v2.secrets, top="/2", prefix="")
     return {
-        "Root": _node("/", 0, top_level),
+        "Root": _etcd_node("/", index=0, children=top_level),
         "CurrentIndex": max(len(members), v2.index),
         "CurrentVersion": 2,
     }
 
 
-def _subtree(tree: Tree, top: str, prefix: str) -> dict[str, Any]:
+def _etcd_subtree(tree: Tree, top: str, prefix: str) -> dict[str, Any]:
     """Convert the subtree at ``top``, prefixing each path with ``prefix``."""
     converted: dict[str, dict[str, Any]] = {}  # by path in ``tree``
     for path in (top, *tree.descendants(top)):
         node = tree.nodes[path]
         children: dict[str, Any] | None = {} if node.dir else None
-        etcd_node = _node((prefix + path).rstrip("/"), node.created, children, node.value or "")
+        etcd_node = _etcd_node((prefix + path).rstrip("/"), node.created, children, node.value or "")
         etcd_node["ModifiedIndex"] = node.modified
         etcd_node["ExpireTime"] = node.expiration or _NO_TIME
         converted[path] = etcd_node
@@ -210,7 +244,7 @@ def _subtree(tree: Tree, top: str, prefix: str) -> dict[str, Any]:
     return converted[top]
 
 
-def _attributes(member: MemberView) -> str:
+def _raft_attributes(member: MemberView) -> str:
     """Return the JSON that etcd stores as a member's ``raftAttributes``."""
     attributes: dict[str, Any] = {"peerURLs": list(member.peer_urls)}
     if member.is_learner:
@@ -218,7 +252,7 @@ def _attributes(member: MemberView) -> str:
     return json.dumps(attributes, separators=(",", ":"))
 
 
-def _node(path: str, index: int, children: dict[str, Any] | None, value: str = "") -> dict[str, Any]:
+def _etcd_node(path: str, index: int, children: dict[str, Any] | None, value: str = "") -> dict[str, Any]:
     """Return a node created at ``index``; it is a leaf if ``children`` is None."""
     return {
         "Path": path, "CreatedIndex": index, "ModifiedIndex": index, "ExpireTime": _NO_TIME, "Value": value,
@@ -235,13 +269,13 @@ class _Log:
     def __init__(self, checksum: int = 0) -> None:
         self.checksum = checksum
         self._frames: list[bytes] = []
-        self._frame(_message({1: _CRC, 2: checksum}))
+        self._append_frame(_message({1: _CRC, 2: checksum}))
 
     def add(self, kind: int, data: bytes) -> None:
         self.checksum = google_crc32c.extend(self.checksum, data)
-        self._frame(_message({1: kind, 2: self.checksum, 3: data}))
+        self._append_frame(_message({1: kind, 2: self.checksum, 3: data}))
 
-    def _frame(self, record: bytes) -> None:
+    def _append_frame(self, record: bytes) -> None:
         """Append a record with its length, padded to a multiple of 8 bytes."""
         padding = -len(record) % 8
         length = len(record)
@@ -255,7 +289,11 @@ class _Log:
 
 
 def _message(fields: dict[int, int | bytes | list[int]]) -> bytes:
-    """Encode a protobuf message including its zero-valued fields, as etcd's encoder does."""
+    """Encode a protobuf message including its zero-valued fields, as etcd's encoder does.
+
+    Args:
+        fields: the values by field number. A list is a repeated field.
+    """
     parts = []
     for number, value in fields.items():
         # A tag is the field number and a 3-bit wire type: 2 for bytes, and 0 for an integer.

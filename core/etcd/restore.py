@@ -83,7 +83,15 @@ class RestoreJob:
         # The compaction may have removed the newest record, if that was a deletion.
         self.revision = max(self.revision, self._compacted)
         base = self.base
-        meta = Meta(base.index, base.term, self.revision, self._compacted, base, base.index, base.term)
+        meta = Meta(
+            index=base.index,
+            term=base.term,
+            revision=self.revision,
+            compacted=self._compacted,
+            configuration=base,
+            base_index=base.index,
+            base_term=base.term,
+        )
         yield META_BUCKET, META_KEY, encode_meta(meta)
 
     def _records(self) -> Iterator[Record]:
@@ -94,22 +102,27 @@ class RestoreJob:
 
 
 def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
-    """Build a state machine with everything except the keys, by applying equivalent requests."""
+    """Build a state machine with everything except the keys, mostly by applying equivalent requests."""
     machine = Machine()
     machine.apply_version.adopt(state.apply_version, "the snapshot")
     entries = [(_member_add_entry(member), EntryKind.CONF_CHANGE) for member in members]
-    requests = (encode_command(command, 0, 0, request) for command, request in _requests(state))
-    entries += [(request, EntryKind.NORMAL) for request in requests]
+    for command, request in _requests(state):
+        entries.append((encode_command(command, member=0, sequence=0, payload=request), EntryKind.NORMAL))
     for data, kind in entries:
-        outcome = machine.apply(Entry(1, machine.applied_index + 1, data, kind))
-        if outcome.error is not None:
-            raise DamagedDatabase(f"the snapshot contains invalid state: {outcome.error.message}")
+        result = machine.apply(Entry(term=1, index=machine.applied_index + 1, data=data, kind=kind))
+        if result.error is not None:
+            raise DamagedDatabase(f"the snapshot contains invalid state: {result.error.message}")
+    _restore_auth(machine, state)
+    return machine
+
+
+def _restore_auth(machine: Machine, state: EtcdState) -> None:
+    """Load the users, the roles and the auth settings, and record their rows for the new backend."""
     loaders = machine.auth.loaders()
     for bucket, key, value in _auth_rows(state):
         loaders[bucket](key, value)
-    for bucket, key, row in machine.auth.rows():
+    for bucket, key, row in machine.auth.rows():  # a loader records no changes
         machine.change(bucket, key, row)
-    return machine
 
 
 def _member_add_entry(member: MemberView) -> bytes:

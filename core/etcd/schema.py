@@ -24,7 +24,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from ..apply_version import INITIAL
-from ..data_format import DATA_FORMAT, check_format
+from ..data_format import DATA_FORMAT, check_format, missing_format
 from ..mvcc.record import Record
 from ..versions import read_version_rows, storage_version, version_rows
 from ..wire.proto import auth_pb2, kv_pb2, stored_pb2
@@ -172,21 +172,25 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
         DamagedDatabase: the entry is invalid.
     """
     suffix = name[_REVISION_KEY.size :]
-    if len(name) < _REVISION_KEY.size or name[8:9] != b"_" or suffix not in (b"", b"t"):
+    has_revision = len(name) >= _REVISION_KEY.size and name[8:9] == b"_"
+    if not has_revision or suffix not in (b"", b"t"):
         raise DamagedDatabase(f"{name[:32].hex()} is not a valid revision key")
     revision, _, sub = _REVISION_KEY.unpack_from(name)
     try:
         content = kv_pb2.KeyValue.FromString(value)
     except DecodeError as error:
         raise DamagedDatabase(f"the record {revision}_{sub} cannot be decoded") from error
-    deleted = suffix == b"t"
-    valid = bool(content.key) and revision >= 1 and sub >= 0
-    if not deleted:
-        valid &= content.mod_revision == revision and 1 <= content.create_revision <= revision
-        valid &= content.version >= 1
-    if not valid:
+    is_tombstone = suffix == b"t"
+    has_key_and_position = bool(content.key) and revision >= 1 and sub >= 0
+    if not has_key_and_position or not (is_tombstone or _is_put_at(content, revision)):
         raise DamagedDatabase(f"the record {revision}_{sub} is inconsistent")
-    return revision, sub, deleted, content
+    return revision, sub, is_tombstone, content
+
+
+def _is_put_at(content: kv_pb2.KeyValue, revision: int) -> bool:
+    """Return whether a put at ``revision`` can have written the revisions and the version in ``content``."""
+    was_created = 1 <= content.create_revision <= revision
+    return content.mod_revision == revision and was_created and content.version >= 1
 
 
 # ---- everything else
@@ -194,17 +198,27 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
 
 def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]:
     """Return all buckets, sorted by name, for ``snapshot.Export``."""
+    small_buckets = _small_buckets(state)
+    buckets: list[tuple[bytes, Entries]] = []
+    for name in BUCKETS:
+        entries = keys if name == b"key" else _as_entries(sorted(small_buckets[name]))
+        buckets.append((name, entries))
+    versions_name = VERSIONS + b"format=%d:apply=%d" % (DATA_FORMAT, state.apply_version)
+    buckets.append((versions_name, no_entries))
+    if state.machines is not None:
+        buckets.append((MACHINES, state.machines))
+    if state.v2 is not None:
+        buckets.append((V2_STORE, state.v2))
+    return buckets
+
+
+def _small_buckets(state: EtcdState) -> dict[bytes, Iterable[tuple[bytes, bytes]]]:
+    """Return the unsorted entries of each of etcd's buckets, except ``key``."""
     auth = state.auth
     auth_entries = [(b"authRevision", _NUMBER.pack(auth.revision))]
     if auth.enabled is not None:
-        auth_entries.insert(0, (b"authEnabled", b"\1" if auth.enabled else b"\0"))
-    meta = [(b"consistent_index", _NUMBER.pack(state.applied_index))]
-    if state.compacted > 0:
-        revision_key = encode_revision(state.compacted, 0)
-        meta += [(b"finishedCompactRev", revision_key), (b"scheduledCompactRev", revision_key)]
-    if version := storage_version(state.cluster_version):
-        meta.append((b"storageVersion", version.encode()))
-    small_buckets: dict[bytes, Iterable[tuple[bytes, bytes]]] = {
+        auth_entries.append((b"authEnabled", b"\1" if auth.enabled else b"\0"))
+    return {
         b"alarm": [
             (rpc.AlarmMember(memberID=member, alarm=kind).SerializeToString(), b"")  # type: ignore[arg-type]
             for member, kind in state.alarms
@@ -216,12 +230,20 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         b"lease": [encode_lease(lease) for lease in state.leases],
         b"members": [(b"%x" % member.id, msgspec.json.encode(member)) for member in state.members],
         b"members_removed": [(b"%x" % member, b"removed") for member in state.removed],
-        b"meta": meta,
+        b"meta": _meta_entries(state),
     }
-    buckets = [(name, keys if name == b"key" else _fixed(sorted(small_buckets[name]))) for name in BUCKETS]
-    versions = VERSIONS + b"format=%d:apply=%d" % (DATA_FORMAT, state.apply_version)
-    tercet_buckets = ((versions, no_entries), (MACHINES, state.machines), (V2_STORE, state.v2))
-    return buckets + [(name, entries) for name, entries in tercet_buckets if entries is not None]
+
+
+def _meta_entries(state: EtcdState) -> list[tuple[bytes, bytes]]:
+    """Return the entries of ``meta``: the applied index and, if set, the compaction and storage version."""
+    entries = [(b"consistent_index", _NUMBER.pack(state.applied_index))]
+    if state.compacted > 0:
+        revision_key = encode_revision(state.compacted, 0)
+        entries += [(b"finishedCompactRev", revision_key), (b"scheduledCompactRev", revision_key)]
+    version = storage_version(state.cluster_version)
+    if version:
+        entries.append((b"storageVersion", version.encode()))
+    return entries
 
 
 def no_entries() -> Iterable[tuple[bytes, bytes]]:
@@ -229,7 +251,7 @@ def no_entries() -> Iterable[tuple[bytes, bytes]]:
     return ()
 
 
-def _fixed(entries: list[tuple[bytes, bytes]]) -> Entries:
+def _as_entries(entries: list[tuple[bytes, bytes]]) -> Entries:
     return lambda: entries
 
 
@@ -249,7 +271,7 @@ def read_versions(bucket_names: Collection[bytes]) -> int:
     name = next((name for name in bucket_names if name.startswith(VERSIONS)), None)
     if name is None:
         if MACHINES in bucket_names:  # Tercet wrote this file, but the layout of these rows is unknown
-            check_format(None, "the snapshot")  # always raises
+            raise missing_format("the snapshot")
         return INITIAL
     match = _VERSIONS.match(name)
     if match is not None:  # check the format first, because another one may have other fields
@@ -290,8 +312,10 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
         auth_pb2.Role.FromString(value)
     enabled = auth.get(b"authEnabled")
     return EtcdState(
-        applied_index=_number(meta.get(b"consistent_index")),
-        compacted=max(_revision(meta.get(name)) for name in (b"finishedCompactRev", b"scheduledCompactRev")),
+        applied_index=_decode_number(meta.get(b"consistent_index")),
+        compacted=max(
+            _decode_main_revision(meta.get(name)) for name in (b"finishedCompactRev", b"scheduledCompactRev")
+        ),
         cluster_version=version,
         downgrade=downgrade,
         apply_version=read_versions(buckets),
@@ -301,7 +325,7 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
         removed=[int(key, 16) for key, _ in entries(b"members_removed")],
         auth=StoredAuth(
             enabled=None if enabled is None else enabled == b"\1",
-            revision=_number(auth.get(b"authRevision")) or 1,
+            revision=_decode_number(auth.get(b"authRevision")) or 1,
             users=users,
             roles=roles,
         ),
@@ -315,7 +339,7 @@ def _decode_lease(key: bytes, value: bytes) -> StoredLease:
     return StoredLease(lease.ID, lease.TTL, min(lease.remaining_TTL, lease.TTL))
 
 
-def _number(value: bytes | None) -> int:
+def _decode_number(value: bytes | None) -> int:
     """Decode an unsigned 8-byte integer; 0 for a missing entry."""
     if value is None:
         return 0
@@ -325,7 +349,7 @@ def _number(value: bytes | None) -> int:
     return number
 
 
-def _revision(value: bytes | None) -> int:
+def _decode_main_revision(value: bytes | None) -> int:
     """Decode the main revision of a revision key; -1 for a missing entry."""
     if value is None:
         return -1

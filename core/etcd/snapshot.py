@@ -50,6 +50,7 @@ __all__ = [
 HASH_BYTES: Final = 32
 _SECTOR = 512  # a database is a multiple of this size, so a remainder indicates a hash
 _ENTRIES_PER_STEP = 1000
+_UNHASHED_META_KEYS = (b"consistent_index", b"term", b"storageVersion")
 
 
 class Export:
@@ -66,7 +67,7 @@ class Export:
     def measure(self) -> Steps[None]:
         """Run the first pass, a bounded number of entries per step. The caller must exhaust the generator."""
         writer = DatabaseWriter(None)
-        yield from self._feed(writer)
+        yield from self._add_entries(writer)
         self._plan = writer.finish()
 
     @property
@@ -89,21 +90,21 @@ class Export:
         writer = DatabaseWriter(self._plan)
         digest = hashlib.sha256()
         unsent = b""
-        for _ in self._feed(writer):
+        for _ in self._add_entries(writer):
             data = writer.take()
             digest.update(data)
             unsent += data
             whole_chunks_end = len(unsent) - len(unsent) % chunk_bytes
-            yield _split(unsent, whole_chunks_end, chunk_bytes)
+            yield _split_into_chunks(unsent, whole_chunks_end, chunk_bytes)
             unsent = unsent[whole_chunks_end:]
         writer.finish()
         data = writer.take()
         digest.update(data)
         unsent += data
-        yield _split(unsent, len(unsent), chunk_bytes)
+        yield _split_into_chunks(unsent, len(unsent), chunk_bytes)
         yield [digest.digest()]
 
-    def _feed(self, writer: DatabaseWriter) -> Steps[None]:
+    def _add_entries(self, writer: DatabaseWriter) -> Steps[None]:
         """Add all entries to the writer, one batch per step."""
         for name, entries in self._buckets:
             bucket = writer.bucket(name)
@@ -112,7 +113,7 @@ class Export:
                 yield
 
 
-def _split(data: bytes, end: int, chunk_bytes: int) -> list[bytes]:
+def _split_into_chunks(data: bytes, end: int, chunk_bytes: int) -> list[bytes]:
     """Return the chunks of ``data`` that start before ``end``."""
     return [data[begin : begin + chunk_bytes] for begin in range(0, end, chunk_bytes)]
 
@@ -215,21 +216,25 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
     database = Database(read, size)
     checksum = 0
     revision = 0
-    version = b""
-    exists: dict[bytes, bool] = {}
+    storage_version = b""
+    is_live_by_key: dict[bytes, bool] = {}
     for name, bucket in database.buckets():
         checksum = google_crc32c.extend(checksum, name)
         for key, value in bucket.items():
             checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
             if name == b"key":
                 revision = int.from_bytes(key[:8], "big", signed=True)
-                if value:  # not a revision bump
+                if value:  # only the entry of a revision bump is empty
                     _, _, deleted, content = decode_record(key, value)
-                    exists[content.key] = not deleted
+                    is_live_by_key[content.key] = not deleted
             elif (name, key) == (b"meta", b"storageVersion"):
-                version = value
+                storage_version = value
     return SnapshotStatus(
-        checksum, revision, sum(exists.values()), database.size, version.decode(errors="replace")
+        hash=checksum,
+        revision=revision,
+        total_key=list(is_live_by_key.values()).count(True),
+        total_size=database.size,
+        version=storage_version.decode(errors="replace"),
     )
 
 
@@ -242,7 +247,8 @@ def snapshot_revision(read: Read, size: int) -> int:
     meta = database.bucket(b"meta")
     if meta is not None:
         revision_keys += [value for name, value in meta.items() if name.endswith(b"CompactRev")]
-    return max(1, *(int.from_bytes(key[:8], "big") for key in revision_keys))
+    revisions = [int.from_bytes(key[:8], "big") for key in revision_keys]  # 0 for an empty key
+    return max(1, *revisions)  # an empty store has revision 1
 
 
 class DatabaseHash:
@@ -253,7 +259,7 @@ class DatabaseHash:
     """
 
     def __init__(self, buckets: Sequence[tuple[bytes, Entries]]) -> None:
-        self._buckets = [bucket for bucket in buckets if not bucket[0].startswith(VERSIONS)]
+        self._buckets = [(name, entries) for name, entries in buckets if not name.startswith(VERSIONS)]
         self.value = 0  # valid once ``compute`` is exhausted
 
     def compute(self) -> Steps[None]:
@@ -263,7 +269,8 @@ class DatabaseHash:
             checksum = google_crc32c.extend(checksum, name)
             for keys, values in _batches(entries):
                 for key, value in zip(keys, values, strict=True):
-                    if name != b"meta" or key not in (b"consistent_index", b"term", b"storageVersion"):
+                    is_excluded = name == b"meta" and key in _UNHASHED_META_KEYS
+                    if not is_excluded:
                         checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
                 yield
         self.value = checksum

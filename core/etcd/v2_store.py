@@ -21,6 +21,7 @@ from ..errors import Corruption
 from ..v2.errors import V2Error
 from ..v2.store import V2Store
 from ..v2.timestamps import format_timestamp, parse_timestamp
+from ..v2.tree import Tree
 from ..v2.values import Expiry, Node, Write
 from ..wire.proto import stored_pb2 as stored
 
@@ -61,25 +62,29 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
     except (DecodeError, msgspec.MsgspecError) as problem:
         raise Corruption(f"etcd's snapshot cannot be read: {problem}") from problem
     store = V2Store()
-    # Keys lose their prefix "/1". Users and roles keep theirs, "/2".
-    for name, tree, prefix_length in (("1", store.tree, len(_KEYS)), ("2", store.secrets, 0)):
-        top = (etcd_store.Root.Children or {}).get(name)
-        if top is None:
-            continue
-        for node in _subtree_nodes(top, prefix_length):
-            tree.load(node)
-            tree.touched[node.key] = None  # no backend has the node yet
+    top_level = etcd_store.Root.Children or {}
+    if "1" in top_level:  # keys lose their prefix "/1"
+        _load_subtree(store.tree, top_level["1"], prefix_length=len(_KEYS))
+    if "2" in top_level:  # users and roles keep their prefix "/2"
+        _load_subtree(store.secrets, top_level["2"], prefix_length=0)
     store.count(etcd_store.CurrentIndex)
     # etcd's event history is not converted, so a watch can start only after this index.
     store.known_from = etcd_store.CurrentIndex + 1
     return snapshot.metadata.index, store
 
 
+def _load_subtree(tree: Tree, top: _Node, prefix_length: int) -> None:
+    """Load the result of ``_subtree_nodes`` into ``tree``."""
+    for node in _subtree_nodes(top, prefix_length):
+        tree.load(node)
+        tree.touched[node.key] = None  # no backend has the node yet
+
+
 def _subtree_nodes(top: _Node, prefix_length: int) -> Iterator[Node]:
     """Yield the nodes of a subtree, with the first ``prefix_length`` characters of each path removed."""
-    waiting = [top]
-    while waiting:
-        node = waiting.pop()
+    unvisited = [top]
+    while unvisited:
+        node = unvisited.pop()
         expires_at = parse_timestamp(node.ExpireTime) if node.ExpireTime else 0
         is_dir = node.Children is not None
         yield Node(
@@ -90,22 +95,26 @@ def _subtree_nodes(top: _Node, prefix_length: int) -> Iterator[Node]:
             modified=node.ModifiedIndex,
             created=node.CreatedIndex,
         )
-        waiting += (node.Children or {}).values()
+        unvisited += (node.Children or {}).values()
 
 
 def apply_v2(store: V2Store, data: bytes) -> None:
     """Apply an entry of etcd's log to the store. v3 entries are ignored."""
-    request = _request(data)
+    request = _decode_request(data)
     if request is None:
         return
     if request.method == "SYNC":  # expires the nodes whose TTL has ended by ``request.time``
-        due = [(path, end) for path, end in store.tree.expirations.items() if end <= request.time]
-        due.sort(key=itemgetter(1, 0))  # by expiration time, then by path
-        store.expire(msgspec.msgpack.encode(Expiry(request.time, tuple(due))))
+        expired = [
+            (path, expires_at)
+            for path, expires_at in store.tree.expirations.items()
+            if expires_at <= request.time
+        ]
+        expired.sort(key=itemgetter(1, 0))  # by expiration time, then by path
+        store.expire(msgspec.msgpack.encode(Expiry(request.time, tuple(expired))))
         return
-    write = _write(request)
+    write = _as_write(request)
     if write is None:
-        if request.method == "PUT":  # a member publishes its attributes
+        if request.method == "PUT":  # a member publishes its attributes, which takes an index
             store.count(1)
         return
     with suppress(V2Error):  # etcd rejected it too
@@ -114,12 +123,12 @@ def apply_v2(store: V2Store, data: bytes) -> None:
 
 def v2_command(data: bytes) -> bytes:
     """Convert a v2 entry of etcd's log to a Tercet command; return b"" if it has no effect."""
-    request = _request(data)
-    write = _write(request) if request is not None else None
+    request = _decode_request(data)
+    write = _as_write(request) if request is not None else None
     return b"" if write is None else encode_command(Command.V2_WRITE, 0, 0, msgspec.msgpack.encode(write))
 
 
-def _request(data: bytes) -> stored.V2Request | None:
+def _decode_request(data: bytes) -> stored.V2Request | None:
     """Decode the v2 request in an entry; return None for any other entry."""
     try:
         request = stored.V2Request.FromString(data)
@@ -128,17 +137,17 @@ def _request(data: bytes) -> stored.V2Request | None:
     return request if request.method in ("PUT", "POST", "DELETE", "SYNC") else None
 
 
-def _write(request: stored.V2Request) -> Write | None:
+def _as_write(request: stored.V2Request) -> Write | None:
     """Convert a v2 request to a ``Write``; return None unless it concerns keys or users."""
     if request.method == "SYNC":
         return None
     path = request.path.rstrip("/")
-    secret = path == _USERS or path.startswith(f"{_USERS}/")
-    if not secret and path != _KEYS and not path.startswith(f"{_KEYS}/"):
+    is_auth_change = _is_within(path, _USERS)
+    if not is_auth_change and not _is_within(path, _KEYS):
         return None
     return Write(
         method=request.method,
-        path=path if secret else (path[len(_KEYS) :] or "/"),
+        path=path if is_auth_change else (path[len(_KEYS) :] or "/"),
         # etcd logs the expiration time itself, so express it as a TTL of 0 at that time.
         now=request.expiration or 0,
         ttl=0 if request.expiration else None,
@@ -149,5 +158,10 @@ def _write(request: stored.V2Request) -> Write | None:
         prev_value=request.prev_value,
         prev_index=request.prev_index,
         refresh=request.refresh,
-        secret=secret,
+        secret=is_auth_change,
     )
+
+
+def _is_within(path: str, directory: str) -> bool:
+    """Return whether ``path`` is ``directory`` or one of its descendants."""
+    return path == directory or path.startswith(f"{directory}/")

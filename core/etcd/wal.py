@@ -107,6 +107,7 @@ class EtcdLog(msgspec.Struct):
 
 def is_etcd_log(head: bytes) -> bool:
     """Return whether a file that starts with ``head`` is an etcd WAL, whose first record is a checksum."""
+    # After the frame's length come the field ``type`` with the value ``_CRC``, and the tag of ``crc``.
     return head[8:11] == b"\x08\x04\x10"
 
 
@@ -134,19 +135,17 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
     for name, data in files:
         offset = 0
         while offset + _LENGTH.size <= len(data):
-            (length,) = _LENGTH.unpack_from(data, offset)
-            if not length:  # zeros end the log
+            (length_field,) = _LENGTH.unpack_from(data, offset)
+            if not length_field:  # zeros end the log
                 break
-            top_byte, size = divmod(length, 1 << 56)
-            padding = top_byte & 7 if top_byte & 0x80 else 0
+            record_bytes, padding_bytes = _frame_sizes(length_field)
             start = offset + _LENGTH.size
-            if start + size > len(data):
+            end = start + record_bytes
+            if end > len(data):
                 raise Corruption(f"etcd's log {name} is truncated in the record at offset {offset}")
-            record = _intact_record(data[start : start + size], checksum)
+            record = _intact_record(data[start:end], checksum)
             if record is None:
-                last_sector = (start + size - 1) // _SECTOR * _SECTOR
-                # The write was torn if the segment has only zeros from the record's last sector on.
-                if last_sector >= start and data.count(0, last_sector) == len(data) - last_sector:
+                if _is_torn(data, start, end):
                     break
                 raise Corruption(f"etcd's log {name} is damaged at offset {offset}")
             if record.type == _CRC:
@@ -156,7 +155,20 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
             else:
                 yield name, record
             checksum = record.crc
-            offset = start + size + padding
+            offset = end + padding_bytes
+
+
+def _frame_sizes(length_field: int) -> tuple[int, int]:
+    """Decode the length field of a frame into the bytes of its record and of its padding."""
+    top_byte, record_bytes = divmod(length_field, 1 << 56)
+    is_padded = top_byte & 0x80
+    return record_bytes, top_byte & 7 if is_padded else 0
+
+
+def _is_torn(segment: bytes, start: int, end: int) -> bool:
+    """Return whether the segment has only zeros from the last sector of the record [start, end) on."""
+    last_sector = (end - 1) // _SECTOR * _SECTOR
+    return last_sector >= start and segment.count(0, last_sector) == len(segment) - last_sector
 
 
 def _intact_record(data: bytes, checksum: int) -> stored.WalRecord | None:
@@ -201,32 +213,36 @@ def _apply_record_data(log: EtcdLog, record: stored.WalRecord) -> None:
 def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> list[MemberView]:
     """Return the members at index ``applied``: from the log if it starts at index 1, otherwise ``known``.
 
-    A directory that etcdctl 3.4 restored has the old cluster's members in its database.
+    ``known`` has the members in etcd's database. The log takes precedence, because a directory that etcdctl
+    3.4 restored still has the old cluster's members in its database.
     """
     if 1 not in log.entries:
-        return [_view(member) for member in known]
+        return [_member_view(member) for member in known]
     members: dict[int, MemberView] = {}
     for index in range(1, applied + 1):
         entry = log.entries.get(index)
         if entry is None:
             raise MigrationError(f"etcd's log lacks entry {index}")
-        if entry.type != _CONF_CHANGE:
-            continue
-        change = stored.ConfChange.FromString(entry.data)
-        member_id = change.member_id
-        if change.type == _REMOVE:
-            members.pop(member_id, None)
-            continue
-        changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
-        if member_id in members and changed_member.promoted:  # a promotion carries no other attributes
-            members[member_id] = msgspec.structs.replace(members[member_id], is_learner=False)
-        elif member_id in members and change.type == _UPDATE:
-            members[member_id] = msgspec.structs.replace(
-                members[member_id], peer_urls=_view(changed_member).peer_urls
-            )
-        else:
-            members[member_id] = _view(changed_member)
+        if entry.type == _CONF_CHANGE:
+            _apply_member_change(members, stored.ConfChange.FromString(entry.data))
     return [members[member_id] for member_id in sorted(members)]
+
+
+def _apply_member_change(members: dict[int, MemberView], change: stored.ConfChange) -> None:
+    """Remove, promote, update or add the member of a configuration change in ``members``."""
+    member_id = change.member_id
+    if change.type == _REMOVE:
+        members.pop(member_id, None)
+        return
+    changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
+    current = members.get(member_id)
+    if current is not None and changed_member.promoted:  # a promotion carries no other attributes
+        members[member_id] = msgspec.structs.replace(current, is_learner=False)
+    elif current is not None and change.type == _UPDATE:
+        peer_urls = _member_view(changed_member).peer_urls
+        members[member_id] = msgspec.structs.replace(current, peer_urls=peer_urls)
+    else:
+        members[member_id] = _member_view(changed_member)
 
 
 def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store | None:
@@ -241,20 +257,7 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
     Raises:
         Corruption: the history has a gap, and a newer file is unreadable.
     """
-    file_index = 0
-    store = V2Store()
-    damage: Corruption | None = None
-    for data in files:
-        try:
-            candidate_index, candidate = read_store(data)
-        except Corruption as problem:  # truncated by a crash; fall back to the previous one, like etcd
-            damage = problem
-            continue
-        # A follower saves the file of a received snapshot before its database, so a file may be too new.
-        if candidate_index <= applied:
-            file_index = candidate_index
-            store = candidate
-            break
+    file_index, store, damage = _newest_usable_store(files, applied)
     for index in range(file_index + 1, applied + 1):
         entry = log.entries.get(index)
         if entry is None:
@@ -271,13 +274,34 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
     return store
 
 
+def _newest_usable_store(files: Iterable[bytes], applied: int) -> tuple[int, V2Store, Corruption | None]:
+    """Read the newest intact ``.snap`` file whose index is at most ``applied``.
+
+    If there is no such file, the result is an empty store at index 0.
+
+    Returns:
+        The file's log index, its store, and the error of the last damaged file that was skipped, if any.
+    """
+    damage: Corruption | None = None
+    for data in files:
+        try:
+            file_index, store = read_store(data)
+        except Corruption as problem:  # truncated by a crash; fall back to the previous one, like etcd
+            damage = problem
+            continue
+        # A follower saves the file of a received snapshot before its database, so a file may be too new.
+        if file_index <= applied:
+            return file_index, store, damage
+    return 0, V2Store(), damage
+
+
 def newest_version(log: EtcdLog) -> tuple[int, int]:
     """Return the highest cluster version (major, minor) set after the last snapshot, or (0, 0)."""
     newest = (0, 0)
-    start = max(log.snapshots, default=0)
+    snapshot_index = max(log.snapshots, default=0)
     for entry in log.entries.values():
-        if entry.index > start and entry.type == _NORMAL:
-            with suppress(DecodeError):  # a v2 request
+        if entry.index > snapshot_index and entry.type == _NORMAL:
+            with suppress(DecodeError):  # a v2 request cannot be decoded
                 data = stored.RaftRequest.FromString(entry.data).cluster_version
                 version = minor_version(internal.ClusterVersion.FromString(data).version)
                 if version is not None:
@@ -287,13 +311,16 @@ def newest_version(log: EtcdLog) -> tuple[int, int]:
 
 def padded_to(log: EtcdLog, index: int) -> EtcdLog:
     """Return the log, padded with empty, committed entries up to ``index`` if it is shorter."""
-    last = max((0, *log.entries, *log.snapshots))
+    last_index = max((0, *log.entries, *log.snapshots))
     term = log.hard_state.current_term
-    if last >= index:
+    if last_index >= index:
         return log
-    empty = {at: stored.RaftEntry(term=term, index=at) for at in range(last + 1, index + 1)}
+    empty_entries = {
+        new_index: stored.RaftEntry(term=term, index=new_index)
+        for new_index in range(last_index + 1, index + 1)
+    }
     state = msgspec.structs.replace(log.hard_state, commit_index=index)
-    return msgspec.structs.replace(log, hard_state=state, entries=log.entries | empty)
+    return msgspec.structs.replace(log, hard_state=state, entries=log.entries | empty_entries)
 
 
 def is_new(log: EtcdLog, applied: int) -> bool:
@@ -302,7 +329,7 @@ def is_new(log: EtcdLog, applied: int) -> bool:
     return all(entry is not None and entry.type == _CONF_CHANGE for entry in entries)
 
 
-def _view(member: StoredMember) -> MemberView:
+def _member_view(member: StoredMember) -> MemberView:
     peer_urls = tuple(member.peer_urls or ())
     client_urls = tuple(member.client_urls or ())
     return MemberView(member.id, member.name, peer_urls, client_urls, member.is_learner)
@@ -321,7 +348,7 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
         if entry.type == _CONF_CHANGE:
             entries.append(_convert_conf_change(entry))
         else:
-            entries.append(Entry(entry.term, index, _command(entry) if entry.data else b""))
+            entries.append(Entry(entry.term, index, _convert_command(entry) if entry.data else b""))
         index += 1
     return tuple(entries)
 
@@ -332,25 +359,25 @@ def _convert_conf_change(entry: stored.RaftEntry) -> Entry:
     if change.type == _REMOVE:
         command = MemberCommand.REMOVE
         payload = rpc.MemberRemoveRequest(ID=change.member_id)
-        return _conf_change(entry, command, payload.SerializeToString())
+        return _conf_change_entry(entry, command, payload.SerializeToString())
     changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
-    view = _view(changed_member)
+    view = _member_view(changed_member)
     if change.type == _UPDATE:
         update = rpc.MemberUpdateRequest(ID=view.id, peerURLs=view.peer_urls)
         data = encode_command(Command.MEMBER_UPDATE, 0, 0, update.SerializeToString())
         return Entry(entry.term, entry.index, data)
     if changed_member.promoted:
         promotion = rpc.MemberPromoteRequest(ID=view.id)
-        return _conf_change(entry, MemberCommand.PROMOTE, promotion.SerializeToString())
-    return _conf_change(entry, MemberCommand.ADD, view.message().SerializeToString())
+        return _conf_change_entry(entry, MemberCommand.PROMOTE, promotion.SerializeToString())
+    return _conf_change_entry(entry, MemberCommand.ADD, view.message().SerializeToString())
 
 
-def _conf_change(entry: stored.RaftEntry, command: MemberCommand, payload: bytes) -> Entry:
+def _conf_change_entry(entry: stored.RaftEntry, command: MemberCommand, payload: bytes) -> Entry:
     change = conf_change(command, payload, encode_command(Command(command), 0, 0, b""))
     return Entry(entry.term, entry.index, encode_conf_change(change), EntryKind.CONF_CHANGE)
 
 
-def _command(entry: stored.RaftEntry) -> bytes:
+def _convert_command(entry: stored.RaftEntry) -> bytes:
     """Convert a normal entry to a Tercet command; b"" if it has no effect. May raise ``MigrationError``."""
     try:
         request = stored.RaftRequest.FromString(entry.data)
@@ -358,20 +385,26 @@ def _command(entry: stored.RaftEntry) -> bytes:
         return v2_command(entry.data)
     if request.HasField("v2"):
         return v2_command(entry.data)
+    # Besides its ID and its header, a request has one field, whose name is the kind of the request.
     for field, payload in request.ListFields():
         if field.name in _WITHOUT_EFFECT:
             return b""
         kind = _COMMANDS.get(field.name)
         if kind is not None and not _has_plain_password(kind, payload):
             user = Identity(request.header.username, request.header.auth_revision)
-            if user.name:
-                payload = wrap(user, kind, payload)
-                kind = Command.AS_USER
-            return HEADER.pack(kind, 0, 0) + bytes(payload)
+            return _encode_as_user(user, kind, payload)
     raise MigrationError(
         f"entry {entry.index}, which etcd has not applied to its database yet, has an unhashed password or "
         "an unknown request: start and stop etcd once more"
     )
+
+
+def _encode_as_user(user: Identity, kind: int, payload: bytes) -> bytes:
+    """Encode a command without a proposer. Wrap it in ``AS_USER`` unless the user is anonymous."""
+    if user.name:
+        payload = wrap(user, kind, payload)
+        kind = Command.AS_USER
+    return HEADER.pack(kind, 0, 0) + bytes(payload)
 
 
 def _has_plain_password(kind: int, payload: bytes) -> bool:

@@ -57,7 +57,7 @@ class LeaseCommands:
         self._lessor = lessor
         self._counters = counters
         self._change = change
-        self._advance = advance
+        self._advance_in_pages = advance
         self._term = term
 
     def handlers(self) -> dict[int, Callable[[bytes], Handled]]:
@@ -113,7 +113,7 @@ class LeaseCommands:
 
     def _revoke_in_pages(self, lease: Lease) -> Steps[tuple[list[bytes], Delta]]:
         delta = yield from self._deletion_of(lease)
-        yield from self._advance(delta)
+        yield from self._advance_in_pages(delta)
         self._remove(lease, len(delta))
         return [], delta
 
@@ -135,9 +135,9 @@ class LeaseCommands:
         self._record_row(lease.id)
         counters = self._counters
         counters.leases_revoked += 1
-        before = counters.operations
+        operations_before = counters.operations
         counters.deletes += deleted_count
-        counters.end(before)
+        counters.end(operations_before)
 
     def _record_row(self, lease_id: int) -> None:
         """Record the lease's backend row as changed, or as deleted if the lease no longer exists."""

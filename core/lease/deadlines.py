@@ -13,6 +13,7 @@ __all__ = ["Deadlines"]
 
 
 _Id = TypeVar("_Id", int, str)
+_SMALL_HEAP_ENTRIES = 64  # a heap of up to this size is never rebuilt
 
 
 class Deadlines(Generic[_Id]):
@@ -35,7 +36,8 @@ class Deadlines(Generic[_Id]):
         """Set or replace the lease's deadline."""
         self._ends[lease_id] = end
         heappush(self._heap, (end, lease_id))
-        if len(self._heap) > 64 and len(self._heap) > 4 * len(self._ends):  # mostly stale entries
+        is_mostly_stale = len(self._heap) > 4 * len(self._ends)
+        if is_mostly_stale and len(self._heap) > _SMALL_HEAP_ENTRIES:
             self._heap = [(deadline, key) for key, deadline in self._ends.items()]
             heapify(self._heap)
 
@@ -54,16 +56,17 @@ class Deadlines(Generic[_Id]):
 
     def due(self, now: float, limit: int) -> list[_Id]:
         """Return up to ``limit`` leases with a deadline <= ``now``, earliest first. They remain tracked."""
-        due_ends: dict[_Id, float] = {}  # setting the same deadline twice leaves duplicate heap entries
-        while len(due_ends) < limit:
-            self._drop_stale()
-            if not self._heap or self._heap[0][0] > now:
+        # A dict, because setting the same deadline twice leaves two equal entries in the heap.
+        passed_deadlines: dict[_Id, float] = {}
+        while len(passed_deadlines) < limit:
+            earliest = self.next_deadline()
+            if earliest is None or earliest > now:
                 break
-            end, lease_id = heappop(self._heap)
-            due_ends[lease_id] = end
-        for lease_id, end in due_ends.items():  # put them back
-            heappush(self._heap, (end, lease_id))
-        return list(due_ends)
+            deadline, lease_id = heappop(self._heap)
+            passed_deadlines[lease_id] = deadline
+        for lease_id, deadline in passed_deadlines.items():  # put them back
+            heappush(self._heap, (deadline, lease_id))
+        return list(passed_deadlines)
 
     def _drop_stale(self) -> None:
         """Pop heap entries until the top one is the current deadline of its lease."""

@@ -10,7 +10,6 @@ A checkpoint records a lease's remaining TTL, so that a new leader need not rese
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import takewhile
 
 import msgspec
 
@@ -88,11 +87,16 @@ class Lessor:
 
         The task that tracks deadlines calls this frequently.
         """
-        granted = self._granted
+        term_by_lease = self._granted
         self._granted = {}
-        # Only a leader takes grants, so a new leader has many of earlier terms. Terms ascend.
-        newest_first = list(takewhile(lambda lease_id: granted[lease_id] >= term, reversed(granted)))
-        return [self._leases[lease_id] for lease_id in reversed(newest_first)]
+        # Only a leader calls this, so a new leader finds all the grants that it applied as a follower. Grants
+        # are ordered by term, so a search from the end need not visit those.
+        newest_first = []
+        for lease_id in reversed(term_by_lease):
+            if term_by_lease[lease_id] < term:
+                break
+            newest_first.append(self._leases[lease_id])
+        return newest_first[::-1]
 
     def take_removed(self) -> list[int]:
         """Return the IDs that were removed since the last call, except those never taken as granted."""

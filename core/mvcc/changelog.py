@@ -10,6 +10,7 @@ revisions sorts the block's keys (``block_at``), and all others search them.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
@@ -32,6 +33,12 @@ class Block(NamedTuple):
 
     last: int
     keys: tuple[bytes, ...]
+
+    def keys_in(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
+        """Return the changed keys in [start, end). ``end`` None is unbounded."""
+        low = bisect_left(self.keys, start)
+        high = len(self.keys) if end is None else bisect_left(self.keys, end, low)
+        return self.keys[low:high]
 
 
 class ChangeLog:
@@ -81,29 +88,38 @@ class ChangeLog:
         return sum(len(self.keys_at(later)) for later in range(revision, self.end)) > changes
 
     def block_at(self, revision: int) -> tuple[Block | None, int]:
-        """Return the largest complete block with ``revision``, and how many changes this call had to sort.
+        """Return the largest sorted block that contains ``revision``, and sort it if no earlier call has.
 
-        The number is 0 for a cached block. The block is None for the newest few revisions, and for very large
-        ones.
+        Returns:
+            The block, or None if even the small block is still incomplete or has too many changes. The second
+            value is the work of this call: the number of changes that it has sorted.
         """
         for size in (_BLOCK_REVISIONS * _BLOCK_REVISIONS, _BLOCK_REVISIONS):
             last = revision - revision % size + size - 1  # blocks start at multiples of their size
             if last >= self.end:  # the block is not complete yet
                 continue
+            sorted_changes = 0
             if (last, size) not in self._blocks:
-                first = max(self.first, last + 1 - size)
-                entries = [self.keys_at(number) for number in range(first, last + 1)]
-                changes = sum(map(len, entries))
-                if changes <= _BLOCK_CHANGES_MAX:
-                    keys = tuple(sorted({key for entry in entries for key in entry}))
-                    self._blocks[last, size] = Block(last, keys)
-                    return self._blocks[last, size], changes
-                # The block has too many changes. Remember that, and try the next smaller size.
-                self._blocks[last, size] = None
+                sorted_changes = self._sort_block(last, size)
             block = self._blocks[last, size]
             if block is not None:
-                return block, 0
+                return block, sorted_changes
         return None, 0
+
+    def _sort_block(self, last: int, size: int) -> int:
+        """Cache the block of the ``size`` revisions up to ``last``, and return how many changes were sorted.
+
+        A block with too many changes is cached as None, so that its changes are not counted again.
+        """
+        first = max(self.first, last + 1 - size)
+        keys_by_revision = [self.keys_at(revision) for revision in range(first, last + 1)]
+        change_count = sum(map(len, keys_by_revision))
+        if change_count > _BLOCK_CHANGES_MAX:
+            self._blocks[last, size] = None
+            return 0
+        distinct_keys = {key for keys in keys_by_revision for key in keys}
+        self._blocks[last, size] = Block(last, tuple(sorted(distinct_keys)))
+        return change_count
 
     def forget(self, revision: int) -> None:
         """Drop ``revision``, which must equal ``first``."""
@@ -124,7 +140,7 @@ class ChangeLog:
     @classmethod
     def of(cls, histories: Mapping[bytes, History], first: int, newest: int) -> ChangeLog:
         """Rebuild the log of revisions ``first`` to ``newest`` from key histories."""
-        changes = cls(first)
+        log = cls(first)
         entries: list[Keys] = [()] * (newest + 1 - first)
         multi_key: dict[int, list[bytes]] = {}
         for key, history in histories.items():
@@ -136,8 +152,8 @@ class ChangeLog:
                     entries[position] = key
         if multi_key:
             _fill_multi_key(histories.items(), first, entries, multi_key)
-        changes._entries = entries
-        return changes
+        log._entries = entries
+        return log
 
 
 def _fill_multi_key(
@@ -156,9 +172,10 @@ def _fill_multi_key(
         for record in history:
             keys = multi_key.get(record.mod_revision - first)
             if keys is not None:
-                if record.sub >= len(keys):
+                if record.sub >= len(keys):  # extend the list with placeholders, since no key is empty
                     keys += [b""] * (record.sub + 1 - len(keys))
                 keys[record.sub] = key
     for position, keys in multi_key.items():
-        entries[position] = tuple(filter(None, keys))  # etcd omits tombstones of the compacted revision
+        # A placeholder remains where etcd has dropped a tombstone of the compacted revision.
+        entries[position] = tuple(filter(None, keys))
         keys.clear()

@@ -72,20 +72,20 @@ class ChunkMap:
 
     def chunk_of(self, position: RecordPosition) -> RecordPosition | None:
         """Return the chunk that would hold ``position``, or None if it precedes all chunks."""
-        number = bisect_right(self._starts, position)
-        if not number:
+        started_blocks = bisect_right(self._starts, position)
+        if not started_blocks:
             return None
-        block = self._blocks[number - 1]
+        block = self._blocks[started_blocks - 1]
         return block[bisect_right(block, position) - 1]
 
     def chunk_after(self, position: RecordPosition) -> RecordPosition | None:
         """Return the oldest chunk that starts after ``position``, or None if there is none."""
-        number = bisect_right(self._starts, position)
-        if number:
-            block = self._blocks[number - 1]
+        started_blocks = bisect_right(self._starts, position)
+        if started_blocks:
+            block = self._blocks[started_blocks - 1]
             if position < block[-1]:
                 return block[bisect_right(block, position)]
-        return self._starts[number] if number < len(self._starts) else None
+        return self._starts[started_blocks] if started_blocks < len(self._starts) else None
 
     def run_of(self, positions: Sequence[RecordPosition], begin: int) -> tuple[RecordPosition | None, int]:
         """Return the chunk of ``positions[begin]`` and the index where its part of the sorted list ends."""
@@ -94,23 +94,36 @@ class ChunkMap:
         return self.chunk_of(positions[begin]), end
 
     def add(self, first: RecordPosition, sizes: Sequence[int], gone: Iterable[RecordPosition] = ()) -> None:
-        """Register a chunk whose values have these sizes in bytes. ``gone`` is its row in ``gone``."""
+        """Register a chunk.
+
+        Args:
+            first: The position of its first record.
+            sizes: The size of each of its encoded values, in bytes.
+            gone: The positions of the records that the backend already lists as obsolete.
+        """
         assert first not in self._chunks
-        info = ChunkInfo(len(sizes), sum(sizes), max(sizes, default=0), list(gone) or None)
+        info = ChunkInfo(
+            count=len(sizes), size=sum(sizes), largest=max(sizes, default=0), gone=list(gone) or None
+        )
         self._chunks[first] = info
         if info.gone:
             self.obsolete_bytes += len(info.gone) * info.mean_size
+        self._insert_position(first)
+
+    def _insert_position(self, first: RecordPosition) -> None:
+        """Insert a chunk's position into its block of the sorted directory, and split a full block."""
         if not self._blocks:
             self._blocks = [[]]
             self._starts = [first]
-        number = max(0, bisect_right(self._starts, first) - 1)
-        block = self._blocks[number]
+        # A position before all others joins the first block.
+        block_index = max(0, bisect_right(self._starts, first) - 1)
+        block = self._blocks[block_index]
         block.insert(bisect_right(block, first), first)
-        self._starts[number] = block[0]
-        if len(block) > _BLOCK_CHUNKS:  # split the block
+        self._starts[block_index] = block[0]
+        if len(block) > _BLOCK_CHUNKS:
             half = len(block) // 2
-            self._blocks.insert(number + 1, block[half:])
-            self._starts.insert(number + 1, block[half])
+            self._blocks.insert(block_index + 1, block[half:])
+            self._starts.insert(block_index + 1, block[half])
             del block[half:]
 
     def remove(self, first: RecordPosition) -> None:
@@ -121,14 +134,18 @@ class ChunkMap:
             self.repacking -= 1
         if info.gone:
             self.obsolete_bytes -= len(info.gone) * info.mean_size
-        number = bisect_right(self._starts, first) - 1
-        block = self._blocks[number]
+        self._remove_position(first)
+
+    def _remove_position(self, first: RecordPosition) -> None:
+        """Remove a chunk's position from its block of the sorted directory, and drop an empty block."""
+        block_index = bisect_right(self._starts, first) - 1
+        block = self._blocks[block_index]
         del block[bisect_left(block, first)]
         if block:
-            self._starts[number] = block[0]
+            self._starts[block_index] = block[0]
         else:
-            del self._blocks[number]
-            del self._starts[number]
+            del self._blocks[block_index]
+            del self._starts[block_index]
 
     def drop(self, positions: Iterable[RecordPosition]) -> None:
         """Mark stored records as obsolete, which makes their chunks dirty."""
@@ -165,16 +182,16 @@ class ChunkMap:
             for first in block:
                 info = self._chunks[first]
                 if info.gone:
-                    self._repack(first)
+                    self._mark_for_repacking(first)
                 if previous is not None:
                     previous_info = self._chunks[previous]
                     if fits_in_chunk(info.count + previous_info.count, info.size + previous_info.size):
-                        self._repack(previous)
-                        self._repack(first)
+                        self._mark_for_repacking(previous)
+                        self._mark_for_repacking(first)
                 previous = first
             yield
 
-    def _repack(self, first: RecordPosition) -> None:
+    def _mark_for_repacking(self, first: RecordPosition) -> None:
         """Mark a chunk for rewriting, and make it dirty so that a commit takes it."""
         info = self._chunks[first]
         if not info.repack:

@@ -62,8 +62,8 @@ CHUNK_RECORDS = 512
 _KEY = Layout(">QI")
 _COUNT = Layout(">I")
 _ROW = Layout(">QIII")  # mod_revision, sub, the checksum and the end offset of the encoded value
-_SPAN = Layout(">IQIII")  # the end offset of the previous ``_ROW``, and a ``_ROW``
-_HEAD = Layout(">IQI")  # the count, and the position in the first ``_ROW``
+_PREVIOUS_END_AND_ROW = Layout(">IQIII")  # a ``_ROW`` with the last field of the one before it
+_COUNT_AND_FIRST_POSITION = Layout(">IQI")  # the start of a row in ``key``
 #: A value's checksum starts from ``mod_revision + sub * _SUB_FACTOR``. Otherwise a damaged position in the
 #: table could select the intact value of another record.
 _SUB_FACTOR = 0x9E3779B1
@@ -121,15 +121,15 @@ def fits_in_chunk(count: int, size: int) -> bool:
 def split_into_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
     """Split records into chunks. They must be sorted by position and have their values in memory."""
     chunk: Chunk = []
-    size = 0
+    chunk_bytes = 0
     for record in records:
-        length = len(record.data or b"")
-        if chunk and (size + length > CHUNK_BYTES or len(chunk) >= CHUNK_RECORDS):
+        value_bytes = len(record.data or b"")
+        if chunk and (chunk_bytes + value_bytes > CHUNK_BYTES or len(chunk) >= CHUNK_RECORDS):
             yield chunk
             chunk = []
-            size = 0
+            chunk_bytes = 0
         chunk.append(record)
-        size += length
+        chunk_bytes += value_bytes
     if chunk:
         yield chunk
 
@@ -154,7 +154,8 @@ def encode_data(chunk: Chunk) -> bytes:
         end += len(data)
         revision = record.mod_revision
         sub = record.sub
-        checksum = google_crc32c.extend((revision + sub * _SUB_FACTOR) & _SUB_MASK, data)
+        checksum_seed = (revision + sub * _SUB_FACTOR) & _SUB_MASK
+        checksum = google_crc32c.extend(checksum_seed, data)
         table.append(_ROW.pack(revision, sub, checksum, end))
         parts.append(data)
     return b"".join(table + parts)
@@ -202,28 +203,34 @@ def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | Non
         None if the row lacks the record, or if the record or the table is damaged.
     """
     try:
-        count, stored_revision, stored_sub = _HEAD.unpack_from(row)
+        count, first_revision, first_sub = _COUNT_AND_FIRST_POSITION.unpack_from(row)
         values_start = _COUNT.size + count * _ROW.size
-        # Guess the index: most chunks have one record per revision, or parts of two large transactions.
-        if not sub or mod_revision == stored_revision:
-            index = mod_revision - stored_revision + sub - stored_sub  # counted from the first record
+        # Guess the record's index in the table, to avoid a search. Most chunks have one record per revision,
+        # or the end of one large transaction followed by the start of the next.
+        if not sub or mod_revision == first_revision:
+            index = (mod_revision - first_revision) + (sub - first_sub)
         else:
             _, last_sub = _KEY.unpack_from(row, values_start - _ROW.size)
-            index = count - 1 + sub - last_sub  # counted from the last record
+            index = count - 1 - (last_sub - sub)
         if not 0 <= index < count:
             index = 0
-        begin, stored_revision, stored_sub, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
-        if stored_revision != mod_revision or stored_sub != sub:  # the guess was wrong
-            index = _search(bytes(row[_COUNT.size : values_start]), _KEY.pack(mod_revision, sub))
+        # A value begins where the previous one ends, so read that offset together with the table entry.
+        begin, found_revision, found_sub, checksum, end = _PREVIOUS_END_AND_ROW.unpack_from(
+            row, index * _ROW.size
+        )
+        if found_revision != mod_revision or found_sub != sub:  # the guess was wrong
+            table = bytes(row[_COUNT.size : values_start])
+            index = _search(table, _KEY.pack(mod_revision, sub))
             if index < 0:
                 return None
-            begin, _, _, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
+            begin, _, _, checksum, end = _PREVIOUS_END_AND_ROW.unpack_from(row, index * _ROW.size)
     except LayoutError:
         return None
-    if not index:  # the first entry has no predecessor, so ``_SPAN`` has read the count instead
+    if index == 0:  # the first entry has no predecessor, so ``begin`` holds the count that precedes the table
         begin = 0
     data = bytes(row[values_start + begin : values_start + end])
-    if google_crc32c.extend((mod_revision + sub * _SUB_FACTOR) & _SUB_MASK, data) != checksum:
+    checksum_seed = (mod_revision + sub * _SUB_FACTOR) & _SUB_MASK
+    if google_crc32c.extend(checksum_seed, data) != checksum:
         return None
     return data
 
@@ -269,9 +276,9 @@ def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], value
 def values_in(row: bytes | memoryview) -> Values:
     """Return all records of a row in ``key``."""
     (count,) = _COUNT.unpack_from(row)
-    base = _COUNT.size + count * _ROW.size
-    revisions, subs, _, ends = zip(*_ROW.iter_unpack(row[_COUNT.size : base]), strict=True)
-    body = bytes(row[base:])
+    values_start = _COUNT.size + count * _ROW.size
+    revisions, subs, _, ends = zip(*_ROW.iter_unpack(row[_COUNT.size : values_start]), strict=True)
+    body = bytes(row[values_start:])
     return revisions, subs, [body[begin:end] for begin, end in pairwise((0, *ends))]
 
 
@@ -282,10 +289,11 @@ def stored_chunks(rows: Rows) -> Iterator[tuple[Chunk, Values, frozenset[RecordP
         Corruption: The index row and the value row of a chunk disagree.
     """
     for key, row in rows.scan(DATA_BUCKET):
-        index = rows.get(INDEX_BUCKET, key)
-        chunk = decode_index(index) if index is not None else []
+        index_row = rows.get(INDEX_BUCKET, key)
+        chunk = decode_index(index_row) if index_row is not None else []
         (count,) = _COUNT.unpack_from(row)
-        if not chunk or count != len(chunk) or _COUNT.size + count * _ROW.size > len(row):
+        is_table_truncated = _COUNT.size + count * _ROW.size > len(row)
+        if not chunk or count != len(chunk) or is_table_truncated:
             raise missing_value(*_KEY.unpack(key))
         values = values_in(row)
         revisions = [record.mod_revision for record in chunk]

@@ -50,7 +50,10 @@ Operation: TypeAlias = Branch | Put | rpc.RangeRequest | rpc.DeleteRangeRequest 
 
 
 def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, pace: Pace) -> Steps[Branch]:
-    """Evaluate the comparisons of a transaction and then of the nested ones, depth first."""
+    """Evaluate the comparisons of a transaction, and return the operations of the branch that they select.
+
+    Each nested transaction in that branch is replaced by its own selected branch, depth first.
+    """
     succeeded = True
     for compare in request.compare[:]:
         counters.ranges += 1
@@ -61,7 +64,8 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
             visited_keys += span_of(view, compare)
         else:
             succeeded = _key_holds(view, compare, target)
-        if pace.add(visited_keys * _VALUE_COST if target == _VALUE else visited_keys):
+        cost_per_key = _VALUE_COST if target == _VALUE else 1
+        if pace.add(visited_keys * cost_per_key):
             yield
         if not succeeded:
             break
@@ -76,7 +80,7 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
                 )
             elif kind == "request_txn":
                 selected.append((yield from select_branch(view, operation.request_txn, counters, pace)))
-            else:
+            else:  # a range, a deletion, or an operation without a request
                 selected.append(getattr(operation, kind) if kind else None)
         if pace.add(len(group)):
             yield
@@ -87,15 +91,15 @@ def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:
     """Return whether a comparison of a single key holds. ``target`` is ``compare.target``."""
     record = view.latest(compare.key)
     if record is None:
-        return _missing_holds(compare)
+        return _holds_for_missing_key(compare)
     if target == _VALUE:
-        return _compare(compare, value_of(view.data_of(record)), compare.value)
-    return _compare(compare, _number(record, target), _number(compare, target))
+        return _apply_operator(compare, value_of(view.data_of(record)), compare.value)
+    return _apply_operator(compare, _numeric_field(record, target), _numeric_field(compare, target))
 
 
 def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
     """Return whether a comparison holds for every key in its range. An empty one is like a missing key."""
-    expected = _number(compare, compare.target)
+    expected = _numeric_field(compare, compare.target)
     is_empty = True
     end = range_end_of(compare.key, compare.range_end)
     for page_number, page in enumerate(select_in_pages(view, compare.key, end, view.revision)):
@@ -103,20 +107,22 @@ def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
             yield
         is_empty = is_empty and not page
         if compare.target != _VALUE:
-            if not all(_compare(compare, _number(record, compare.target), expected) for record in page):
+            if not all(
+                _apply_operator(compare, _numeric_field(record, compare.target), expected) for record in page
+            ):
                 return False
             continue
         for value_page_number, (_, values) in enumerate(encoded_values_in_pages(view, page)):
             if value_page_number:
                 yield
-            if not all(_compare(compare, value_of(encoded), compare.value) for encoded in values):
+            if not all(_apply_operator(compare, value_of(encoded), compare.value) for encoded in values):
                 return False
-    return _missing_holds(compare) if is_empty else True
+    return _holds_for_missing_key(compare) if is_empty else True
 
 
-def _missing_holds(compare: rpc.Compare) -> bool:
+def _holds_for_missing_key(compare: rpc.Compare) -> bool:
     """Compare against a missing key, which has revision, version and lease 0 but no value."""
-    return compare.target != _VALUE and _compare(compare, 0, _number(compare, compare.target))
+    return compare.target != _VALUE and _apply_operator(compare, 0, _numeric_field(compare, compare.target))
 
 
 # The attribute for each comparison target. It has the same name in a record and in a request.
@@ -134,13 +140,13 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 }
 
 
-def _number(source: Record | rpc.Compare, target: int) -> int:
+def _numeric_field(source: Record | rpc.Compare, target: int) -> int:
     """Return the field of a record or a comparison that ``target`` selects; 0 if it is not numeric."""
     number: int = getattr(source, _NUMBERS[target]) if target in _NUMBERS else 0
     return number
 
 
-def _compare(compare: rpc.Compare, actual: int | bytes, expected: int | bytes) -> bool:
+def _apply_operator(compare: rpc.Compare, actual: int | bytes, expected: int | bytes) -> bool:
     """Apply the comparison's operator. An unknown operator always holds."""
     relation = _RELATIONS.get(compare.result)
     return relation is None or relation(actual, expected)

@@ -36,7 +36,9 @@ KEPT_BYTES_MAX: Final = 32 << 20
 def evaluate_put(
     store: Store, request: rpc.PutRequest, leases: Container[int], counters: Counters
 ) -> tuple[bytes | References, Delta]:
-    """Evaluate a standalone put. Return an empty body instead of references unless it has a previous value.
+    """Evaluate a standalone put, and return its response and its delta.
+
+    The response is an empty body, or references if it must include the key's previous value.
 
     Args:
         leases: The ids of the existing leases.
@@ -65,11 +67,14 @@ def evaluate_put(
     counters.put_bytes += len(key) + len(value)
     revision = store.revision + 1
     if previous is None:
-        record = make_record(key, revision, revision, 0, 1, value, lease)
+        create_revision = revision
+        version = 1
     else:
-        record = make_record(
-            previous.key, previous.create_revision, revision, 0, previous.version + 1, value, lease
-        )
+        key = previous.key  # an equal object, which all records of the key share to save memory
+        create_revision = previous.create_revision
+        version = previous.version + 1
+    sub = 0  # the put is the only change of its revision
+    record = make_record(key, create_revision, revision, sub, version, value, lease)
     delta = (Event(record, previous),)
     if wants_previous and previous is not None:
         return References(request, store.revision, store.revision, delta), delta
@@ -79,11 +84,11 @@ def evaluate_put(
 def evaluate_delete(store: Store, request: rpc.DeleteRangeRequest, counters: Counters) -> Steps[References]:
     """Evaluate a standalone deletion. Deleting nothing does not create a revision."""
     txn = WriteTxn(store)
-    before = counters.operations
-    count = yield from _delete(txn, request, counters)
-    counters.end(before)
+    operations_before = counters.operations
+    deleted_count = yield from _delete(txn, request, counters)
+    counters.end(operations_before)
     delta = yield from txn.close()
-    return References(request, txn.base_revision, txn.base_revision, delta, (count,))
+    return References(request, txn.base_revision, txn.base_revision, delta, (deleted_count,))
 
 
 def evaluate_txn(
@@ -108,10 +113,10 @@ def evaluate_txn(
     try:
         branch = yield from select_branch(txn, request, counters, pace)
         # The records whose values the puts with ``ignore_value`` will copy.
-        kept: list[Record] = []
-        yield from _check_operations(branch, txn, leases, counters, pace, kept)
-        if len(kept) > 1:  # a single value may exceed the limit
-            yield from _check_kept_bytes(txn, kept, pace)
+        copied_records: list[Record] = []
+        yield from _check_operations(branch, txn, leases, counters, pace, copied_records)
+        if len(copied_records) > 1:  # a single value may exceed the limit
+            yield from _check_kept_bytes(txn, copied_records, pace)
         if writes:  # the comparisons count as a unit of work of their own
             counters.end(operations_before)
             operations_before = counters.operations
@@ -137,12 +142,17 @@ def _resolve_ignored(
 
 
 def _check_operations(
-    branch: Branch, view: Readable, leases: Container[int], counters: Counters, pace: Pace, kept: list[Record]
+    branch: Branch,
+    view: Readable,
+    leases: Container[int],
+    counters: Counters,
+    pace: Pace,
+    copied_records: list[Record],
 ) -> Steps[None]:
     """Raise the ``RpcError`` of the first invalid operation of a branch, as etcd 3.7 does.
 
     Args:
-        kept: Receives the records whose values the puts keep.
+        copied_records: Receives the current record of each key that is put with ``ignore_value``.
     """
     for group in groups_of(branch.operations):
         for operation in group:
@@ -155,22 +165,22 @@ def _check_operations(
                     if previous is None:
                         raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
                     if operation.ignore_value:
-                        kept.append(previous)
+                        copied_records.append(previous)
             elif type(operation) is rpc.RangeRequest:
                 check_revision(operation.revision, view)
             elif type(operation) is Branch:
-                yield from _check_operations(operation, view, leases, counters, pace, kept)
+                yield from _check_operations(operation, view, leases, counters, pace, copied_records)
         if pace.add(len(group)):
             yield
 
 
-def _check_kept_bytes(txn: WriteTxn, kept: list[Record], pace: Pace) -> Steps[None]:
+def _check_kept_bytes(txn: WriteTxn, copied_records: list[Record], pace: Pace) -> Steps[None]:
     """Raise REQUEST_TOO_LARGE if the records exceed ``KEPT_BYTES_MAX``. Holds one value at a time."""
-    total = 0
-    for record in kept:
+    total_bytes = 0
+    for record in copied_records:
         size = len(txn.data_of(record, keep=False))
-        total += size
-        if total > KEPT_BYTES_MAX:
+        total_bytes += size
+        if total_bytes > KEPT_BYTES_MAX:
             raise rpc_errors.REQUEST_TOO_LARGE.with_traceback(None)
         if pace.add(size=size):
             yield

@@ -62,7 +62,7 @@ def hash_in_pages(store: Store, revision: int) -> Steps[int]:
         later_records = store.changes(max(compacted, 1) + 1, revision)  # revision 1 is the empty store
         records = chain(merge(*kept_pages, key=_by_position), later_records)
         while page := list(islice(records, PAGE_KEYS)):
-            checksum = yield from _extend(store, checksum, page)
+            checksum = yield from _extend_by_records(store, checksum, page)
             if len(page) == PAGE_KEYS:
                 yield
         return checksum
@@ -76,7 +76,8 @@ def _extend_from_chunks(store: Store, checksum: int, compacted: int, revision: i
     Return None if the caller must find them by key instead: the disk does not reflect the compaction, or no
     key exists at ``revision``.
     """
-    # The scan is lazy, so it skips the positions that the first loop below adds to this set.
+    # The positions of the stored records that the hash excludes. The first loop below fills this set. The
+    # scan is lazy, so it reads the set only afterwards.
     omitted: set[RecordPosition] = set()
     scan = store.value_cache.scan
     chunks = scan(compacted, omitted) if scan is not None and compacted > 1 else None
@@ -84,12 +85,15 @@ def _extend_from_chunks(store: Store, checksum: int, compacted: int, revision: i
         return None
     has_live_key = False  # at ``revision``
     pace = Pace()
-    # Only these keys can have kept records that are tombstones or are not the newest at ``revision``.
+    # A record counts only if it is its key's current one at ``revision``. The compaction can have kept other
+    # records only for the keys that changed at the compacted revision or later.
     for key in store.keys_changed(compacted, revision):
-        newest = store.at(key, revision)
-        has_live_key = has_live_key or newest is not None
+        current_record = store.at(key, revision)
+        has_live_key = has_live_key or current_record is not None
         omitted.update(
-            position_of(record) for record in store.records_up_to(key, compacted) if record is not newest
+            position_of(record)
+            for record in store.records_up_to(key, compacted)
+            if record is not current_record
         )
         if pace.add():
             yield
@@ -118,29 +122,29 @@ def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[li
     start = b""
     while True:
         keys = store.keys_from(start, None, PAGE_KEYS)
-        at_revision = {record.key: record for record in store.of_keys(keys, revision)}
+        current_by_key = {record.key: record for record in store.of_keys(keys, revision)}
         page = store.of_keys(keys, compacted)
-        has_live_key = has_live_key or bool(at_revision)
+        has_live_key = has_live_key or bool(current_by_key)
         page.sort(key=_by_position)
         all_pages.append(page)
-        unchanged_pages.append([record for record in page if at_revision.get(record.key) is record])
+        unchanged_pages.append([record for record in page if current_by_key.get(record.key) is record])
         if len(keys) < PAGE_KEYS:
             return unchanged_pages if has_live_key else all_pages
         yield
         start = keys[-1] + b"\0"
 
 
-def _extend(store: Store, checksum: int, records: list[Record]) -> Steps[int]:
+def _extend_by_records(store: Store, checksum: int, records: list[Record]) -> Steps[int]:
     """Return ``checksum`` extended by ``records``, reading one page of values per step."""
-    for number, (page, values) in enumerate(encoded_values_in_pages(store, records)):
-        if number:
+    for page_number, (page, values) in enumerate(encoded_values_in_pages(store, records)):
+        if page_number:
             yield
         parts: list[bytes] = []
         for record, data in zip(page, values, strict=True):
             if record.version:
                 parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), data)
             else:  # a tombstone, hashed as a ``KeyValue`` with only its key (field 1)
-                key = b"".join((b"\n", encode_varint(len(record.key)), record.key))
-                parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), b"t", key)
+                key_field = b"".join((b"\n", encode_varint(len(record.key)), record.key))
+                parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), b"t", key_field)
         checksum = google_crc32c.extend(checksum, b"".join(parts))
     return checksum

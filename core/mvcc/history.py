@@ -89,8 +89,10 @@ def index_from(history: History, mod_revision: int, sub: int) -> int:
 
 def event_at(history: History, index: int) -> Event:
     """Return the event for the record at index ``index``."""
-    before = history[index - 1] if index else None
-    return Event(history[index], before if before is not None and before.version else None)
+    previous = history[index - 1] if index else None
+    if previous is not None and not previous.version:  # a tombstone: the key did not exist before
+        previous = None
+    return Event(history[index], previous)
 
 
 def events_between(history: History, first: int, last: int) -> Iterator[Event]:
@@ -107,11 +109,14 @@ def first_kept(history: History, compacted: int) -> int:
     All records of the compacted revision survive, including tombstones, because a watch may start there. If
     there are none, the newest earlier record survives unless it is a tombstone.
     """
+    # Find the newest record at or before the compacted revision.
     if history[-1].mod_revision < compacted:  # the common case needs no search
-        return len(history) - 1 if history[-1].version else len(history)
-    index = bisect_right(history, compacted, key=_by_revision) - 1
-    if index < 0:  # all records are newer
-        return 0
-    if history[index].mod_revision == compacted:
-        return bisect_left(history, compacted, key=_by_revision)
-    return index if history[index].version else index + 1
+        index = len(history) - 1
+    else:
+        index = bisect_right(history, compacted, key=_by_revision) - 1
+        if index < 0:  # all records are newer
+            return 0
+        if history[index].mod_revision == compacted:
+            return bisect_left(history, compacted, key=_by_revision)
+    is_tombstone = not history[index].version
+    return index + 1 if is_tombstone else index

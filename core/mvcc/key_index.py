@@ -98,11 +98,11 @@ def _span(keys: SortedList[bytes], start: bytes, end: bytes | None) -> tuple[int
 
 def _sorted_list(keys: list[bytes]) -> SortedList[bytes]:
     """Sort keys with a sample sort, so that no single call takes long."""
-    parts = len(keys) // _SORT_BATCH
-    if parts < 2:
+    bucket_count = len(keys) // _SORT_BATCH
+    if bucket_count < 2:
         return SortedList(keys)
-    # Sample 16 keys per part. Every 16th of them then separates two buckets of similar size.
-    sample = sorted(keys[:: len(keys) // (parts * 16)])
+    # Sample 16 keys per bucket. Every 16th of them then separates two buckets of similar size.
+    sample = sorted(keys[:: len(keys) // (bucket_count * 16)])
     bounds = sample[16::16]
     buckets: list[list[bytes]] = [[] for _ in range(len(bounds) + 1)]
     for key in keys:

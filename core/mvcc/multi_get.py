@@ -28,11 +28,12 @@ def as_multi_get(request: rpc.TxnRequest, max_operations: int) -> list[rpc.Range
         max_operations: As in ``validate.check_txn``.
     """
     operations = request.success
-    if not 0 < len(operations) <= min(FIRST_BATCH, max_operations) or request.compare or request.failure:
+    has_few_operations = 0 < len(operations) <= min(FIRST_BATCH, max_operations)
+    if not has_few_operations or request.compare or request.failure:
         return None
     gets = []
     for operation in operations[:]:
-        get = operation.request_range  # has no key if the operation is not a range
+        get = operation.request_range  # any other operation has no key here, so the check fails
         if get.range_end or check_range(get) is not None:
             return None
         gets.append(get)

@@ -75,15 +75,16 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
     """
     if not request.range_end:
         return False
-    threshold = PAGE_KEYS if request.count_only or request.keys_only else FIRST_BATCH
-    if span_of(view, request) <= threshold:
+    short_range_keys = PAGE_KEYS if request.count_only or request.keys_only else FIRST_BATCH
+    if span_of(view, request) <= short_range_keys:
         return False
-    if 0 < request.revision < view.revision or not view.settled:
+    reads_old_revision = 0 < request.revision < view.revision
+    if reads_old_revision or not view.settled:
         return True  # counting may visit many keys or changes
     if request.count_only:
         return False  # the index counts the current keys without visiting them
     # A small limit keeps the read short, unless sorting or filtering must visit the whole range first.
-    has_small_limit = 0 < request.limit <= threshold
+    has_small_limit = 0 < request.limit <= short_range_keys
     return bool(request.sort_order) or has_bounds(request) or not has_small_limit
 
 
@@ -134,7 +135,8 @@ def encoded_values_in_pages(
             page_records = []
             values = []
             bytes_left = PAGE_BYTES
-        batch_size = min(next_batch(len(batch), batch_bytes, bytes_left), PAGE_KEYS - len(page_records))
+        records_that_fit = next_batch(len(batch), batch_bytes, bytes_left)
+        batch_size = min(records_that_fit, PAGE_KEYS - len(page_records))
     if page_records:
         yield page_records, values
 
@@ -180,7 +182,7 @@ class _Value:
         self._record = record
         self._head = value_of(encoded)[:_HEAD_BYTES]
 
-    def _pair(self, other: _Value) -> tuple[bytes, bytes]:
+    def _comparable_bytes(self, other: _Value) -> tuple[bytes, bytes]:
         """Return the bytes to compare: the prefixes, or the full values if the prefixes are equal."""
         if self._head != other._head or len(self._head) < _HEAD_BYTES:
             return self._head, other._head
@@ -190,13 +192,13 @@ class _Value:
         return value_of(self._view.data_of(self._record, keep=False))
 
     def __lt__(self, other: _Value) -> bool:
-        left, right = self._pair(other)
+        left, right = self._comparable_bytes(other)
         return left < right
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, _Value):
             return NotImplemented
-        left, right = self._pair(other)
+        left, right = self._comparable_bytes(other)
         return left == right
 
     __hash__ = None  # type: ignore[assignment]
@@ -213,17 +215,17 @@ class _RangeRead:
         self._view = view
         self._request = request
         self._revision = revision
-        self._limit = max(0, request.limit)
-        # Ascending keys are the order of the index.
-        self._sorts = bool(request.sort_target) or request.sort_order == rpc.RangeRequest.DESCEND
+        self._limit = max(0, request.limit)  # 0: no limit
+        # The index yields ascending keys, which is sort target 0. Any other order needs a sort.
+        self._needs_sorting = bool(request.sort_target) or request.sort_order == rpc.RangeRequest.DESCEND
         # Without a sort order or revision bounds, the limit applies before a sort target does.
-        self._limit_first = bool(self._limit) and not request.sort_order and not has_bounds(request)
-        # A read that need not visit its whole range counts the keys separately.
-        self._stops_early = self._limit_first or (bool(self._limit) and not self._sorts)
+        self._limits_before_sorting = bool(self._limit) and not request.sort_order and not has_bounds(request)
+        # Whether the read may stop once it has exceeded the limit. It must then count the keys separately.
+        self._stops_early = self._limits_before_sorting or (bool(self._limit) and not self._needs_sorting)
         self._end = range_end_of(request.key, request.range_end)
-        self._count = 0
-        self._remaining = self._limit
-        self._values: dict[tuple[int, int], _Value] = {}  # by revision and sub, when sorting by value
+        self._key_count = 0
+        self._records_left = self._limit
+        self._value_sort_keys: dict[tuple[int, int], _Value] = {}  # by revision and sub
         self.parts: list[bytes] = []
 
     def take(self) -> list[bytes]:
@@ -235,65 +237,70 @@ class _RangeRead:
     def steps(self) -> Steps[None]:
         """Count and read the range, and append the response to ``parts``."""
         request = self._request
-        more = False
+        more = False  # whether the limit has truncated the result
         if request.count_only or self._stops_early:
-            self._count = yield from self._view.count_in_pages(request.key, self._end, self._revision)
+            self._key_count = yield from self._view.count_in_pages(request.key, self._end, self._revision)
         if not request.count_only:
-            reading = self._sorted() if self._sorts else self._in_order()
+            reading = self._emit_sorted() if self._needs_sorting else self._emit_in_key_order()
             more = yield from reading
-        self.parts.append(tail(self._count, more=more))
+        self.parts.append(tail(self._key_count, more=more))
 
-    def _pages(self) -> Iterator[list[Record]]:
-        """Yield the records within the revision bounds by page, until the limit is exceeded or to the end."""
+    def _selected_pages(self) -> Iterator[list[Record]]:
+        """Yield the records within the revision bounds, a page at a time.
+
+        A read that stops early ends after it has exceeded the limit. Any other read visits the whole range,
+        and counts its keys on the way.
+        """
         # One record beyond the limit shows that there are more. 0 reads the whole range.
         enough = self._limit + 1 if self._stops_early else 0
-        selected = 0
+        selected_count = 0
         for page in select_in_pages(self._view, self._request.key, self._end, self._revision, enough):
             if not self._stops_early:
-                self._count += len(page)
-            records = self._filter(page)
+                self._key_count += len(page)
+            records = self._within_bounds(page)
             yield records
-            selected += len(records)
-            if self._stops_early and selected >= enough:
+            selected_count += len(records)
+            if self._stops_early and selected_count >= enough:
                 return
 
-    def _filter(self, records: list[Record]) -> list[Record]:
+    def _within_bounds(self, records: list[Record]) -> list[Record]:
         request = self._request
         if has_bounds(request):
             return [record for record in records if within_bounds(record, request)]
         return records
 
-    def _in_order(self) -> Steps[bool]:
+    def _emit_in_key_order(self) -> Steps[bool]:
         """Emit records in key order. Return whether the limit truncated the result."""
         more = False
-        for number, page in enumerate(self._pages()):
-            if number:
+        for page_number, page in enumerate(self._selected_pages()):
+            if page_number:
                 yield
             records = page
             if self._limit:
-                more = more or len(page) > self._remaining
-                records = page[: self._remaining]
-                self._remaining -= len(records)
+                more = more or len(page) > self._records_left
+                records = page[: self._records_left]
+                self._records_left -= len(records)
             yield from self._emit(iter(records))
         return more
 
-    def _sorted(self) -> Steps[bool]:
+    def _emit_sorted(self) -> Steps[bool]:
         """Collect, sort and emit the records. Return whether the limit truncated the result."""
         request = self._request
         descending = request.sort_order == rpc.RangeRequest.DESCEND
-        runs: list[list[Record]] = []
+        sorted_pages: list[list[Record]] = []
         collected_count = 0
-        for number, page in enumerate(self._pages()):
-            if number:
+        for page_number, page in enumerate(self._selected_pages()):
+            if page_number:
                 yield
             records = page
-            if self._limit_first:  # as in etcd, sort only the first records, up to one beyond the limit
+            if self._limits_before_sorting:
+                # As in etcd, sort only the first records, up to one beyond the limit.
                 records = page[: max(0, self._limit + 1 - collected_count)]
             collected_count += len(records)
             sort_key = yield from self._sort_key(records)
-            runs.append(sorted(records, key=sort_key, reverse=descending))
+            sorted_pages.append(sorted(records, key=sort_key, reverse=descending))
         # There is always at least one page, and the key function of the last one works for all of them.
-        merged = merge(*runs, key=sort_key, reverse=descending)
+        merged = merge(*sorted_pages, key=sort_key, reverse=descending)
         yield from self._emit(islice(merged, self._limit) if self._limit else merged)
         return bool(self._limit) and collected_count > self._limit
 
@@ -302,9 +309,9 @@ class _RangeRead:
         target = self._request.sort_target
         if target != rpc.RangeRequest.VALUE:
             return SORT_KEYS.get(target, SORT_KEYS[rpc.RangeRequest.KEY])
-        sort_keys = self._values
-        for number, (page, values) in enumerate(encoded_values_in_pages(self._view, records)):
-            if number:
+        sort_keys = self._value_sort_keys
+        for page_number, (page, values) in enumerate(encoded_values_in_pages(self._view, records)):
+            if page_number:
                 yield
             for record, encoded in zip(page, values, strict=True):
                 sort_keys[record.mod_revision, record.sub] = _Value(self._view, record, encoded)
@@ -312,24 +319,27 @@ class _RangeRead:
 
     def _emit(self, records: Iterator[Record]) -> Steps[None]:
         """Append records to the response, about ``PAGE_BYTES`` per step."""
-        started = False
         if self._request.keys_only:
-            while page := list(islice(records, PAGE_KEYS)):
-                if started:
-                    yield
-                started = True
-                self._append(kvs_field(map(without_value, page)))
+            yield from self._emit_keys(records)
             return
-        for _, values in encoded_values_in_pages(self._view, records):
-            if started:
+        for page_number, (_, values) in enumerate(encoded_values_in_pages(self._view, records)):
+            if page_number:
                 yield
-            started = True
             if len(values) > FIRST_BATCH:
                 self._append(kvs_field(values))
-            else:  # avoid copying large values
+            else:  # a page with so few values may have large ones, so do not copy them into one part
                 for encoded in values:
                     self.parts.append(kvs_prefix(len(encoded)))
                     self._append(encoded)
+
+    def _emit_keys(self, records: Iterator[Record]) -> Steps[None]:
+        """Append records without their values to the response, ``PAGE_KEYS`` per step."""
+        is_first_page = True
+        while page := list(islice(records, PAGE_KEYS)):
+            if not is_first_page:
+                yield
+            is_first_page = False
+            self._append(kvs_field(map(without_value, page)))
 
     def _append(self, part: bytes) -> None:
         self.parts.append(part)

@@ -79,7 +79,7 @@ def encode_response(store: Store, references: References, counters: Counters) ->
 class _Encoder:
     """Visits the operations of one request in the order of their execution."""
 
-    __slots__ = ("_counters", "_deleted_counts", "_pace", "_position", "_references", "_store", "_view")
+    __slots__ = ("_counters", "_deleted_counts", "_pace", "_references", "_store", "_view", "_visited_events")
 
     def __init__(self, store: Store, references: References, counters: Counters) -> None:
         """Start before the request's first operation."""
@@ -90,19 +90,20 @@ class _Encoder:
         # The counts of the deletions that have not been visited.
         self._deleted_counts = iter(references.deleted_counts)
         # The number of events that the visited operations have produced.
-        self._position = 0
-        # What the last range has read; None before the first one.
+        self._visited_events = 0
+        # The state that the ranges read: the base revision and the writes up to the last visited range.
+        # None before the first range.
         self._view: WriteTxn | None = None
 
     @property
     def _revision(self) -> int:
         """The revision that the transaction had reached after the visited operations."""
-        return self._references.base_revision + (1 if self._position else 0)
+        return self._references.base_revision + (1 if self._visited_events else 0)
 
     def put_body(self, request: rpc.PutRequest | Put) -> bytes:
         """Return the body of a ``PutResponse``."""
-        previous = self._references.delta[self._position].previous
-        self._position += 1
+        previous = self._references.delta[self._visited_events].previous
+        self._visited_events += 1
         if previous is None or not request.prev_kv:
             return b""
         data = self._store.data_of(previous, keep=False)
@@ -111,18 +112,18 @@ class _Encoder:
 
     def delete_body(self, request: rpc.DeleteRangeRequest) -> Steps[list[bytes]]:
         """Return the body of a ``DeleteRangeResponse`` in parts."""
-        count = next(self._deleted_counts)
-        positions = range(self._position, self._position + count)
-        self._position += count
-        if not count:
+        deleted_count = next(self._deleted_counts)
+        positions = range(self._visited_events, self._visited_events + deleted_count)
+        self._visited_events += deleted_count
+        if not deleted_count:
             return []
-        parts = [_DELETED_TAG + encode_varint(count)]
+        parts = [_DELETED_TAG + encode_varint(deleted_count)]
         if not request.prev_kv:
             return parts
         events = map(self._references.delta.__getitem__, positions)
-        deleted = (event.previous for event in events if event.previous is not None)
-        for number, (_, values) in enumerate(encoded_values_in_pages(self._store, deleted)):
-            if number:
+        deleted_records = (event.previous for event in events if event.previous is not None)
+        for page_number, (_, values) in enumerate(encoded_values_in_pages(self._store, deleted_records)):
+            if page_number:
                 yield
             fields = [_PREV_KVS_TAG + encode_varint(len(encoded)) + encoded for encoded in values]
             parts.append(b"".join(fields))
@@ -132,30 +133,30 @@ class _Encoder:
     def txn_body(self, branch: Branch) -> Steps[list[bytes]]:
         """Return the body of a ``TxnResponse`` in parts. Small responses share a part."""
         parts: list[bytes] = []
-        part = bytearray(SUCCEEDED if branch.succeeded else b"")
+        current_part = bytearray(SUCCEEDED if branch.succeeded else b"")
         empty_put = _empty_put_element(self._references.base_revision + 1)
         for group in groups_of(branch.operations):
             for operation in group:
-                if type(operation) is Put and not operation.prev_kv:  # the fast path
-                    self._position += 1
-                    part += empty_put
+                if type(operation) is Put and not operation.prev_kv:  # all such puts have the same response
+                    self._visited_events += 1
+                    current_part += empty_put
                     continue
                 response_parts = yield from self._op_response(operation)
-                size = sum(map(len, response_parts))
-                part += _RESPONSES_TAG + encode_varint(size)
-                if size < PAGE_BYTES:
-                    part += b"".join(response_parts)
+                response_bytes = sum(map(len, response_parts))
+                current_part += _RESPONSES_TAG + encode_varint(response_bytes)
+                if response_bytes < PAGE_BYTES:
+                    current_part += b"".join(response_parts)
                 else:  # do not copy a large response
-                    parts += (bytes(part), *response_parts)
-                    part.clear()
-                if len(part) >= PAGE_BYTES:
-                    parts.append(bytes(part))
-                    part.clear()
-                if self._pace.add(keys=0, size=size):
+                    parts += (bytes(current_part), *response_parts)
+                    current_part.clear()
+                if len(current_part) >= PAGE_BYTES:
+                    parts.append(bytes(current_part))
+                    current_part.clear()
+                if self._pace.add(keys=0, size=response_bytes):
                     yield
             if self._pace.add(len(group)):
                 yield
-        return [*parts, bytes(part)]
+        return [*parts, bytes(current_part)]
 
     def _op_response(self, operation: object) -> Steps[list[bytes]]:
         """Return the serialized ``ResponseOp`` of an operation in parts."""
@@ -184,8 +185,9 @@ class _Encoder:
         if view is None:
             view = WriteTxn.at_revision(self._store, references.base_revision, references.oldest_revision)
             self._view = view
-        while view.size < self._position:  # add the writes since the previous range
-            page = references.delta[view.size : min(self._position, view.size + PAGE_KEYS)]
+        while view.size < self._visited_events:  # add the writes since the previous range
+            page_end = min(self._visited_events, view.size + PAGE_KEYS)
+            page = references.delta[view.size : page_end]
             view.replay(page)
             if self._pace.add(len(page)):
                 yield
@@ -194,7 +196,7 @@ class _Encoder:
         else:
             body = [serve_range(view, request)]
             self._counters.response_bytes += len(body[0])
-        # A short response may cover many keys.
+        # Count the keys of the range as work, because even a short response may have visited many.
         if request.range_end and self._pace.add(span_of(view, request)):
             yield
         return body

@@ -25,7 +25,7 @@ The empty store has revision 1, and ``compacted`` is -1 before the first compact
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
@@ -224,14 +224,12 @@ class Store:
         if keys_in_range <= PAGE_KEYS:
             return self.count(start, end, revision)
         previous_page = self._counts.preceding(revision, start, end)
-        keys_since_previous = (
-            keys_in_range if previous_page is None else self.span(previous_page.start, start)
-        )
-        total = yield from self._count_from_changes(
-            start, end, revision, min(keys_in_range, keys_since_previous)
-        )
-        if total is None:
-            if previous_page is not None and keys_since_previous < keys_in_range:
+        keys_to_visit = keys_in_range  # by the cheaper of the two ways that count keys
+        if previous_page is not None:
+            keys_to_visit = min(keys_in_range, self.span(previous_page.start, start))
+        total = yield from self._count_from_changes(start, end, revision, limit=keys_to_visit)
+        if total is None:  # there are more changes than keys to visit, or a revision is partly applied
+            if previous_page is not None and keys_to_visit < keys_in_range:
                 count_since_previous = yield from self._count_from_keys(previous_page.start, start, revision)
                 total = previous_page.keys - count_since_previous
             else:
@@ -385,46 +383,52 @@ class Store:
     ) -> Steps[tuple[list[Event], int]]:
         """Like ``events_since``, but split a large revision into steps. ``revision`` must be pinned.
 
-        A range with few keys is read from their histories. For a wider one, the sorted blocks of the change
-        log name the keys that changed. Only blocks in which many keys match are scanned.
+        The events come from the histories of the range's keys or from the change log, whichever is cheaper.
         """
         if end == start + b"\0":  # a single key
             return self._events_of_keys((start,), revision, self.revision, limit)
-        changes = self._changes
-        revision = max(revision, changes.first)
+        revision = max(revision, self._changes.first)
         keys_in_range = self.span(start, end)
-        if keys_in_range <= PAGE_KEYS and changes.has_more_changes(
-            revision, keys_in_range * _CHANGES_PER_KEY
-        ):
+        cost_of_histories = keys_in_range * _CHANGES_PER_KEY
+        if keys_in_range <= PAGE_KEYS and self._changes.has_more_changes(revision, cost_of_histories):
             return self._events_of_keys(self._keys.known(start, end), revision, self.revision, limit)
+        return (yield from self._events_from_change_log(revision, start, end, limit, cost_of_histories))
 
+    def _events_from_change_log(
+        self, revision: int, start: bytes, end: bytes | None, limit: int, cost_of_histories: int
+    ) -> Steps[tuple[list[Event], int]]:
+        """Like ``events_in_pages``, but find the changed keys in the change log.
+
+        If few keys of a sorted block are in the range, their histories provide the events of the whole block.
+        All other revisions are scanned one at a time.
+
+        Args:
+            cost_of_histories: The cost of visiting every key in the range, as a number of scanned changes.
+        """
         events: list[Event] = []
         work = 0  # compared with ``limit``
         scan_until = 0  # the last revision of a block in which too many keys match
         # The first iteration always runs, so that the caller makes progress even with a limit of 0.
         while revision <= self.revision and (work < limit or not work):
-            block, sorted_changes = changes.block_at(revision) if revision > scan_until else (None, 0)
-            if block is not None:
-                low = bisect_left(block.keys, start)
-                high = len(block.keys) if end is None else bisect_left(block.keys, end, low)
-                matching_keys = high - low
-                if matching_keys * _CHANGES_PER_KEY <= len(block.keys):  # their histories are cheaper to read
-                    block_events, revision = self._events_of_keys(
-                        block.keys[low:high], revision, block.last, limit - work
-                    )
-                    events += block_events
-                    work += 1 + sorted_changes + max(matching_keys, len(block_events))
-                    continue
-                scan_until = block.last
-
-            # Scan one revision: by the keys of the range if those are far fewer than its changes.
-            keys = changes.keys_at(revision)
-            work += len(keys)
-            if len(keys) > max(PAGE_KEYS, keys_in_range * _CHANGES_PER_KEY):
+            if revision > scan_until:
+                block, sorted_changes = self._changes.block_at(revision)
+                if block is not None:
+                    matching_keys = block.keys_in(start, end)
+                    if len(matching_keys) * _CHANGES_PER_KEY <= len(block.keys):
+                        block_events, revision = self._events_of_keys(
+                            matching_keys, revision, block.last, limit - work
+                        )
+                        events += block_events
+                        work += 1 + sorted_changes + max(len(matching_keys), len(block_events))
+                        continue
+                    scan_until = block.last
+            changed_keys = self._changes.keys_at(revision)
+            work += len(changed_keys)
+            if len(changed_keys) > max(PAGE_KEYS, cost_of_histories):
                 events += yield from self._events_of_range(revision, start, end)
             else:
-                next_sub = 0  # not the position: see ``ChangeLog.keys_at``
-                for position, key in enumerate(keys):
+                next_sub = 0  # a key's position can be lower than its sub: see ``ChangeLog.keys_at``
+                for position, key in enumerate(changed_keys):
                     if position and position % PAGE_KEYS == 0:
                         yield
                     if start <= key and (end is None or key < end):
@@ -439,13 +443,15 @@ class Store:
         self, keys: Iterable[bytes], first: int, last: int, limit: int
     ) -> tuple[list[Event], int]:
         """Like ``events_since``, from the histories of distinct ``keys`` and up to the revision ``last``."""
-        runs = [
+        events_by_key = [
             events_between(history, first, last)
             for history in map(self._histories.get, keys)
             if history is not None and history[-1].mod_revision >= first
         ]
         events: list[Event] = []
-        in_order = merge(*runs, key=_by_position) if len(runs) > 1 else chain(*runs)
+        in_order = (
+            merge(*events_by_key, key=_by_position) if len(events_by_key) > 1 else chain(*events_by_key)
+        )
         for event in in_order:
             revision = event.record.mod_revision
             # Stop only between two revisions.
@@ -456,15 +462,15 @@ class Store:
 
     def _events_of_range(self, revision: int, start: bytes, end: bytes | None) -> Steps[list[Event]]:
         """Return one revision's events in a range by visiting the keys of the range, a page per step."""
-        runs: list[list[Event]] = []
+        sorted_pages: list[list[Event]] = []
         for keys in self._pages_of_keys(start, end):
-            page = [
-                event for key in keys for event in events_between(self._histories[key], revision, revision)
-            ]
-            runs.append(sorted(page, key=_by_position))
+            page: list[Event] = []
+            for key in keys:
+                page += events_between(self._histories[key], revision, revision)
+            sorted_pages.append(sorted(page, key=_by_position))
             yield
         events: list[Event] = []
-        merged = merge(*runs, key=_by_position)
+        merged = merge(*sorted_pages, key=_by_position)
         while page := list(islice(merged, PAGE_KEYS)):
             events += page
             yield
@@ -511,11 +517,11 @@ class Store:
             latest_keys = keys[-len(page) - 1 :]  # with the last key of the previous page
             is_sorted = is_sorted and latest_keys == sorted(latest_keys)
             yield
-        changed = tuple(keys)
+        changed_keys = tuple(keys)
         yield from clear_in_pages(keys)
         self.advancing = False
         if delta:
-            self._finish_revision(records, changed)
+            self._finish_revision(records, changed_keys)
             if is_sorted:
                 self._changes.mark_sorted()
 
@@ -558,27 +564,24 @@ class Store:
         """Do one step of physical compaction: examine or drop about ``limit`` records (at most 1,000 more).
 
         Returns:
-            True if nothing is left to drop; further calls are harmless. False while a pin blocks it.
+            True if nothing is left to drop; further calls are harmless. False if the caller must call again,
+            because this step has reached the limit or because a read has pinned an older revision.
         """
         changes = self._changes
-        # Trim the keys of each revision up to the horizon: the compaction, or an older revision that a read
-        # has pinned.
-        horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
-        # With another horizon, the keys that are already finished may have further obsolete records.
-        if horizon != self._purge_horizon:
-            self._purge_horizon = horizon
-            self._purged_keys = 0
+        horizon = self._update_purge_horizon()
+        # Trim the histories of the keys that each revision up to the horizon has changed, oldest first.
         work = 0
         key_position = self._purged_keys
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
             while key_position < len(keys) and work < limit:
                 page = keys[key_position : key_position + limit - work]
-                finished_keys, dropped_count = self._trim(page, horizon, limit - work)
+                finished_keys, dropped_count = self._trim_histories(page, horizon, limit - work)
                 key_position += finished_keys
                 work += max(finished_keys, dropped_count)
-            # Stop at the limit, or at the horizon, whose changes stay because a watch may start there.
-            if key_position < len(keys) or changes.first == horizon:
+            if key_position < len(keys):  # the limit is reached, and the next call continues here
+                break
+            if changes.first == horizon:  # its changes stay in the log, because a watch may start there
                 break
             changes.forget(changes.first)
             key_position = 0
@@ -589,7 +592,16 @@ class Store:
         self.purged = horizon
         return horizon == self.compacted
 
-    def _trim(self, keys: Sequence[bytes], horizon: int, limit: int) -> tuple[int, int]:
+    def _update_purge_horizon(self) -> int:
+        """Return the revision up to which ``purge`` may work: the compacted one, or an older pinned one."""
+        horizon = min([self.compacted, *self._pins])
+        if horizon != self._purge_horizon:
+            self._purge_horizon = horizon
+            # The keys that were trimmed for the previous horizon may have further obsolete records now.
+            self._purged_keys = 0
+        return horizon
+
+    def _trim_histories(self, keys: Sequence[bytes], horizon: int, limit: int) -> tuple[int, int]:
         """Drop the obsolete records of ``keys`` in order, until about ``limit`` are dropped.
 
         Returns:
@@ -600,13 +612,13 @@ class Store:
         dropped_before = len(dropped)
         # Most keys have a single, live record, and so nothing to drop. Finding the others in one pass lets
         # the processor overlap the cache misses of the lookups.
-        candidates = [
-            number
-            for number, history in enumerate(list(map(histories.get, keys)))
+        candidate_positions = [
+            position
+            for position, history in enumerate(list(map(histories.get, keys)))
             if history is not None and (len(history) > 1 or not history[0].version)
         ]
-        for number in candidates:
-            key = keys[number]
+        for position in candidate_positions:
+            key = keys[position]
             history = histories.get(key)
             if history is None:  # the revision changed this key twice
                 continue
@@ -614,7 +626,7 @@ class Store:
             if obsolete_count > _TRIM_RECORDS:  # the next call continues with this key
                 dropped += history[:_TRIM_RECORDS]
                 histories[key] = without_first(history, _TRIM_RECORDS)
-                return number, len(dropped) - dropped_before
+                return position, len(dropped) - dropped_before
             if not obsolete_count:
                 continue
             dropped += history[:obsolete_count]
@@ -624,7 +636,7 @@ class Store:
                 del histories[key]
                 self._keys.forget(key)
             if len(dropped) - dropped_before >= limit:
-                return number + 1, len(dropped) - dropped_before
+                return position + 1, len(dropped) - dropped_before
         return len(keys), len(dropped) - dropped_before
 
     # ---- persistence
@@ -660,6 +672,18 @@ class Store:
         self.compacted = compacted
         self.purged = compacted
         histories = self._histories
+        self._load_histories(records)
+        first_change = max(2, compacted)  # revision 1 is the empty store
+        self._changes = ChangeLog.of(histories, first_change, revision)
+        self._drop_loaded_obsolete_records()
+        self._keys = KeyIndex(
+            live=(key for key, history in histories.items() if history[-1].version),
+            dead=(key for key, history in histories.items() if not history[-1].version),
+        )
+
+    def _load_histories(self, records: Iterable[Record]) -> None:
+        """Append each record to the history of its key, without updating the key index."""
+        histories = self._histories
         for record in records:
             key = record.key
             history = histories.get(key)
@@ -668,17 +692,16 @@ class Store:
             else:
                 share_key(record, history[0].key)
                 histories[key] = extended(history, record)
-        self._changes = ChangeLog.of(histories, max(2, compacted), revision)
-        # Drop the records that the compaction has made obsolete.
+
+    def _drop_loaded_obsolete_records(self) -> None:
+        """Remove from the loaded histories the records that the last compaction has made obsolete."""
+        histories = self._histories
+        compacted = self.compacted
         old_keys = [key for key, history in histories.items() if history[0].mod_revision <= compacted]
         for key in old_keys:
             history = histories[key]
-            first = first_kept(history, compacted)
-            if first == len(history):
+            obsolete_count = first_kept(history, compacted)
+            if obsolete_count == len(history):
                 del histories[key]
-            elif first:
-                histories[key] = without_first(history, first)
-        self._keys = KeyIndex(
-            live=(key for key, history in histories.items() if history[-1].version),
-            dead=(key for key, history in histories.items() if not history[-1].version),
-        )
+            elif obsolete_count:
+                histories[key] = without_first(history, obsolete_count)

@@ -90,15 +90,15 @@ def _read_branches(request: rpc.TxnRequest, max_operations: int, pace: Pace) -> 
     compares = request.compare
     success = request.success
     failure = request.failure
-    size = max(len(compares), len(success), len(failure))
-    if size > max_operations:
+    longest_list = max(len(compares), len(success), len(failure))
+    if longest_list > max_operations:
         raise rpc_errors.TOO_MANY_OPERATIONS.with_traceback(None)
     for compare in compares[:]:
         if not compare.key:
             raise rpc_errors.EMPTY_KEY.with_traceback(None)
         if pace.add():
             yield
-    nested_max = max_operations - size
+    nested_max_operations = max_operations - longest_list
     branches = []
     for operations in filter(None, (success, failure)):
         writes = _Writes()
@@ -107,9 +107,11 @@ def _read_branches(request: rpc.TxnRequest, max_operations: int, pace: Pace) -> 
             for operation in group:
                 kind = operation.WhichOneof("request")
                 if kind == "request_txn":
-                    nested = yield from _read_branches(operation.request_txn, nested_max, pace)
+                    nested = yield from _read_branches(operation.request_txn, nested_max_operations, pace)
                     writes.nest(nested)
-                elif error := writes.add(kind, operation):
+                    continue
+                error = writes.add(kind, operation)
+                if error is not None:
                     raise error.with_traceback(None)
             if pace.add(len(group)):
                 yield
@@ -127,7 +129,7 @@ class _KeyRanges:
         if start < end:
             low = bisect_left(self._bounds, start)
             high = bisect_right(self._bounds, end)
-            # An odd position is inside a range, whose bound then replaces the new one.
+            # An odd position lies inside an existing range. That range keeps its bound, so none is added.
             new_start = [] if low % 2 else [start]
             new_end = [] if high % 2 else [end]
             self._bounds[low:high] = new_start + new_end
@@ -194,20 +196,23 @@ class _Writes:
             self._nested.append(branches)
 
     def check_duplicates(self, pace: Pace) -> Steps[None]:
-        """Raise DUPLICATE_KEY if a key is put twice, or both put and deleted. Absorbs the nested writes.
+        """Raise DUPLICATE_KEY if a key is put twice, or both put and deleted.
 
-        As in etcd, a nested put is not compared with the deletions of later nested transactions.
+        The puts and deletions of nested transactions are added to this object's own, so that the parent
+        transaction can check them too. As in etcd, a nested put is not compared with the deletions of later
+        nested transactions.
         """
         nested_puts: dict[bytes, None] = {}
         for branches in self._nested:
             for branch in branches:
                 yield from branch.check_duplicates(pace)
                 yield from self._check_overlap(branch._puts, nested_puts, pace)
-            # Absorb the branches only after checking both, because they may write the same keys.
+            # Add the writes of the branches only after checking both, because they may write the same keys.
             for branch in branches:
                 nested_puts.update(dict.fromkeys(branch._puts))
                 yield from self._deletes.update(branch._deletes, pace)
-        if len(dict.fromkeys(self._puts)) < len(self._puts):
+        puts_a_key_twice = len(dict.fromkeys(self._puts)) < len(self._puts)
+        if puts_a_key_twice:
             raise rpc_errors.DUPLICATE_KEY.with_traceback(None)
         if nested_puts or self._deletes:
             yield from self._check_overlap(self._puts, nested_puts, pace)

@@ -70,9 +70,9 @@ class ValueCache:
         """Return the encoded values of ``records``. The evicted ones are read together, and not cached."""
         in_memory = [record.data for record in records]
         if None in in_memory:
-            absent = [record for record in records if record.data is None]
-            from_disk = self.fetch_all(absent)
-            if len(absent) == len(in_memory):
+            evicted = [record for record in records if record.data is None]
+            from_disk = self.fetch_all(evicted)
+            if len(evicted) == len(in_memory):
                 return from_disk
             disk_values = iter(from_disk)
             return [next(disk_values) if data is None else data for data in in_memory]
@@ -80,36 +80,36 @@ class ValueCache:
 
     def prefetch(self, records: Sequence[Record], limit: int) -> None:
         """Load the values of the first ``records`` into the cache, up to about ``limit`` bytes."""
-        size = 0
+        loaded_bytes = 0
         position = 0
         batch_size = FIRST_BATCH
-        while position < len(records) and size < limit:
-            part = records[position : position + batch_size]
-            position += len(part)
-            values = self.data_of_all(part)
-            absent = [record for record in part if record.data is None]
-            for record, data in zip(part, values, strict=True):
+        while position < len(records) and loaded_bytes < limit:
+            batch = records[position : position + batch_size]
+            position += len(batch)
+            values = self.data_of_all(batch)
+            evicted = [record for record in batch if record.data is None]
+            for record, data in zip(batch, values, strict=True):
                 if record.data is None:
                     restore_data(record, data)
-            self.mark_persisted(absent)
-            part_bytes = sum(map(len, values))
-            size += part_bytes
-            batch_size = next_batch(len(part), part_bytes)
+            self.mark_persisted(evicted)
+            batch_bytes = sum(map(len, values))
+            loaded_bytes += batch_bytes
+            batch_size = next_batch(len(batch), batch_bytes)
 
     def mark_persisted(self, records: Iterable[Record]) -> None:
         """Add persisted records to the cache, and evict the oldest values beyond the limit."""
         cached = self._records
-        size = self._bytes
+        cached_bytes = self._bytes
         for record in records:
             if record.data is not None and id(record) not in cached:
                 cached[id(record)] = record
-                size += _OVERHEAD_BYTES + len(record.data)
+                cached_bytes += _OVERHEAD_BYTES + len(record.data)
         limit = self.limit
-        while size > limit:
+        while cached_bytes > limit:
             _, record = cached.popitem(last=False)
-            size -= _OVERHEAD_BYTES + len(record.data or b"")
+            cached_bytes -= _OVERHEAD_BYTES + len(record.data or b"")
             drop_data(record)
-        self._bytes = size
+        self._bytes = cached_bytes
 
     def discard(self, records: Iterable[Record]) -> None:
         """Remove compacted records. They keep their values, because a watcher may still have to send them."""

@@ -35,7 +35,8 @@ class WatchIndex(Generic[W]):
     def add(self, start: bytes, end: bytes | None, watcher: W) -> None:
         """Add a watcher for [start, end). A watcher may be added only once per range."""
         interval = _interval(start, end)
-        if interval not in self._watchers and end != start + b"\0":
+        is_single_key = end == start + b"\0"
+        if interval not in self._watchers and not is_single_key:
             self._tree = _insert(self._tree, interval)
         self._watchers.setdefault(interval, {})[watcher] = None
 
@@ -90,7 +91,7 @@ def _height(node: _Node | None) -> int:
 def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
     """Build a node, and compute its height and greatest end from its children."""
     height = 0
-    max_end = interval[1]
+    _, max_end = interval
     for child in (left, right):
         if child is not None:
             if child.height > height:
@@ -102,6 +103,8 @@ def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node
 
 def _balanced(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
     """Join subtrees whose heights differ by at most two, with a single or double rotation if needed."""
+    # ``inner`` is the grandchild on the higher side that is nearer to the middle. If it is higher than its
+    # sibling, it becomes the root (a double rotation). Otherwise its parent does (a single rotation).
     if left and left.height > _height(right) + 1:
         inner = left.right
         if inner and inner.height > _height(left.left):
@@ -138,6 +141,7 @@ def _delete(node: _Node | None, interval: _Interval) -> _Node | None:
         return _balanced(node.left, node.interval, _delete(node.right, interval))
     if node.right is None:
         return node.left
+    # Replace the node's interval with the next greater one, which is the leftmost of its right subtree.
     successor = node.right
     while successor.left:
         successor = successor.left

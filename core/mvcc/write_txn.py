@@ -25,7 +25,7 @@ class WriteTxn:
     """A view of the store with pending writes. It implements the read methods that requests need."""
 
     __slots__ = (
-        "_base",
+        "_base_revision",
         "_changed",
         "_events",
         "_sorted_new_keys",
@@ -37,13 +37,13 @@ class WriteTxn:
     def __init__(self, store: Store) -> None:
         """Begin at the store's current revision."""
         self.store = store
-        self._base = store.revision
+        self._base_revision = store.revision
         self.compacted = store.compacted
         self._events: list[Event] = []
-        self._changed: dict[bytes, Record] = {}
-        # The keys that this transaction has created. A put appends to the list, and the next range moves the
-        # list into the sorted one, so a transaction without ranges never sorts. A recreated key is included
-        # although the store's index lists it as deleted: a compaction may remove it there between two steps.
+        self._changed: dict[bytes, Record] = {}  # the newest pending record of each written key
+        # Ranges must also find the keys that this transaction has created. They are sorted only when a range
+        # needs them (``_new_keys``). A key that was deleted earlier counts as created, although the store's
+        # index still has it, because a compaction may remove it from that index between two steps.
         self._unsorted_new_keys: list[bytes] = []
         self._sorted_new_keys: SortedList[bytes] | None = None
 
@@ -51,7 +51,7 @@ class WriteTxn:
     def at_revision(cls, store: Store, revision: int, compacted: int) -> WriteTxn:
         """Return a view of an earlier ``revision``, for ``replay``. The caller has pinned ``compacted``."""
         txn = cls(store)
-        txn._base = revision
+        txn._base_revision = revision
         txn.compacted = compacted
         return txn
 
@@ -64,12 +64,12 @@ class WriteTxn:
     @property
     def base_revision(self) -> int:
         """The revision at which the transaction started."""
-        return self._base
+        return self._base_revision
 
     @property
     def revision(self) -> int:
         """The revision that reads observe: the next one after the first write."""
-        return self._base + (1 if self._events else 0)
+        return self._base_revision + (1 if self._events else 0)
 
     @property
     def size(self) -> int:
@@ -95,17 +95,18 @@ class WriteTxn:
         record = self._changed.get(key)
         if record is not None:
             return record if record.version else None
-        return self.store.at(key, self._base)
+        return self.store.at(key, self._base_revision)
 
     def at(self, key: bytes, revision: int) -> Record | None:
         """Like ``Store.at``. The newest revision includes pending writes."""
-        return self.latest(key) if revision > self._base else self.store.at(key, revision)
+        return self.latest(key) if revision > self._base_revision else self.store.at(key, revision)
 
     def select(self, start: bytes, end: bytes | None, revision: int, limit: int = 0) -> list[Record]:
         """Like ``Store.select``. The newest revision includes pending writes."""
         if not self._events or revision < self.revision:
             return self.store.select(start, end, revision, limit)
-        records = self.of_keys(self.keys_from(start, end, self.span(start, end)), revision)
+        all_keys = self.keys_from(start, end, limit=self.span(start, end))
+        records = self.of_keys(all_keys, revision)
         return records[:limit] if limit else records
 
     def count(self, start: bytes, end: bytes | None, revision: int) -> int:
@@ -127,7 +128,7 @@ class WriteTxn:
     @property
     def settled(self) -> bool:
         """Like ``Store.settled``, but false after any write to this transaction or the store."""
-        return not self._events and self.store.settled and self.store.revision == self._base
+        return not self._events and self.store.settled and self.store.revision == self._base_revision
 
     def span(self, start: bytes, end: bytes | None) -> int:
         """Like ``Store.span``, including pending writes. May overestimate."""
@@ -136,7 +137,7 @@ class WriteTxn:
 
     def count_in_pages(self, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
         """Like ``Store.count_in_pages``. The newest revision includes pending writes."""
-        if revision <= self._base:
+        if revision <= self._base_revision:
             return (yield from self.store.count_in_pages(start, end, revision))
         if self.span(start, end) < len(self._events):  # visiting the keys is cheaper than the events
             total = 0
@@ -146,7 +147,7 @@ class WriteTxn:
                 yield
             return total
         # Count before the transaction, and add its creations and deletions.
-        total = yield from self.store.count_in_pages(start, end, self._base)
+        total = yield from self.store.count_in_pages(start, end, self._base_revision)
         for number, event in enumerate(self._events, 1):
             key = event.record.key
             if start <= key and (end is None or key < end):
@@ -173,7 +174,7 @@ class WriteTxn:
             return self.store.of_keys(filter(self.store.has_history, keys), revision)
         changed = self._changed
         at = self.store.at
-        base = self._base
+        base = self._base_revision
         records = (changed.get(key) or at(key, base) for key in keys)
         return [record for record in records if record is not None and record.version]
 
@@ -196,12 +197,12 @@ class WriteTxn:
     def put(self, key: bytes, value: bytes, lease: int) -> Record | None:
         """Write a key and return the record that it replaces, if any."""
         previous = self.latest(key)
-        revision = self._base + 1
+        revision = self._base_revision + 1
         sub = len(self._events)
         if previous is None:
             if key not in self._changed:  # otherwise this transaction has deleted it, so it is indexed
                 self._unsorted_new_keys.append(key)
-            record = make_record(key, revision, revision, sub, 1, value, lease)
+            record = make_record(key, revision, revision, sub, version=1, value=value, lease=lease)
         else:
             version = previous.version + 1
             record = make_record(previous.key, previous.create_revision, revision, sub, version, value, lease)
@@ -228,7 +229,7 @@ class WriteTxn:
 
     def delete(self, record: Record) -> None:
         """Delete the key whose current record is ``record``."""
-        tombstone = make_tombstone(record.key, self._base + 1, len(self._events))
+        tombstone = make_tombstone(record.key, self._base_revision + 1, len(self._events))
         self._events.append(Event(tombstone, record))
         self._changed[record.key] = tombstone
 

@@ -136,7 +136,7 @@ def merged_user(old: User, request: User, password: str) -> User:
 
     ``password`` is the new hash, or "" to keep the old one.
     """
-    roles = _merged(
+    roles = _granted_and_revoked(
         old.roles,
         request.grant or (),
         request.revoke or (),
@@ -154,18 +154,22 @@ def merged_role(old: Role, request: Role) -> Role:
     grant = (request.grant or Permissions()).kv
     revoke = (request.revoke or Permissions()).kv
 
-    def duplicate(kind: str) -> Callable[[str], PermissionDenied]:
+    def duplicate_error_for(kind: str) -> Callable[[str], PermissionDenied]:
         return lambda key: PermissionDenied(409, f"Granting duplicate {kind} permission {key}")
 
-    kv = old.permissions.kv
-    read = _merged(kv.read, grant.read or (), revoke.read or (), duplicate("read"))
-    write = _merged(kv.write, grant.write or (), revoke.write or (), duplicate("write"))
-    if (read, write) == (kv.read or [], kv.write or []):
+    old_ranges = old.permissions.kv
+    read = _granted_and_revoked(
+        old_ranges.read, grant.read or (), revoke.read or (), duplicate_error_for("read")
+    )
+    write = _granted_and_revoked(
+        old_ranges.write, grant.write or (), revoke.write or (), duplicate_error_for("write")
+    )
+    if (read, write) == (old_ranges.read or [], old_ranges.write or []):
         raise PermissionDenied(400, "Role not updated. Use grant/revoke to update the role.")
     return Role(old.role, Permissions(KeyRanges(read, write)))
 
 
-def _merged(
+def _granted_and_revoked(
     old: Iterable[str] | None,
     grant: Iterable[str],
     revoke: Iterable[str],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from .store import INDEX_KEY, V2Store
@@ -21,9 +21,16 @@ def saved_rows(scan: Callable[[str], Rows]) -> Callable[[], Rows] | None:
     Args:
         scan: yields a bucket's rows by key, from one backend commit or from ``V2Store.scan``.
     """
-    if not any(key != INDEX_KEY for bucket in _BUCKETS for key, _ in scan(bucket)):
+    is_empty = all(key == INDEX_KEY for bucket in _BUCKETS for key, _ in scan(bucket))
+    if is_empty:
         return None
-    return lambda: ((f"{bucket}/".encode() + key, row) for bucket in _BUCKETS for key, row in scan(bucket))
+
+    def named_rows() -> Rows:
+        for bucket in _BUCKETS:
+            for key, row in scan(bucket):
+                yield f"{bucket}/".encode() + key, row
+
+    return named_rows
 
 
 def restored_store(rows: Rows) -> V2Store | None:
@@ -33,17 +40,14 @@ def restored_store(rows: Rows) -> V2Store | None:
     """
     store = V2Store()
     loaders = store.loaders()
-    for name, row in _in_known_buckets(rows):
-        bucket, _, key = name.partition(b"/")
-        loaders[bucket.decode()](key, row)
+    for name, row in rows:
+        prefix, _, key = name.partition(b"/")  # a name has the form "BUCKET/KEY"
+        bucket = prefix.decode("latin-1")
+        if bucket in _BUCKETS:
+            loaders[bucket](key, row)
     if not store.index:
         return None
     store.known_from = store.index + 1
     for tree in (store.tree, store.secrets):
         tree.touched.update(dict.fromkeys(path for path in tree.nodes if path != "/"))
     return store
-
-
-def _in_known_buckets(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
-    """Return the rows whose names, of the form "BUCKET/KEY", start with one of ``_BUCKETS``."""
-    return (row for row in rows if row[0].partition(b"/")[0].decode("latin-1") in _BUCKETS)

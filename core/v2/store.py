@@ -107,7 +107,7 @@ class V2Store:
             request = _write.decode(payload)
         except msgspec.MsgspecError:
             raise rpc_errors.undecodable("a v2 request") from None
-        counter, rule = rule_for(request)
+        counter_name, apply_write = rule_for(request)
         tree = self.secrets if request.secret else self.tree
         is_recursive_deletion = request.recursive and request.method == "DELETE" and not request.secret
         if is_recursive_deletion and tree.has_more_than(request.path, PAGE_KEYS, recursive=True):
@@ -115,13 +115,13 @@ class V2Store:
         try:
             if request.path == "/" and request.method != "POST":  # a POST only creates a key below it
                 raise V2Error(Reason.ROOT_READ_ONLY, "/")
-            event = rule(tree, request, self.index + 1)
+            event = apply_write(tree, request, self.index + 1)
         except V2Error as error:
             error.index = self.index
             tree.defers_removal = False
-            self.counters[f"{counter}Fail"] += 1
+            self.counters[f"{counter_name}Fail"] += 1
             raise
-        self.counters[f"{counter}Success"] += 1
+        self.counters[f"{counter_name}Success"] += 1
         self.last_event = event
         # A change of users or roles takes an index too, but no watcher may see it.
         if request.secret:
@@ -129,7 +129,7 @@ class V2Store:
             self.auth_changes += 1
         else:
             self._record_event(event)
-        return self._purge() if tree.defers_removal else None
+        return self._finish_removals() if tree.defers_removal else None
 
     def begin_expire(self, payload: bytes) -> Steps[None] | None:
         """Like ``begin_write``, for an ``Expiry``. Nodes whose TTL has changed meanwhile are kept."""
@@ -138,24 +138,26 @@ class V2Store:
         except msgspec.MsgspecError:
             raise rpc_errors.undecodable("a v2 expiry") from None
         tree = self.tree
-        if any(tree.children.get(path) for path, _ in expiry.nodes):
+        has_nonempty_directory = any(tree.children.get(path) for path, _ in expiry.nodes)
+        if has_nonempty_directory:
             self._defer_removals()
         for path, expires_at in expiry.nodes:
-            # A node inside a directory that has just expired is already removed with it.
-            if tree.expirations.get(path) == expires_at and not path.startswith(tree.detached):
+            has_same_expiration = tree.expirations.get(path) == expires_at
+            is_in_removed_directory = path.startswith(tree.detached)
+            if has_same_expiration and not is_in_removed_directory:
                 now = max(expiry.now, expires_at)
                 self._record_event(remove(tree, tree.nodes[path], now, self.index + 1, "expire"))
                 self.counters["expireCount"] += 1
-        return self._purge() if tree.defers_removal else None
+        return self._finish_removals() if tree.defers_removal else None
 
     def _defer_removals(self) -> None:
         """Make the current entry remove the descendants of directories in later steps."""
         # The backend may commit between two steps. It must get all rows of the earlier entries and none of
         # this one, which would be applied again after a crash.
-        self._earlier_rows += self._changed_rows()
+        self._earlier_rows += self._take_changed_rows()
         self.tree.defers_removal = True
 
-    def _purge(self) -> Steps[None]:
+    def _finish_removals(self) -> Steps[None]:
         yield from self.tree.purge()
         self.tree.defers_removal = False
 
@@ -191,28 +193,26 @@ class V2Store:
         rows = self._earlier_rows
         self._earlier_rows = []
         if not self.tree.defers_removal:  # otherwise an entry is only partly applied
-            rows += self._changed_rows()
+            rows += self._take_changed_rows()
         return _encoded(rows)
 
-    def _changed_rows(self) -> list[_Rows]:
+    def _take_changed_rows(self) -> list[_Rows]:
         """Take the changes since the last call: those of both trees, the index, and the event history."""
-        rows: list[_Rows] = []
-        for bucket, tree in ((_BUCKET, self.tree), (_SECRETS_BUCKET, self.secrets)):
-            touched = tree.touched
-            tree.touched = {}
-            rows += ((bucket, paths, repeat(None, len(paths))) for paths in tree.deleted)
-            tree.deleted = []  # recreated nodes are in ``touched`` and follow the deletions
-            rows.append((bucket, touched, list(map(tree.nodes.get, touched))))
+        rows = _take_node_rows(_BUCKET, self.tree) + _take_node_rows(_SECRETS_BUCKET, self.secrets)
         saved_index = self._saved_index
         self._saved_index = self.index
         if self.index != saved_index:
             rows.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
-            events = list(takewhile(lambda event: event.node.modified > saved_index, reversed(self.events)))
-            keys, event_rows = self._history.add(reversed(events))
-            rows.append((HISTORY_BUCKET, keys, event_rows))
-            rows += (
-                (HISTORY_BUCKET, (key,), (None,)) for key in self._history.drop(self.oldest_watchable_index)
-            )
+            rows += self._take_history_rows(saved_index)
+        return rows
+
+    def _take_history_rows(self, saved_index: int) -> list[_Rows]:
+        """Return the rows of the events after ``saved_index``, and the deletions of outdated event rows."""
+        newest_first = list(takewhile(lambda event: event.node.modified > saved_index, reversed(self.events)))
+        keys, event_rows = self._history.add(reversed(newest_first))
+        rows: list[_Rows] = [(HISTORY_BUCKET, keys, event_rows)]
+        for outdated_key in self._history.drop(self.oldest_watchable_index):
+            rows.append((HISTORY_BUCKET, (outdated_key,), (None,)))
         return rows
 
     @property
@@ -267,6 +267,20 @@ class V2Store:
         for node in dump.secrets:
             self.secrets.load(node)
         self.finish_loading()
+
+
+def _take_node_rows(bucket: str, tree: Tree) -> list[_Rows]:
+    """Return the rows of the nodes that were deleted or written since the last call.
+
+    The deletions come first, so that a node that was deleted and then created again is stored.
+    """
+    written_paths = tree.touched
+    tree.touched = {}
+    rows: list[_Rows] = [(bucket, paths, repeat(None, len(paths))) for paths in tree.deleted]
+    tree.deleted = []
+    nodes = list(map(tree.nodes.get, written_paths))  # None for a node that was deleted after its write
+    rows.append((bucket, written_paths, nodes))
+    return rows
 
 
 def _encoded(groups: Iterable[_Rows]) -> Iterator[Row]:

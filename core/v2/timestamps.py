@@ -25,12 +25,13 @@ _TEXT: Final = re.compile(
 
 def format_timestamp(timestamp: int) -> str:
     """Format a timestamp, for example as 2026-12-18T01:27:26.06338913Z."""
-    seconds, fraction = divmod(timestamp, SECOND)
-    days, seconds = divmod(seconds, _DAY)
+    total_seconds, nanoseconds = divmod(timestamp, SECOND)
+    days, second_of_day = divmod(total_seconds, _DAY)
     year, month, day = _date(days)
-    decimals = f".{fraction:09d}".rstrip("0") if fraction else ""
-    hours, seconds = divmod(seconds, 3600)
-    return f"{year:04d}-{month:02d}-{day:02d}T{hours:02d}:{seconds // 60:02d}:{seconds % 60:02d}{decimals}Z"
+    hour, second_of_hour = divmod(second_of_day, 3600)
+    minute, second = divmod(second_of_hour, 60)
+    decimals = f".{nanoseconds:09d}".rstrip("0") if nanoseconds else ""
+    return f"{year:04d}-{month:02d}-{day:02d}T{hour:02d}:{minute:02d}:{second:02d}{decimals}Z"
 
 
 def parse_timestamp(text: str) -> int:

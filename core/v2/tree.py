@@ -100,20 +100,20 @@ class Tree:
         parent = parent_of(path)
         if parent in self.children:  # it is a directory
             return
-        missing: list[str] = []
+        missing_directories: list[str] = []
         while parent not in self.nodes:
-            missing.append(parent)
+            missing_directories.append(parent)
             parent = parent_of(parent)
-        if parent not in self.children:
+        if parent not in self.children:  # the nearest existing ancestor is a file
             raise V2Error(Reason.NOT_DIR, parent)
-        for directory in reversed(missing):
+        for directory in reversed(missing_directories):
             self.put(Node(key=directory, dir=True, modified=index, created=index), end=0)
 
     def remove(self, path: str) -> None:
         """Remove a node and its subtree."""
         del self.children[parent_of(path)][path]
         self._drop([path])
-        if path in self.children:
+        if path in self.children:  # it is a directory
             self.detached += (f"{path}/",)
             if not self.defers_removal:
                 finish(self.purge())
@@ -129,7 +129,7 @@ class Tree:
                 self._drop(page)
                 if pace.add(len(page)):
                     yield
-            if pace.add():
+            if pace.add():  # an empty directory counts as work too
                 yield
         self.detached = ()
 
@@ -143,12 +143,12 @@ class Tree:
 
     def descendants(self, path: str) -> Iterator[str]:
         """Yield the paths of all descendants of a directory, parents before children."""
-        waiting = [self.children.get(path, {})]
-        while waiting:
-            for child in waiting.pop():
+        unvisited_directories = [self.children.get(path, {})]
+        while unvisited_directories:
+            for child in unvisited_directories.pop():
                 yield child
                 if child in self.children:
-                    waiting.append(self.children[child])
+                    unvisited_directories.append(self.children[child])
 
     def has_more_than(self, path: str, limit: int, *, recursive: bool) -> bool:
         """Return whether a listing of ``path`` has more than ``limit`` nodes below it."""
@@ -162,15 +162,18 @@ class Tree:
     def listing_bytes(self, path: str, sample: int, *, recursive: bool) -> int:
         """Estimate the size of the JSON listing of ``path``, from at most ``sample`` nodes below it."""
         nodes = self.nodes
-        if path not in self.children:
+        if path not in self.children:  # a file, or a missing node
             return len(nodes[path].value or "") if path in nodes else 0
-        below = list(islice(self.descendants(path) if recursive else self.children[path], sample))
-        size = sum([_NODE_BYTES + len(child) + len(nodes[child].value or "") for child in below])
-        if len(below) < sample:
-            return size
+        listed_paths = self.descendants(path) if recursive else self.children[path]
+        sampled_paths = list(islice(listed_paths, sample))
+        sampled_bytes = sum(
+            [_NODE_BYTES + len(child) + len(nodes[child].value or "") for child in sampled_paths]
+        )
+        if len(sampled_paths) < sample:
+            return sampled_bytes
         # Extrapolate from the sample. The size of the whole tree bounds that of a recursive listing.
         node_count = len(nodes) if recursive else len(self.children[path])
-        return size * node_count // sample
+        return sampled_bytes * node_count // sample
 
     def copy(self) -> Tree:
         """Return a fast copy of the nodes. Call ``rebuild_children`` on it before any other method."""
@@ -223,10 +226,10 @@ class Tree:
 
     def _listed(self, node: Node, path: str, now: int, *, recursive: bool, in_order: bool) -> Node:
         """Return the directory ``node`` with its visible children, sorted by path if ``in_order``."""
-        shown = [child for child in self.children[path] if not is_hidden(child)]
+        visible_paths = [child for child in self.children[path] if not is_hidden(child)]
         if in_order:
-            shown.sort()
-        nodes = [self.with_ttl(self.nodes[child], now) for child in shown]
+            visible_paths.sort()
+        nodes = [self.with_ttl(self.nodes[child], now) for child in visible_paths]
         if recursive:
             nodes = [
                 self._listed(child, child.key, now, recursive=True, in_order=in_order) if child.dir else child

@@ -39,25 +39,25 @@ def rule_for(request: Write) -> tuple[str, Rule]:
 def _set(tree: Tree, request: Write, index: int) -> Event:
     """Create a node, replacing any existing file."""
     path = request.path
-    before = tree.nodes.get(path)
-    if before is None:
+    old_node = tree.nodes.get(path)
+    if old_node is None:
         if request.refresh:
             tree.find(path)  # raises, because a refresh needs an existing node
-        return _new(tree, request, path, index, "set")
-    if before.dir:
+        return _insert_node(tree, request, path, index, "set")
+    if old_node.dir:
         raise V2Error(Reason.NOT_FILE, path)
     if request.dir:
         value = None
     else:
-        value = before.value if request.refresh else request.value
+        value = old_node.value if request.refresh else request.value
     new_node = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
-    return _put(tree, new_node, request, "set", tree.with_ttl(before, request.now))
+    return _store_node(tree, new_node, request, "set", tree.with_ttl(old_node, request.now))
 
 
 def _create(tree: Tree, request: Write, index: int) -> Event:
     if request.path in tree.nodes:
         raise V2Error(Reason.NODE_EXIST, request.path)
-    return _new(tree, request, request.path, index, "create")
+    return _insert_node(tree, request, request.path, index, "create")
 
 
 def _add_in_order(tree: Tree, request: Write, index: int) -> Event:
@@ -66,43 +66,43 @@ def _add_in_order(tree: Tree, request: Write, index: int) -> Event:
     path = f"{directory}/{index:020d}"
     if path in tree.nodes:
         raise V2Error(Reason.NODE_EXIST, path)
-    return _new(tree, request, path, index, "create")
+    return _insert_node(tree, request, path, index, "create")
 
 
-def _new(tree: Tree, request: Write, path: str, index: int, action: str) -> Event:
+def _insert_node(tree: Tree, request: Write, path: str, index: int, action: str) -> Event:
     """Create a node at a free ``path``, with any missing parent directories."""
     tree.make_parents(path, index)
     value = None if request.dir else request.value
     new_node = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
-    return _put(tree, new_node, request, action, None)
+    return _store_node(tree, new_node, request, action, None)
 
 
 def _update(tree: Tree, request: Write, index: int) -> Event:
     """Change the value or the TTL of an existing file, or the TTL of an existing directory."""
-    before = tree.find(request.path)
-    if not before.dir:
-        return _replace(tree, before, request, index, "update")
+    old_node = tree.find(request.path)
+    if not old_node.dir:
+        return _replace_value(tree, old_node, request, index, "update")
     if request.value:
         raise V2Error(Reason.NOT_FILE, request.path)
     # Update a directory's TTL. The response has the new index, but the stored directory keeps its own.
-    previous = tree.with_ttl(before, request.now)
-    stored = tree.put(msgspec.structs.replace(before, expiration=None), request.expiration)
+    previous = tree.with_ttl(old_node, request.now)
+    stored = tree.put(msgspec.structs.replace(old_node, expiration=None), request.expiration)
     shown = msgspec.structs.replace(tree.with_ttl(stored, request.now), modified=index)
     return Event("update", shown, previous, request.refresh)
 
 
 def _swap(tree: Tree, request: Write, index: int) -> Event:
-    return _replace(tree, _find_matching(tree, request), request, index, "compareAndSwap")
+    return _replace_value(tree, _find_matching(tree, request), request, index, "compareAndSwap")
 
 
-def _replace(tree: Tree, before: Node, request: Write, index: int, action: str) -> Event:
+def _replace_value(tree: Tree, old_node: Node, request: Write, index: int, action: str) -> Event:
     """Change the value of a file, keeping its created index."""
-    value = before.value if request.refresh else request.value
-    new_node = Node(key=before.key, value=value, modified=index, created=before.created)
-    return _put(tree, new_node, request, action, tree.with_ttl(before, request.now))
+    value = old_node.value if request.refresh else request.value
+    new_node = Node(key=old_node.key, value=value, modified=index, created=old_node.created)
+    return _store_node(tree, new_node, request, action, tree.with_ttl(old_node, request.now))
 
 
-def _put(tree: Tree, new_node: Node, request: Write, action: str, previous: Node | None) -> Event:
+def _store_node(tree: Tree, new_node: Node, request: Write, action: str, previous: Node | None) -> Event:
     """Store a node with the request's TTL, and return the event."""
     stored = tree.put(new_node, request.expiration)
     return Event(action, tree.with_ttl(stored, request.now), previous, request.refresh)

@@ -100,7 +100,7 @@ class Recovery:
         """Like ``feed``, but yield the entries as they are omitted. The caller must exhaust the iterator."""
         header = decode_header(name, data)
         self._check_header(name, header, len(data))
-        if self.tail is None:
+        if self.tail is None:  # this is the first segment
             self.next_index = header.first_index
         position = Position(header.seed, HEADER_BYTES, header.previous_crc)
         self.highest.append(0)
@@ -116,24 +116,25 @@ class Recovery:
             self._merge(name, record_start, record)
             if self._window_bytes is not None and self._size_bytes > 2 * self._window_bytes:
                 yield self._omit_oldest(self._window_bytes)
-        # The header continues earlier records, but no segment has any. That is a loss, because a segment is
-        # deleted only after a later one has a record, which repeats the hard state.
-        if last and not self.records and header.previous_crc:
+        # A segment is deleted only after a later one has a record, which repeats the hard state. If records
+        # were written earlier but no remaining segment has one, a segment has therefore been lost.
+        had_earlier_records = header.previous_crc != 0
+        if last and had_earlier_records and not self.records:
             raise corrupt(name, 0, "it is empty, and the segment with the term and the vote is missing")
         self.tail = Tail(name, header, position, torn, data[record_start : position.offset])
 
     def _omit_oldest(self, window_bytes: int) -> list[Entry]:
         """Remove and return the committed entries that precede the newest ``window_bytes``."""
-        count = 0
+        omitted_count = 0
         for entry in self.entries:
             remaining_bytes = self._size_bytes - _size_of((entry,))
             if entry.index > self.hard_state.commit_index or remaining_bytes <= window_bytes:
                 break
             self._size_bytes = remaining_bytes
-            count += 1
-        oldest = self.entries[:count]
-        del self.entries[:count]
-        self.omitted += count
+            omitted_count += 1
+        oldest = self.entries[:omitted_count]
+        del self.entries[:omitted_count]
+        self.omitted += omitted_count
         return oldest
 
     def _check_header(self, name: str, header: SegmentHeader, size: int) -> None:
@@ -159,38 +160,56 @@ class Recovery:
         self.records += 1
         if record.hard_state is not None:
             self.hard_state = record.hard_state
-        entries = self.entries
-        if record.base is not None:  # an installed snapshot replaces the log
-            self.base = record.base
-            self.next_index = record.base[0] + 1
-            entries.clear()
-            self.omitted = 0
-            self._size_bytes = 0
-        if not record.entries:
-            return
-        self.highest[-1] = max(self.highest[-1], record.entries[-1].index)
-        first = record.entries[0].index
-        # The record must start after the snapshot, and leave no gap after the known entries.
-        first_min = 1 if self.base is None else self.base[0] + 1
-        if entries:
-            first_max = entries[-1].index + 1
+        if record.base is not None:
+            self._restart_after_snapshot(record.base)
+        if record.entries:
+            self.highest[-1] = max(self.highest[-1], record.entries[-1].index)
+            self._check_indexes(name, offset, record.entries)
+            self._overwrite_with(record.entries)
+
+    def _restart_after_snapshot(self, base: tuple[int, int]) -> None:
+        """Discard all entries, because an installed snapshot with this index and term has replaced them."""
+        self.base = base
+        snapshot_index, _ = base
+        self.next_index = snapshot_index + 1
+        self.entries.clear()
+        self.omitted = 0
+        self._size_bytes = 0
+
+    def _check_indexes(self, name: str, offset: int, new_entries: tuple[Entry, ...]) -> None:
+        """Raise ``Corruption`` unless the entries of the record at ``offset`` can continue the log.
+
+        They must start after the snapshot, leave no gap, and replace no omitted entry, which is committed.
+        """
+        first = new_entries[0].index
+        first_min = 1
+        if self.base is not None:
+            snapshot_index, _ = self.base
+            first_min = snapshot_index + 1
+        if self.entries:
+            first_max = self.entries[-1].index + 1
         elif self.base is None:
             first_max = first  # its predecessors may have been in deleted segments
         else:
             first_max = first_min
         if not first_min <= first <= first_max:
             raise corrupt(name, offset, f"entry {first} does not follow entry {first_max - 1}")
-        if self.omitted and first < entries[0].index:
+        if self.omitted and first < self.entries[0].index:
             raise corrupt(name, offset, f"entry {first} replaces a committed entry")
-        if entries:  # entries before ``first`` may have been in a deleted segment
-            kept_count = max(0, first - entries[0].index)
-            self._size_bytes -= _size_of(entries[kept_count:])
-            del entries[kept_count:]
-        for expected, entry in enumerate(record.entries, first):
+        for expected, entry in enumerate(new_entries, first):
             if entry.index != expected:
                 raise corrupt(name, offset, f"found entry {entry.index}, expected {expected}")
-        entries.extend(record.entries)
-        self._size_bytes += _size_of(record.entries)
+
+    def _overwrite_with(self, new_entries: tuple[Entry, ...]) -> None:
+        """Append ``new_entries``, after removing the known entries from their first index on."""
+        entries = self.entries
+        if entries:
+            # The new entries start before all known ones if they overwrite those of a deleted segment.
+            kept_count = max(0, new_entries[0].index - entries[0].index)
+            self._size_bytes -= _size_of(entries[kept_count:])
+            del entries[kept_count:]
+        entries.extend(new_entries)
+        self._size_bytes += _size_of(new_entries)
         self.next_index = entries[-1].index + 1
 
 
@@ -237,28 +256,29 @@ def _classify_end(name: str, data: bytes, position: Position, *, last: bool) -> 
     Return None at the end of the log, or the range of a torn write. Otherwise raise ``Corruption``.
     """
     offset = position.offset
-    end = _last_nonzero(data, offset) + 1
-    if end <= offset:  # only zeros follow
+    nonzero_end = _last_nonzero(data, offset) + 1
+    if nonzero_end <= offset:  # only zeros follow
         return None
     if not last:
         raise corrupt(name, offset, "invalid record in a segment that is not the last")
     sector_end = offset - offset % SECTOR + SECTOR
-    if not any(data[offset:sector_end]):
-        next_record_offset = _valid_record_after(data, sector_end, end, position.seed)
+    is_first_sector_blank = not any(data[offset:sector_end])
+    if is_first_sector_blank:
+        next_record_offset = _valid_record_after(data, sector_end, nonzero_end, position.seed)
         if next_record_offset is not None:
             raise corrupt(
                 name, offset, f"a record is missing, but a valid one follows at offset {next_record_offset}"
             )
-        return Torn(offset, end)
+        return Torn(offset, nonzero_end)
     frame = frame_at(data, offset)
     if frame is None:
         raise corrupt(name, offset, "the header of a record is damaged")
     record_end = offset + record_bytes(frame.length)
-    if end > record_end:
+    if nonzero_end > record_end:
         raise corrupt(name, offset, "invalid record followed by more data")
     if not _has_blank_sector(data, offset, record_end):
         raise corrupt(name, offset, "the last record was completely written, but its checksum is wrong")
-    return Torn(offset, end)
+    return Torn(offset, nonzero_end)
 
 
 def _last_nonzero(data: bytes, start: int) -> int:

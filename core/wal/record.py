@@ -93,10 +93,11 @@ def _crc(seed: int, offset: int, length: int, kind: int, mask: int, previous_crc
 
 
 def _choose_mask(payload: bytes) -> int:
-    """Return a byte value that has no sector-long run in the payload, or 0 if there is none.
+    """Return the lowest nonzero byte that the payload does not repeat for the length of a sector.
 
-    That takes a crafted payload of 128 KiB. The only consequence is that corruption of such a last record
-    cannot be distinguished from a torn write.
+    XORing the payload with that byte leaves no sector of zeros. Return 0 if there is no such byte, which
+    takes a crafted payload of 128 KiB. The only consequence is that corruption of such a last record cannot
+    be distinguished from a torn write.
     """
     for mask in range(1, 256):
         if bytes([mask]) * SECTOR not in payload:
@@ -118,14 +119,15 @@ def encode_record(
     """Encode one record at ``position``. Return its bytes and the next position."""
     payload = _encoder.encode((hard_state, entries) if base is None else (hard_state, entries, base))
     mask = 0
-    if _ZEROS in payload:
+    if _ZEROS in payload:  # recovery could mistake a sector of zeros for a torn write
         mask = _choose_mask(payload)
         payload = _masked(payload, mask)
     length = len(payload)
     crc = _crc(position.seed, position.offset, length, KIND_STATE, mask, position.crc, payload)
     check = _check(_FIRST.pack(length, KIND_STATE, mask))
     header = _HEADER.pack(length, KIND_STATE, mask, check, position.crc, crc)
-    data = b"".join((header, payload, _PADDING[8 - (RECORD_HEADER + length) % 8]))
+    padding = _PADDING[8 - (RECORD_HEADER + length) % 8]
+    data = b"".join((header, payload, padding))
     return data, Position(position.seed, position.offset + len(data), crc)
 
 
@@ -144,7 +146,8 @@ def payload_of(data: bytes, offset: int, frame: Frame, seed: int) -> bytes | Non
     start = offset + RECORD_HEADER
     end = start + frame.length
     padding = data[end : offset + record_bytes(frame.length)]
-    if padding != _PADDING[8 - (RECORD_HEADER + frame.length) % 8]:
+    expected_padding = _PADDING[8 - (RECORD_HEADER + frame.length) % 8]
+    if padding != expected_padding:
         return None
     stored = data[start:end]
     crc = _crc(seed, offset, frame.length, frame.kind, frame.mask, frame.previous_crc, stored)

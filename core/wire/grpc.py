@@ -102,9 +102,11 @@ class MessageReader:
         Raises:
             RpcRejected: a message is invalid; the stream cannot be read any further.
         """
+        # The fast path: ``data`` is exactly one uncompressed message, which needs no buffer.
         size = len(data) - PREFIX_BYTES
-        if not self.pending and 0 <= size <= self._limit and _PREFIX.unpack_from(data) == (0, size):
-            return [data[PREFIX_BYTES:]]  # exactly one message, which needs no buffer
+        may_be_one_message = not self.pending and 0 <= size <= self._limit
+        if may_be_one_message and _PREFIX.unpack_from(data) == (0, size):
+            return [data[PREFIX_BYTES:]]
         buffer = self._buffer
         buffer += data
         self.pending += len(data)
@@ -119,8 +121,9 @@ class MessageReader:
                 self._expected = length + PREFIX_BYTES
             if len(buffer) - position < self._expected:
                 break
-            messages.append(bytes(memoryview(buffer)[position + PREFIX_BYTES : position + self._expected]))
-            position += self._expected
+            message_end = position + self._expected
+            messages.append(bytes(memoryview(buffer)[position + PREFIX_BYTES : message_end]))
+            position = message_end
             self._expected = 0
         if position:
             del buffer[:position]

@@ -288,7 +288,7 @@ class FrameDecoder:
         self.bytes_max = bytes_max
         self.fed_bytes = 0  # cumulative
         self._buffer = bytearray()
-        self._need = _PREFIX.size  # buffer size required for the next decode attempt
+        self._needed_bytes = _PREFIX.size  # buffer size required for the next decode attempt
 
     def feed(self, data: bytes) -> list[Frame]:
         """Consume received bytes and return the frames that they complete.
@@ -299,33 +299,35 @@ class FrameDecoder:
         buffer = self._buffer
         self.fed_bytes += len(data)
         if not buffer and len(data) >= _PREFIX.size:  # fast path: exactly one frame
-            length, checksum = _PREFIX.unpack_from(data)
-            if len(data) == _PREFIX.size + length and length <= self.bytes_max:
+            payload_bytes, checksum = _PREFIX.unpack_from(data)
+            if len(data) == _PREFIX.size + payload_bytes and payload_bytes <= self.bytes_max:
                 return [_decode(data[_PREFIX.size :], checksum)]
         buffer += data
-        if len(buffer) < self._need:
+        if len(buffer) < self._needed_bytes:
             return []
         frames: list[Frame] = []
-        start = 0
-        total = len(buffer)
+        frame_start = 0
+        buffered_bytes = len(buffer)
         with memoryview(buffer) as view:
             while True:
-                if total - start < _PREFIX.size:
-                    self._need = _PREFIX.size
+                if buffered_bytes - frame_start < _PREFIX.size:
+                    self._needed_bytes = _PREFIX.size
                     break
-                length, checksum = _PREFIX.unpack_from(view, start)
-                if length == _HTTP_PREFIX:  # the bytes "HTTP", read as a length
+                payload_bytes, checksum = _PREFIX.unpack_from(view, frame_start)
+                if payload_bytes == _HTTP_PREFIX:  # the bytes "HTTP", read as a length
                     raise PeerProtocolError(HTTP_PEER)
-                if length > self.bytes_max:
-                    raise PeerProtocolError(f"frame of {length} bytes exceeds the limit of {self.bytes_max}")
-                end = start + _PREFIX.size + length
-                if end > total:
-                    self._need = _PREFIX.size + length
+                if payload_bytes > self.bytes_max:
+                    raise PeerProtocolError(
+                        f"frame of {payload_bytes} bytes exceeds the limit of {self.bytes_max}"
+                    )
+                frame_end = frame_start + _PREFIX.size + payload_bytes
+                if frame_end > buffered_bytes:
+                    self._needed_bytes = _PREFIX.size + payload_bytes
                     break
-                payload = bytes(view[start + _PREFIX.size : end])
+                payload = bytes(view[frame_start + _PREFIX.size : frame_end])
                 frames.append(_decode(payload, checksum))
-                start = end
-        del buffer[:start]
+                frame_start = frame_end
+        del buffer[:frame_start]
         return frames
 
 

@@ -51,25 +51,24 @@ class HeaderPrefix:
     Consecutive responses at the same revision cost two comparisons each.
     """
 
-    __slots__ = ("_ids", "_last", "_revision", "_tail", "_term")
+    __slots__ = ("_ids", "_last_header", "_revision", "_term", "_term_field")
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
         self._ids = _ids(cluster_id, member_id)
         self._revision = 0
         self._term = 0
-        self._tail = b""  # the encoded term field
-        self._last = _header(self._ids, 0, 0)
+        self._term_field = b""
+        self._last_header = _header(self._ids, 0, 0)
 
     def encode(self, revision: int, raft_term: int) -> bytes:
         """Return the same bytes as ``response_header`` with this member's IDs."""
         if revision != self._revision or raft_term != self._term:
             if raft_term != self._term:
-                self._tail = _TERM + encode_varint(raft_term) if raft_term else b""
+                self._term_field = _TERM + encode_varint(raft_term) if raft_term else b""
                 self._term = raft_term
             self._revision = revision
-            field = _REVISION + encode_varint(revision) if revision else b""
-            ids = self._ids
-            tail = self._tail
+            revision_field = _REVISION + encode_varint(revision) if revision else b""
+            length = len(self._ids) + len(revision_field) + len(self._term_field)
             # The tag of field 1, the length (below 128, so one byte), and the three parts.
-            self._last = b"\x0a%c%b%b%b" % (len(ids) + len(field) + len(tail), ids, field, tail)
-        return self._last
+            self._last_header = b"\x0a%c%b%b%b" % (length, self._ids, revision_field, self._term_field)
+        return self._last_header

@@ -8,7 +8,7 @@ core/group.py:
   Group.__delitem__: MutableMapping requires it, but members use discard.
 core/machine.py:
   Machine.begin: No member proposes a malformed command, and Raft delivers entries in order.
-  Machine._authorize: No member proposes a malformed command, and Raft delivers entries in order.
+  Machine._authorize_and_execute: No member proposes a malformed command, and Raft delivers entries in order.
   is_known_command: No member proposes a malformed command, and Raft delivers entries in order.
   command_of: No member proposes a malformed command, and Raft delivers entries in order.
   Machine._execute: All members have one apply version.
@@ -63,7 +63,8 @@ core/raft/read_index.py:
 core/raft/state.py:
   Config.__post_init__: It rejects invalid arguments, which members never pass.
 core/wal/reader.py:
-  Recovery._merge: Every record of a member has a hard state, and no fault forges a record with a valid checksum.
+  Recovery._merge: Every record of a member has a hard state.
+  Recovery._check_indexes: No fault forges a record with a valid checksum.
   read_record: No fault forges a record with a valid checksum.
   recover: Members feed one segment at a time.
 core/wal/record.py:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from tercet.core.data_format import DATA_FORMAT, check_format
+from tercet.core.data_format import DATA_FORMAT, check_format, missing_format
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal.format import check_segment_format
 
@@ -32,7 +32,7 @@ def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
     if disk.exists(_format_path(data_dir)):
         check_format(disk.read(_format_path(data_dir)), f"the data directory {data_dir}")
     elif disk.exists(posixpath.join(data_dir, "member", "backend")):
-        check_format(None, f"the data directory {data_dir} (member/format is missing)")
+        raise missing_format(f"the data directory {data_dir} (member/format is missing)")
     if not wal_dir or not disk.exists(wal_dir):
         return
     for name in disk.list(wal_dir):

@@ -58,6 +58,8 @@ INLINE_BYTES_MAX: Final = PAGE_BYTES // 4  # a larger bucket gets separate pages
 
 _MAGIC = 0xED0CDAED
 _VERSION = 2
+_PAGE_BYTES_MIN = 512
+_PAGE_BYTES_MAX = 1 << 20
 _NO_FREE_LIST = 0xFFFF_FFFF_FFFF_FFFF  # bbolt rebuilds the free list when it opens the file
 _META = Layout("<IIIIQQQQQ")  # magic, version, page size, flags, root, sequence, free list, pages, txid
 _CHECKSUM = Layout("<Q")
@@ -104,6 +106,6 @@ def decode_meta(page: bytes) -> Meta | None:
     if magic != _MAGIC or version != _VERSION or checksum != _fnv(body):
         return None
     is_power_of_two = page_bytes.bit_count() == 1
-    if not is_power_of_two or not 512 <= page_bytes <= 1 << 20:
+    if not is_power_of_two or not _PAGE_BYTES_MIN <= page_bytes <= _PAGE_BYTES_MAX:
         return None
     return Meta(page_bytes, root, page_count, transaction)

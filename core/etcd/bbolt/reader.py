@@ -29,6 +29,7 @@ from .format import (
 __all__ = ["Bucket", "Database", "Read"]
 
 _DEPTH_MAX = 32  # enough for 2**32 pages with a fan-out of 2
+_LIKELY_PAGE_SIZES = tuple(1 << power for power in range(9, 17))  # 512 bytes to 64 KiB
 
 
 class Read(Protocol):
@@ -84,18 +85,18 @@ class Database:
 
     def page(self, number: int) -> bytes:
         """Return a page including its overflow pages. Raises ``DamagedDatabase``."""
-        size = self.meta.page_bytes
+        page_bytes = self.meta.page_bytes
         if not 2 <= number < self.meta.page_count:  # pages 0 and 1 are meta pages
             raise DamagedDatabase(f"page {number} is outside of the database")
-        head = self._read_exactly(number * size, size)
-        stored_number, _, _, overflow_pages = PAGE_HEADER.unpack_from(head)
+        first_page = self._read_exactly(number * page_bytes, page_bytes)
+        stored_number, _, _, overflow_pages = PAGE_HEADER.unpack_from(first_page)
         if stored_number != number:
             raise DamagedDatabase(f"page {number} has the page number {stored_number} in its header")
         if number + overflow_pages >= self.meta.page_count:
             raise DamagedDatabase(f"page {number} is longer than the database")
         if not overflow_pages:
-            return head
-        return head + self._read_exactly((number + 1) * size, overflow_pages * size)
+            return first_page
+        return first_page + self._read_exactly((number + 1) * page_bytes, overflow_pages * page_bytes)
 
     def _read_exactly(self, offset: int, length: int) -> bytes:
         data = self._read(offset, length)
@@ -107,12 +108,12 @@ class Database:
 class Bucket:
     """One bucket: a tree of pages, or a single page stored in its parent's value (``inline``)."""
 
-    __slots__ = ("_database", "_inline", "_root")
+    __slots__ = ("_database", "_inline_page", "_root_page")
 
     def __init__(self, database: Database, root: int, inline: bytes = b"") -> None:
         self._database = database
-        self._root = root
-        self._inline = inline
+        self._root_page = root  # 0 for an inline bucket
+        self._inline_page = inline
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield keys and values in order, without nested buckets. May raise ``DamagedDatabase``."""
@@ -130,8 +131,8 @@ class Bucket:
 
     def last_key(self) -> bytes:
         """Return the greatest key, or b"" if there is none. It reads one page for each level of the tree."""
-        page = self._database.page(self._root) if self._root else self._inline
-        number = self._root
+        page = self._database.page(self._root_page) if self._root_page else self._inline_page
+        number = self._root_page
         for _ in range(_DEPTH_MAX):
             if _page_type(page) == LEAF:
                 return max((key for key, _, _ in _leaf_elements(page)), default=b"")
@@ -155,47 +156,54 @@ class Bucket:
 
     def _leaves(self) -> Iterator[bytes]:
         """Yield the leaf pages from left to right."""
-        if not self._root:
-            if _page_type(self._inline) != LEAF:
+        if not self._root_page:
+            if _page_type(self._inline_page) != LEAF:
                 raise DamagedDatabase("an inline bucket is not a leaf page")
-            yield self._inline
+            yield self._inline_page
             return
         database = self._database
-        budget = database.meta.page_count  # a valid tree visits each page at most once
-        path: list[Iterator[int]] = [iter((self._root,))]  # the unvisited pages of each level
-        while path:
-            number = next(path[-1], None)
+        visits_left = database.meta.page_count  # a valid tree visits each page at most once
+        unvisited_by_level: list[Iterator[int]] = [iter((self._root_page,))]
+        while unvisited_by_level:
+            number = next(unvisited_by_level[-1], None)
             if number is None:
-                path.pop()
+                unvisited_by_level.pop()
                 continue
-            budget -= 1
-            if budget < 0:
+            visits_left -= 1
+            if visits_left < 0:
                 raise DamagedDatabase(f"page {number} is referenced more than once")
             page = database.page(number)
             kind = _page_type(page)
             if kind == LEAF:
                 yield page
-            elif kind == BRANCH and len(path) < _DEPTH_MAX:
-                path.append(iter(_children(page, number)))
+            elif kind == BRANCH and len(unvisited_by_level) < _DEPTH_MAX:
+                unvisited_by_level.append(iter(_children(page, number)))
             else:
-                raise DamagedDatabase(f"page {number} of type {kind} is invalid at depth {len(path)}")
+                raise DamagedDatabase(
+                    f"page {number} of type {kind} is invalid at depth {len(unvisited_by_level)}"
+                )
 
 
 def _newest_meta(read: Read, size: int) -> Meta:
     """Return the valid meta page with the highest transaction ID. Raises ``DamagedDatabase``."""
-    valid_pages: list[Meta] = []
-    first = decode_meta(read(0, META_BYTES)) if size >= META_BYTES else None
-    if first is not None:
-        valid_pages.append(first)
+    first = _meta_at(read, size, offset=0)
+    valid_pages = [] if first is None else [first]
     # The second meta page starts after one page. If the first is damaged, try each likely page size.
-    sizes = [first.page_bytes] if first is not None else [1 << power for power in range(9, 17)]
-    for page_bytes in sizes:
-        second = decode_meta(read(page_bytes, META_BYTES)) if size >= page_bytes + META_BYTES else None
+    page_sizes = _LIKELY_PAGE_SIZES if first is None else (first.page_bytes,)
+    for page_bytes in page_sizes:
+        second = _meta_at(read, size, offset=page_bytes)
         if second is not None and second.page_bytes == page_bytes:
             valid_pages.append(second)
     if not valid_pages:
         raise DamagedDatabase("invalid database")
     return max(valid_pages, key=lambda meta: meta.transaction)
+
+
+def _meta_at(read: Read, size: int, offset: int) -> Meta | None:
+    """Return the meta page at ``offset`` in a file of ``size`` bytes, or None if there is no valid one."""
+    if offset + META_BYTES > size:
+        return None
+    return decode_meta(read(offset, META_BYTES))
 
 
 def _page_type(page: bytes) -> int:
@@ -223,18 +231,14 @@ def _children(page: bytes, number: int) -> list[int]:
 def _leaf_elements(page: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
     """Yield the key and the value of each element of a leaf page, and whether it is a nested bucket."""
     headers_end = PAGE_HEADER_BYTES + _element_count(page) * ELEMENT_BYTES
-    element_offset = PAGE_HEADER_BYTES
-    size = len(page)
-    for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(
-        page[PAGE_HEADER_BYTES:headers_end]
-    ):
-        key_start = element_offset + offset
+    headers = LEAF_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:headers_end])
+    header_start = PAGE_HEADER_BYTES
+    for flags, key_offset, key_bytes, value_bytes in headers:
+        key_start = header_start + key_offset  # the offset is relative to the element's own header
         value_start = key_start + key_bytes
-        if key_start < headers_end or value_start + value_bytes > size:
+        value_end = value_start + value_bytes
+        if key_start < headers_end or value_end > len(page):
             raise DamagedDatabase("an element lies outside of its page")
-        yield (
-            page[key_start:value_start],
-            page[value_start : value_start + value_bytes],
-            bool(flags & BUCKET_FLAG),
-        )
-        element_offset += ELEMENT_BYTES
+        is_bucket = bool(flags & BUCKET_FLAG)
+        yield page[key_start:value_start], page[value_start:value_end], is_bucket
+        header_start += ELEMENT_BYTES

@@ -48,16 +48,16 @@ class DatabaseWriter:
     def __init__(self, plan: Meta | None) -> None:
         """Start the file. The second pass begins with the two meta pages and the free pages."""
         self.plan = plan
-        self._pages: list[bytes] = []
+        self._pending_pages: list[bytes] = []
         self._pending_bytes = 0
         self.next_page = _FIRST_PAGE
         self._last_name: bytes | None = None
-        self._open: BucketWriter | None = None
+        self._open_bucket: BucketWriter | None = None
         if plan is not None:
-            second = Meta(plan.page_bytes, plan.root, plan.page_count, plan.transaction - 1)
-            self._push(encode_meta(0, plan) + encode_meta(1, second))
-            self._push(bytes((_FIRST_PAGE - 2) * PAGE_BYTES))
-        self._root = BucketWriter(self)
+            older_meta = Meta(plan.page_bytes, plan.root, plan.page_count, plan.transaction - 1)
+            self._emit(encode_meta(0, plan) + encode_meta(1, older_meta))
+            self._emit(bytes((_FIRST_PAGE - 2) * PAGE_BYTES))
+        self._root_bucket = BucketWriter(self)
 
     def bucket(self, name: bytes) -> BucketWriter:
         """Close the current bucket and start the next one. Names must ascend."""
@@ -65,8 +65,8 @@ class DatabaseWriter:
         if self._last_name is not None and name <= self._last_name:
             raise ValueError(f"buckets must ascend, {name!r} came after {self._last_name!r}")
         self._last_name = name
-        self._open = BucketWriter(self)
-        return self._open
+        self._open_bucket = BucketWriter(self)
+        return self._open_bucket
 
     @property
     def pending_bytes(self) -> int:
@@ -75,8 +75,8 @@ class DatabaseWriter:
 
     def take(self) -> bytes:
         """Return the bytes produced since the last call."""
-        data = b"".join(self._pages)
-        self._pages.clear()
+        data = b"".join(self._pending_pages)
+        self._pending_pages.clear()
         self._pending_bytes = 0
         return data
 
@@ -87,21 +87,22 @@ class DatabaseWriter:
             DamagedDatabase: the second pass received different entries than the first.
         """
         self._close_bucket()
-        meta = Meta(PAGE_BYTES, self._root.close(), self.next_page, _TRANSACTION)
+        meta = Meta(PAGE_BYTES, self._root_bucket.close(), self.next_page, _TRANSACTION)
         if self.plan is not None and self.plan != meta:
             raise DamagedDatabase(f"planned {self.plan.page_count} pages, but wrote {meta.page_count}")
         return meta
 
     def _close_bucket(self) -> None:
         """Finish the open bucket, if there is one, and list it in the root bucket."""
-        if self._open is None:
+        if self._open_bucket is None:
             return
         assert self._last_name is not None
-        value = self._open.inline()
-        if value is None:
-            value = BUCKET_HEADER.pack(self._open.close(), 0)
-        self._root.add(self._last_name, value, flags=BUCKET_FLAG)
-        self._open = None
+        value = self._open_bucket.inline()
+        if value is None:  # the bucket is too large to be inlined
+            root_page = self._open_bucket.close()
+            value = BUCKET_HEADER.pack(root_page, 0)  # its sequence number is 0
+        self._root_bucket.add(self._last_name, value, flags=BUCKET_FLAG)
+        self._open_bucket = None
 
     def append_page(self, kind: int, elements: list[tuple[bytes, bytes]], size: int, flags: int) -> int:
         """Append a page to the file and return its number.
@@ -112,97 +113,107 @@ class DatabaseWriter:
             flags: the flags of every element of a leaf.
         """
         number = self.next_page
-        pages = (size + PAGE_BYTES - 1) // PAGE_BYTES
-        self.next_page += pages
-        if self.plan is not None:
-            head = PAGE_HEADER.pack(number, kind, len(elements), pages - 1)
+        page_count = (size + PAGE_BYTES - 1) // PAGE_BYTES
+        self.next_page += page_count
+        if self.plan is not None:  # the first pass only counts the pages
+            header = PAGE_HEADER.pack(number, kind, len(elements), page_count - 1)
             parts = _leaf_parts(elements, flags) if kind == LEAF else _branch_parts(elements)
-            self._push(b"".join((head, *parts)).ljust(pages * PAGE_BYTES, b"\0"))
+            self._emit(b"".join((header, *parts)).ljust(page_count * PAGE_BYTES, b"\0"))
         return number
 
-    def _push(self, data: bytes) -> None:
-        self._pages.append(data)
+    def _emit(self, data: bytes) -> None:
+        self._pending_pages.append(data)
         self._pending_bytes += len(data)
 
 
 class BucketWriter:
     """Writes one bucket in ascending key order."""
 
-    __slots__ = ("_database", "_elements", "_flags", "_last", "_levels", "_size")
+    __slots__ = ("_database", "_flags", "_last_key", "_leaf_bytes", "_leaf_elements", "_levels")
 
     def __init__(self, database: DatabaseWriter) -> None:
         self._database = database
-        self._elements: list[tuple[bytes, bytes]] = []
-        self._size = PAGE_HEADER_BYTES
+        self._leaf_elements: list[tuple[bytes, bytes]] = []
+        self._leaf_bytes = PAGE_HEADER_BYTES
         self._flags = 0
-        self._last: bytes | None = None
+        self._last_key: bytes | None = None
         self._levels: list[_Level] = []  # branch levels, lowest first
 
     def add(self, key: bytes, value: bytes, flags: int = 0) -> None:
         """Add an entry. Raises ``ValueError`` if the key is empty or not greater than the previous one."""
-        if not key or (self._last is not None and key <= self._last):
-            raise ValueError(f"keys must ascend, {key!r} came after {self._last!r}")
-        self._last = key
+        if not key or (self._last_key is not None and key <= self._last_key):
+            raise ValueError(f"keys must ascend, {key!r} came after {self._last_key!r}")
+        self._last_key = key
         size = ELEMENT_BYTES + len(key) + len(value)
         # A leaf takes two elements even if they overflow it.
-        if self._size + size > PAGE_BYTES and len(self._elements) > 1:
+        if self._leaf_bytes + size > PAGE_BYTES and len(self._leaf_elements) > 1:
             self._flush_leaf()
         self._flags = flags
-        self._size += size
-        self._elements.append((key, value))
+        self._leaf_bytes += size
+        self._leaf_elements.append((key, value))
 
     def add_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Like ``add`` for each key and value, but fill a leaf at a time."""
         if not keys:
             return
         # ``map`` keeps the loops over single keys out of the interpreter.
-        predecessors = (self._last or b"", *keys)
+        predecessors = (self._last_key or b"", *keys)
         if not all(map(lt, predecessors, keys)):
             raise ValueError(f"keys must ascend, but those from {keys[0]!r} to {keys[-1]!r} do not")
-        self._last = keys[-1]
+        self._last_key = keys[-1]
         elements = list(zip(keys, values, strict=True))
-        sizes = map(add, map(add, map(len, keys), map(len, values)), repeat(ELEMENT_BYTES))
-        offsets = list(accumulate(sizes, initial=0))  # the bytes before each element
+        data_sizes = map(add, map(len, keys), map(len, values))
+        element_sizes = map(add, data_sizes, repeat(ELEMENT_BYTES))
+        bytes_before = list(accumulate(element_sizes, initial=0))  # by position in ``elements``
         begin = 0
         while begin < len(elements):
-            free_bytes = PAGE_BYTES - self._size
-            end = (
-                bisect_right(offsets, offsets[begin] + free_bytes, begin + 1) - 1
-            )  # after the last that fits
-            if len(self._elements) + end - begin < 2:  # a leaf takes two elements even if they overflow it
-                end = min(begin + 2 - len(self._elements), len(elements))
-            self._elements += elements[begin:end]
-            self._size += offsets[end] - offsets[begin]
-            if end < len(elements):
+            end = self._end_of_leaf(bytes_before, begin)
+            self._leaf_elements += elements[begin:end]
+            self._leaf_bytes += bytes_before[end] - bytes_before[begin]
+            if end < len(elements):  # the last leaf stays open for the next call
                 self._flush_leaf()
             begin = end
 
+    def _end_of_leaf(self, bytes_before: list[int], begin: int) -> int:
+        """Return the position after the last new element that the current leaf takes, starting at ``begin``.
+
+        Args:
+            bytes_before: the total size of the new elements before each position, and then of all of them.
+        """
+        free_bytes = PAGE_BYTES - self._leaf_bytes
+        end_that_fits = bisect_right(bytes_before, bytes_before[begin] + free_bytes, begin + 1) - 1
+        # A leaf takes two elements even if they overflow it.
+        end_of_two = begin + 2 - len(self._leaf_elements)
+        element_count = len(bytes_before) - 1
+        return min(max(end_that_fits, end_of_two), element_count)
+
     def inline(self) -> bytes | None:
         """Return the inline encoding of the bucket, or None if it is too large."""
-        if self._levels or self._size > INLINE_BYTES_MAX:
+        if self._levels or self._leaf_bytes > INLINE_BYTES_MAX:
             return None
-        head = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, LEAF, len(self._elements), 0)
-        return b"".join((head, *_leaf_parts(self._elements, 0)))
+        head = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, LEAF, len(self._leaf_elements), 0)
+        return b"".join((head, *_leaf_parts(self._leaf_elements, 0)))
 
     def close(self) -> int:
         """Write the remaining pages and return the root page number."""
         if not self._levels:
-            return self._database.append_page(LEAF, self._elements, self._size, self._flags)
+            return self._database.append_page(LEAF, self._leaf_elements, self._leaf_bytes, self._flags)
         self._flush_leaf()
-        for height, level in enumerate(self._levels):  # the list grows during the iteration
-            # The top level has a single child, which is therefore the root.
-            if height == len(self._levels) - 1 and len(level.elements) == 1:
+        # Write the incomplete branches from the bottom up. Writing the top one appends a level to the list.
+        for height, level in enumerate(self._levels):
+            is_top = height == len(self._levels) - 1
+            if is_top and len(level.elements) == 1:  # its only child is the root
                 return level.last_child
             self._flush_level(height)
         raise AssertionError("unreachable: every tree has a root")
 
     def _flush_leaf(self) -> None:
         """Write the current leaf, and add it to its parent."""
-        number = self._database.append_page(LEAF, self._elements, self._size, self._flags)
-        first = self._elements[0][0]
-        self._elements = []
-        self._size = PAGE_HEADER_BYTES
-        self._add_child(0, first, number)
+        number = self._database.append_page(LEAF, self._leaf_elements, self._leaf_bytes, self._flags)
+        first_key = self._leaf_elements[0][0]
+        self._leaf_elements = []
+        self._leaf_bytes = PAGE_HEADER_BYTES
+        self._add_child(0, first_key, number)
 
     def _add_child(self, height: int, key: bytes, number: int) -> None:
         """Add page ``number``, whose first key is ``key``, to the incomplete branch at ``height``."""
@@ -217,10 +228,10 @@ class BucketWriter:
     def _flush_level(self, height: int) -> None:
         """Write the incomplete branch at ``height``, and add it to its parent."""
         level = self._levels[height]
-        first = level.elements[0][0]
+        first_key = level.elements[0][0]
         number = self._database.append_page(BRANCH, level.elements, level.size, 0)
         level.clear()
-        self._add_child(height + 1, first, number)
+        self._add_child(height + 1, first_key, number)
 
 
 class _Level:

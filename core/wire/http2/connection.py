@@ -73,6 +73,8 @@ _SETTINGS_ACK = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
 _DRAIN_PING = b"tercet\0\1"
 _KEEPALIVE_PING = b"tercet\0\0"
 _MAX_SETTINGS = 64  # per frame
+_SETTINGS_COST = 10.0  # a SETTINGS frame counts as this many unproductive frames
+_MAX_SEND_FRAME_BYTES = 1 << 20  # the server sends no larger frames, even if the client accepts them
 _SETTING = struct.Struct(">HI")  # identifier and value
 _PRIORITY_BYTES = 5  # the stream dependency (4 bytes) and the weight
 _DEFAULT_TABLE_BYTES = 4096  # the initial value of SETTINGS_HEADER_TABLE_SIZE
@@ -200,19 +202,19 @@ class ServerConnection(Sender):
             length = (length_high << 8) | length_low
             if length > self.limits.max_frame_bytes:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {length} bytes")
-            start = position + FRAME_BYTES
-            stop = start + length
-            if stop > end:  # the frame is incomplete
+            payload_start = position + FRAME_BYTES
+            frame_end = payload_start + length
+            if frame_end > end:  # the frame is incomplete
                 break
             # Two fast paths for unary requests come first. The general handlers accept their frames too.
             if kind == FrameType.HEADERS and flags == Flag.END_HEADERS and self._may_open(stream_id):
-                position = self._on_plain_headers(stream_id, data, start, stop)
+                position = self._on_plain_headers(stream_id, data, payload_start, frame_end)
                 continue
             is_handled = kind == FrameType.DATA and self._try_complete_request(stream_id, data, position)
             if not is_handled:
                 # The highest bit of the stream ID is reserved, and must be ignored.
-                self._dispatch_frame(kind, flags, stream_id & MAX_STREAM_ID, data[start:stop])
-            position = stop
+                self._dispatch_frame(kind, flags, stream_id & MAX_STREAM_ID, data[payload_start:frame_end])
+            position = frame_end
         return position
 
     # -- unary requests in one DATA frame ------------------------------------------------------------
@@ -248,7 +250,9 @@ class ServerConnection(Sender):
         their HEADERS frames before the DATA frames.
         """
         partial = self.streams.get(stream_id)
-        if type(partial) is not PartialRequest or partial.received or not partial.head.allows_fast_path:
+        if type(partial) is not PartialRequest or not partial.head.allows_fast_path:
+            return False
+        if partial.received:  # an earlier frame had a part of the message
             return False
         message = self._whole_message(stream_id, data, position)
         if message is None or self._block_parts is not None:  # DATA must not interrupt a header block
@@ -261,25 +265,29 @@ class ServerConnection(Sender):
         return True
 
     def _whole_message(self, stream_id: int, data: bytes, position: int) -> bytes | None:
-        """Return the message if the frame at ``position`` is the stream's last DATA and holds exactly one."""
-        start = position + _DATA_START_BYTES
-        if start > len(data):
+        """Return the message in the frame at ``position``, or None if that frame needs the general path.
+
+        The frame must have arrived completely, be the last DATA frame of the stream, and hold exactly one
+        uncompressed message without padding.
+        """
+        message_start = position + _DATA_START_BYTES
+        if message_start > len(data):
             return None
-        length_high, length_low, kind, flags, frame_stream_id, compressed, size = _unpack_data_start(
+        length_high, length_low, kind, flags, frame_stream_id, compressed, message_bytes = _unpack_data_start(
             data, position
         )
-        length = (length_high << 8) | length_low
-        stop = start + size
+        payload_bytes = (length_high << 8) | length_low
+        message_end = message_start + message_bytes
         if (
             kind == FrameType.DATA
             and flags == Flag.END_STREAM
             and frame_stream_id == stream_id
             and not compressed
-            and length == PREFIX_BYTES + size
-            and length <= self.limits.max_frame_bytes
-            and stop <= len(data)
+            and payload_bytes == PREFIX_BYTES + message_bytes
+            and payload_bytes <= self.limits.max_frame_bytes
+            and message_end <= len(data)
         ):
-            return data[start:stop]
+            return data[message_start:message_end]
         return None
 
     def _accept_request(self, request: UnaryRequest) -> None:
@@ -296,9 +304,8 @@ class ServerConnection(Sender):
         """Pass a frame to the handler of its type. A stream error resets only that stream."""
         if not self.settings_received and (kind != FrameType.SETTINGS or flags & Flag.ACK):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
-        if self._block_parts is not None and (
-            kind != FrameType.CONTINUATION or stream_id != self._block_stream
-        ):
+        continues_block = kind == FrameType.CONTINUATION and stream_id == self._block_stream
+        if self._block_parts is not None and not continues_block:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "header block interrupted by another frame")
         handle = _FRAME_HANDLERS.get(kind, ServerConnection._on_unknown)
         try:
@@ -313,7 +320,7 @@ class ServerConnection(Sender):
         if stream_id % 2 == 0:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even-numbered stream")
         if flags & (Flag.PADDED | Flag.PRIORITY):
-            payload, depends_on = self._strip_headers(flags, payload)
+            payload, depends_on = self._strip_padding_and_priority(flags, payload)
         else:
             depends_on = 0
         if depends_on == stream_id:
@@ -480,12 +487,14 @@ class ServerConnection(Sender):
         is_tiny = len(payload) < _MIN_PRODUCTIVE_DATA_BYTES
         if is_tiny and not ended and not _is_one_stream_message(stream, payload):
             self._charge_unproductive_frame()
+        # Only an incomplete unary request, or a streaming call that the client has not ended, accepts DATA.
         if not (type(stream) is PartialRequest or (type(stream) is Stream and stream.remote_open)):
             self._on_unexpected_data(stream_id)
             return
 
         stream.recv_window -= frame_bytes
-        # A client that has not received the SETTINGS yet uses the default window (RFC 9113, 6.9.3).
+        # A client that has not received the SETTINGS yet assumes the default window, which can be larger than
+        # the announced one (RFC 9113, 6.9.3). A stream is therefore reset only if it exceeds both.
         if stream.recv_window < 0 and stream.received + frame_bytes > self._window_before_settings:
             raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         stream.received += len(payload)
@@ -615,9 +624,9 @@ class ServerConnection(Sender):
         self._uncredited_bytes = 0
 
     def _replenish_window(self, stream: PartialRequest | Stream) -> None:
-        """Send a WINDOW_UPDATE for a stream once the client can be given at least half a window.
+        """Let the client send more on a stream, unless its current message needs the driver's admission.
 
-        A large message that needs admission is reported to the driver instead, which calls ``allow``.
+        Such a message is reported to the driver, which opens the window with ``allow``.
         """
         stream_id = stream.stream_id
         if self.needs_admission and self.has_large_message(stream):
@@ -626,10 +635,10 @@ class ServerConnection(Sender):
             return
         if stream_id in self.large_requests:  # its large message is complete
             self.active_requests[stream_id] = None
-
+        # Choose the size of the window, and how much of it to withhold.
         if isinstance(stream, Stream):
             unread = stream.unread  # withheld until the handler has consumed it, which applies backpressure
-            # The window grows only now, so that a short call needs no WINDOW_UPDATE.
+            # The window grows only after half of the initial one is used, so a short call needs no update.
             gets_full_window = stream.received * 2 >= self._initial_receive_window
         else:
             unread = 0
@@ -637,7 +646,8 @@ class ServerConnection(Sender):
             gets_full_window = not self.needs_admission
         window = self.limits.stream_window if gets_full_window else self._initial_receive_window
         increment = window - stream.recv_window - unread
-        if increment * 2 >= window:
+        is_worth_a_frame = increment * 2 >= window
+        if is_worth_a_frame:
             stream.recv_window += increment
             self._write(window_frame(stream_id, increment))
 
@@ -688,7 +698,7 @@ class ServerConnection(Sender):
             self._discard_stream(stream)
         self._send_reset(fault.stream_id, fault.code)
 
-    def _strip_headers(self, flags: int, payload: bytes) -> tuple[bytes, int]:
+    def _strip_padding_and_priority(self, flags: int, payload: bytes) -> tuple[bytes, int]:
         """Return a HEADERS payload without padding and priority, and its stream dependency (0: none)."""
         start = 0
         end = len(payload)
@@ -800,7 +810,7 @@ class ServerConnection(Sender):
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS size")
         if len(payload) > _SETTING.size * _MAX_SETTINGS:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many settings")
-        self._charge_unproductive_frame(cost=10.0)
+        self._charge_unproductive_frame(cost=_SETTINGS_COST)
         for key, value in _SETTING.iter_unpack(payload):
             self._apply_setting(key, value)
         self.settings_received = True
@@ -817,7 +827,7 @@ class ServerConnection(Sender):
                 raise ConnectionFault(
                     ErrorCode.PROTOCOL_ERROR, "need 16384 <= SETTINGS_MAX_FRAME_SIZE < 2**24"
                 )
-            self._max_send_frame = min(value, 1 << 20)
+            self._max_send_frame = min(value, _MAX_SEND_FRAME_BYTES)
         elif key == Setting.ENABLE_PUSH:
             if value > 1:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "need SETTINGS_ENABLE_PUSH 0 or 1")

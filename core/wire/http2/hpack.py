@@ -144,7 +144,13 @@ _transitions: dict[int, _Transition] = {}
 
 
 def _compute_transition(state: int, byte: int) -> _Transition:
-    """Feed the 8 bits of ``byte`` to a Huffman decoder in ``state``, starting with the highest bit."""
+    """Feed the 8 bits of ``byte`` to a Huffman decoder in ``state``, starting with the highest bit.
+
+    A state is the bits read of the current code, preceded by a 1 bit: after the bits 0 and 1, it is 0b101.
+
+    Returns:
+        The next state times 256 (or ``_FAILED``), whether the string may end there, and the decoded bytes.
+    """
     output = bytearray()
     for position in reversed(range(8)):
         bit = (byte >> position) & 1
@@ -217,17 +223,25 @@ class HeaderDecoder:
         max_list_bytes: the limit on the sum of name + value + 32 over the fields of one block.
     """
 
-    __slots__ = ("_max_list", "_max_table", "_safe_fields", "_size", "_table", "_table_limit", "changed")
+    __slots__ = (
+        "_max_list_bytes",
+        "_max_table_bytes",
+        "_max_unchecked_fields",
+        "_table",
+        "_table_bytes",
+        "_table_limit",
+        "changed",
+    )
 
     def __init__(self, max_table_bytes: int = 4096, max_list_bytes: int = 65536) -> None:
         """Start with an empty dynamic table of the largest allowed size."""
         self._table: list[Field] = []  # oldest first
-        self._size = 0
-        self._max_table = max_table_bytes
+        self._table_bytes = 0
+        self._max_table_bytes = max_table_bytes
         self._table_limit = max_table_bytes
-        self._max_list = max_list_bytes
+        self._max_list_bytes = max_list_bytes
         # A small block with at most this many fields cannot exceed ``max_list_bytes``.
-        self._safe_fields = max_list_bytes // (max_table_bytes + 2 * _SMALL_BLOCK)
+        self._max_unchecked_fields = max_list_bytes // (max_table_bytes + 2 * _SMALL_BLOCK)
         #: Whether the last block changed the dynamic table, so that the same bytes may now decode
         #: differently.
         self.changed = False
@@ -250,7 +264,7 @@ class HeaderDecoder:
                 if byte >= 0x80:  # an indexed field (RFC 7541, 6.1)
                     index = byte & 0x7F
                     position += 1
-                    if index == 0x7F:
+                    if index == 0x7F:  # all ones: the index continues in the next bytes
                         index, position = _decode_long_integer(block, position, 0x7F)
                     if index > _STATIC_LENGTH:  # the dynamic table follows, newest entry first
                         field = table[-(index - _STATIC_LENGTH)]
@@ -269,10 +283,12 @@ class HeaderDecoder:
                 fields.append(field)
         except IndexError:
             raise HpackError("truncated field or index out of range") from None
-        if len(fields) > self._safe_fields or end > _SMALL_BLOCK:
-            # Only the block's literals have been copied so far: an indexed field is a reference.
-            if sum(len(name) + len(value) + _ENTRY_OVERHEAD for name, value in fields) > self._max_list:
-                raise HeaderListTooLarge(f"more than {self._max_list} bytes of header fields")
+        # Checking the size only now is safe: an indexed field is a reference, so only literals took memory.
+        may_exceed_limit = len(fields) > self._max_unchecked_fields or end > _SMALL_BLOCK
+        if may_exceed_limit:
+            list_bytes = sum(len(name) + len(value) + _ENTRY_OVERHEAD for name, value in fields)
+            if list_bytes > self._max_list_bytes:
+                raise HeaderListTooLarge(f"more than {self._max_list_bytes} bytes of header fields")
         return fields
 
     def _static_field(self, index: int) -> Field:
@@ -301,17 +317,17 @@ class HeaderDecoder:
     def _add_to_table(self, field: Field) -> None:
         """Add a field to the dynamic table, and evict the oldest fields if it is full."""
         self.changed = True
-        self._size += len(field[0]) + len(field[1]) + _ENTRY_OVERHEAD
+        self._table_bytes += len(field[0]) + len(field[1]) + _ENTRY_OVERHEAD
         self._table.append(field)
-        if self._size > self._table_limit:
+        if self._table_bytes > self._table_limit:
             self._evict()
 
     def _evict(self) -> None:
         """Remove the oldest fields from the dynamic table until it fits its limit."""
         evicted_count = 0
-        while self._size > self._table_limit:
+        while self._table_bytes > self._table_limit:
             name, value = self._table[evicted_count]
-            self._size -= len(name) + len(value) + _ENTRY_OVERHEAD
+            self._table_bytes -= len(name) + len(value) + _ENTRY_OVERHEAD
             evicted_count += 1
         del self._table[:evicted_count]
 
@@ -321,8 +337,8 @@ class HeaderDecoder:
         position += 1
         if limit == 0x1F:  # all ones: the size continues in the next bytes
             limit, position = _decode_long_integer(block, position, 0x1F)
-        if limit > self._max_table:
-            raise HpackError(f"need a table size <= {self._max_table}, got {limit}")
+        if limit > self._max_table_bytes:
+            raise HpackError(f"need a table size <= {self._max_table_bytes}, got {limit}")
         self.changed = True
         self._table_limit = limit
         self._evict()
@@ -388,7 +404,7 @@ def encode_plain(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
         name_index, index_by_value = STATIC_INDEXES.get(name, (0, {}))
         field_index = index_by_value.get(value)
         if field_index is not None:
-            out.append(bytes((0x80 | field_index,)))
+            out.append(bytes((0x80 | field_index,)))  # an indexed field (RFC 7541, 6.1)
             continue
         out.append(_encode_integer(name_index, prefix_bits=4))
         if not name_index:  # the static table lacks the name

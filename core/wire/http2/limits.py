@@ -68,9 +68,9 @@ class TokenBucket:
             responses: the connection's cumulative response count.
         """
         if self._refilled_at is not None:
-            gained = (now - self._refilled_at) * self._rate + (
-                responses - self._responses
-            ) * self._per_response
+            elapsed_seconds = now - self._refilled_at
+            new_responses = responses - self._responses
+            gained = elapsed_seconds * self._rate + new_responses * self._per_response
             self._tokens = min(self._burst, self._tokens + max(gained, 0.0))
         self._refilled_at = now
         self._responses = responses

@@ -31,6 +31,8 @@ _legal_name = re.compile(rb"[!-9;-@\[-~]+").fullmatch
 
 #: Maximum number of client API versions that are counted separately; clients can send arbitrary values.
 _VERSIONS_MAX = 8
+#: A content-length with this many digits fits in 63 bits.
+_LENGTH_DIGITS_MAX = 18
 
 
 class Route:
@@ -161,12 +163,10 @@ def _rejection_block(method: str, path: str, content_type: str, routes: Mapping[
     return status_block(Status.UNIMPLEMENTED, text, initial=True)
 
 
-def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
-    """Validate the fields of a request (without ``grpc-timeout``) and look up its route."""
+def _split_fields(fields: list[Field]) -> tuple[dict[bytes, str], dict[str, str]]:
+    """Return the decoded pseudo-header fields, and the metadata: the other fields and ``:authority``."""
     pseudo: dict[bytes, str] = {}
     metadata: dict[str, str] = {}
-    content_length: int | None = None
-    malformed = _why_malformed(fields)
     for name, value in fields:
         text = value.decode("utf-8", "replace")
         if name[:1] == b":":
@@ -175,22 +175,31 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
                 metadata.setdefault(":authority", text)
         else:
             metadata.setdefault(name.decode("ascii", "replace"), text)
+    return pseudo, metadata
+
+
+def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
+    """Validate the fields of a request (without ``grpc-timeout``) and look up its route."""
+    malformed = _why_malformed(fields)
+    pseudo, metadata = _split_fields(fields)
+    # The fields of the protocol itself are not metadata.
     content_type = metadata.pop("content-type", "")
     metadata.pop("te", None)
     encoding = metadata.pop("grpc-encoding", "")
-    length = metadata.pop("content-length", None)
-    if length is not None:
-        if length.isascii() and length.isdigit() and len(length) < 19:  # 18 digits fit in 63 bits
-            content_length = int(length)
-        else:
-            malformed = malformed or "content-length is not a number"
+    length_text = metadata.pop("content-length", None)
+    content_length: int | None = None
+    if length_text is not None:
+        if length_text.isascii() and length_text.isdigit() and len(length_text) <= _LENGTH_DIGITS_MAX:
+            content_length = int(length_text)
+        elif malformed is None:
+            malformed = "content-length is not a number"
     path = pseudo.get(b":path", "")
     route = routes.get(path, NO_ROUTE)
     if route is not NO_ROUTE:
         route = route.for_version(metadata.get("client-api-version", ""))
-    rejection = (
-        None if malformed else _rejection_block(pseudo.get(b":method", ""), path, content_type, routes)
-    )
+    rejection = None
+    if malformed is None:
+        rejection = _rejection_block(pseudo.get(b":method", ""), path, content_type, routes)
     # The fast path does not compare the size of the body with content-length.
     needs_no_checks = malformed is None and rejection is None and content_length is None
     return RequestHead(

@@ -92,9 +92,10 @@ class Sender:
         self.completed: list[Completion] | None = None
         #: The same calls, with the sizes of their responses in bytes. The driver empties this list too.
         self.completed_sizes: list[tuple[UnaryRequest, int]] = []
-        #: The IDs of the streams with a message that needs admission. The driver removes them.
+        #: The IDs of the streams that receive a message larger than their initial window, which the driver
+        #: must admit (``ServerConnection.allow``). The driver removes the IDs.
         self.large_requests: dict[int, None] = {}
-        #: Those that are new, have received data or have ended. The driver removes them too.
+        #: The ``large_requests`` that are new, have received data or have ended. The driver removes them.
         self.active_requests: dict[int, None] = {}
         #: The highest ID of a stream that the client has opened.
         self.last_stream_id = 0
@@ -104,7 +105,7 @@ class Sender:
         self._initial_send_window = DEFAULT_WINDOW  # of a new stream
         self._max_send_frame = DEFAULT_FRAME_BYTES
         self._owes_table_size_update = False  # the next header block must start with one
-        self._burst_left = _BURST_BYTES  # queued DATA that still fits in the current output
+        self._burst_bytes_left = _BURST_BYTES  # queued DATA that still fits in the current output
         self._waiting_streams: dict[int, Outgoing] = {}  # blocked by the connection's window or the burst
         self._recent_resets: dict[int, None] = {}  # streams that the server reset; it ignores their frames
         self._status_blocks: dict[tuple[int, str, bool], bytes] = {}
@@ -115,7 +116,7 @@ class Sender:
         """Return the pending output and clear it."""
         data = b"".join(self._output)
         self._output.clear()
-        self._burst_left = _BURST_BYTES
+        self._burst_bytes_left = _BURST_BYTES
         self._notify_caught_up()
         return data
 
@@ -157,12 +158,8 @@ class Sender:
             self.completed_sizes.append((request, size))
         stream_id = request.stream_id
         data_bytes = PREFIX_BYTES + size
-        if (
-            data_bytes <= self._max_send_frame
-            and data_bytes <= request.send_window
-            and data_bytes <= self._send_window
-            and not self._owes_table_size_update
-        ):
+        fits_in_windows = data_bytes <= request.send_window and data_bytes <= self._send_window
+        if fits_in_windows and data_bytes <= self._max_send_frame and not self._owes_table_size_update:
             # The fast path: write the HEADERS, DATA and trailer frames immediately.
             del self.streams[stream_id]
             self._send_window -= data_bytes
@@ -185,6 +182,7 @@ class Sender:
                 _pack_trailers(_OK_START, stream_id, _OK_BLOCK),
             )
             return
+        # The general path: queue the message, which is split into frames as flow control allows.
         outgoing = Outgoing(stream_id, request.send_window)
         self.streams[stream_id] = outgoing
         self._write_headers(stream_id, _HEADERS_BLOCK, end_stream=False)
@@ -381,7 +379,7 @@ class Sender:
 
     def _sendable_bytes(self, stream: Outgoing) -> int:
         """Return the size of the largest DATA frame that the stream may send now; at most 0 if none."""
-        if self._burst_left <= 0:
+        if self._burst_bytes_left <= 0:
             return 0
         return min(stream.send_window, self._send_window, self._max_send_frame)
 
@@ -390,7 +388,7 @@ class Sender:
         size = len(data)
         stream.send_window -= size
         self._send_window -= size
-        self._burst_left -= size
+        self._burst_bytes_left -= size
         self._write(FRAME.pack(size >> 8, size & 255, FrameType.DATA, 0, stream.stream_id))
         self._output.append(data)
         if size >= _PRODUCTIVE_DATA_BYTES:
@@ -420,7 +418,7 @@ class Sender:
 
     def _send_waiting_streams(self) -> None:
         """Resume the waiting streams in order, until the connection's window or the burst is used up."""
-        while self._waiting_streams and self._send_window > 0 and self._burst_left > 0:
+        while self._waiting_streams and self._send_window > 0 and self._burst_bytes_left > 0:
             stream_id = next(iter(self._waiting_streams))
             self._send_queued(self._waiting_streams.pop(stream_id))
 

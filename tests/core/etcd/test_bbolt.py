@@ -80,7 +80,7 @@ def test_writer_buffers_one_page_per_level() -> None:
     bucket = writer.bucket(b"key")
     for n in range(50_000):
         bucket.add(n.to_bytes(8, "big"), b"x" * 100)
-    assert len(bucket._elements) < 60
+    assert len(bucket._leaf_elements) < 60
     assert [len(level.elements) for level in bucket._levels] < [200] * 3
     assert writer.pending_bytes == 0
 
