@@ -339,8 +339,9 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
     """Convert the entries after ``applied`` to Tercet entries.
 
     Raises:
-        MigrationError: an entry cannot be converted.
+        MigrationError: an entry cannot be converted, or the entries do not continue the database.
     """
+    _require_installed_snapshots(log, applied)
     entries: list[Entry] = []
     index = applied + 1
     while index in log.entries:
@@ -351,6 +352,24 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
             entries.append(Entry(entry.term, index, _convert_command(entry) if entry.data else b""))
         index += 1
     return tuple(entries)
+
+
+def _require_installed_snapshots(log: EtcdLog, applied: int) -> None:
+    """Raise ``MigrationError`` if etcd was killed while it installed a snapshot from its leader.
+
+    A follower records the snapshot in its WAL before it replaces its database, and may acknowledge later
+    entries meanwhile. The entries that follow the old database are then incomplete or uncommitted.
+    """
+    for index, term in log.snapshots.items():
+        # etcd itself ignores a snapshot beyond its commit index.
+        if not applied < index <= log.hard_state.commit_index:
+            continue
+        has_all_entries = all(earlier in log.entries for earlier in range(applied + 1, index + 1))
+        if not has_all_entries or log.entries[index].term != term:
+            raise MigrationError(
+                f"etcd has not finished installing its snapshot at index {index}: "
+                "start and stop etcd once more"
+            )
 
 
 def _convert_conf_change(entry: stored.RaftEntry) -> Entry:

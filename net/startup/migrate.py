@@ -56,7 +56,8 @@ async def adopt_etcd_directory(
             (``etcdctl backup --with-v3`` omits entries).
 
     Raises:
-        MigrationError: etcd is still running, or its log ends with entries that Tercet cannot apply.
+        MigrationError: etcd is still running, its log ends with entries that Tercet cannot apply, or it has
+            not finished installing a snapshot.
         Corruption: The database or the WAL is corrupt.
         OSError, StorageFailed: The disk failed.
     """

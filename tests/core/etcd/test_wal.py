@@ -251,3 +251,28 @@ def test_snap_file_beyond_the_applied_index_is_ignored() -> None:
 
     truncated_log = EtcdLog(entries={}, snapshots={})
     assert v2_store_at(truncated_log, 1, [file_at_index_3]) is None
+
+
+def log_with_snapshot_at_5(*, entry_terms: dict[int, int], commit_index: int) -> EtcdLog:
+    entries = {index: stored.RaftEntry(term=term, index=index) for index, term in entry_terms.items()}
+    return EtcdLog(hard_state=HardState(2, 0, commit_index), entries=entries, snapshots={5: 2})
+
+
+@pytest.mark.parametrize(
+    "entry_terms",
+    [{1: 1, 2: 1, 6: 2}, {1: 1, 2: 1, 3: 1, 4: 1, 5: 1}],
+    ids=["acknowledged entry after the snapshot", "uncommitted entries of an old leader"],
+)
+def test_log_that_continues_a_snapshot_which_the_database_lacks_is_rejected(
+    entry_terms: dict[int, int],
+) -> None:
+    log = log_with_snapshot_at_5(entry_terms=entry_terms, commit_index=5)
+    with pytest.raises(MigrationError, match="snapshot at index 5: start and stop etcd"):
+        convert(log, 1)
+
+
+def test_snapshot_that_the_entries_cover_or_that_etcd_ignores_is_no_obstacle() -> None:
+    covered = log_with_snapshot_at_5(entry_terms={3: 1, 4: 2, 5: 2}, commit_index=5)
+    assert [entry.index for entry in convert(covered, 3)] == [4, 5]
+    uncommitted = log_with_snapshot_at_5(entry_terms={1: 1, 2: 1}, commit_index=2)
+    assert [entry.index for entry in convert(uncommitted, 1)] == [2]
