@@ -24,8 +24,12 @@ def enabled_events(scope: Scope, model: NodeModel) -> tuple[Kind, ...]:
     state = model.state
     is_leader = state.role == Role.LEADER
     kinds = []
-    is_collecting_votes = scope.pre_vote and bool(state.granted)
-    if not is_leader and state.current_term < scope.terms and not is_collecting_votes:
+    # A PreVote does not raise the term, so ``scope.terms`` does not limit its repetitions, each of which
+    # sends more requests. With PreVote, the search therefore lets no node time out during its campaign. This
+    # is a bound and not a reduction: it omits reachable states.
+    is_campaigning = bool(state.granted)  # a pre-candidate or a candidate has at least its own vote
+    may_time_out = not is_leader and not (scope.pre_vote and is_campaigning)
+    if may_time_out and state.current_term < scope.terms:
         kinds.append(Kind.CAMPAIGN)
     if is_leader:
         kinds += [Kind.PROPOSE, Kind.BEAT, Kind.READ, Kind.CHANGE, Kind.TRANSFER]

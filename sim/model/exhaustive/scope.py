@@ -1,8 +1,9 @@
 """The scope (bounds) of an exhaustive search, and its events.
 
 A scope bounds the number of terms, proposals, crashes, duplicated messages and so on. Everything else is
-unconstrained: messages arrive in any order or never, and any timeout may fire at any time. A list of
-moves can be replayed on the production core.
+unconstrained: messages arrive in any order or never, and any timeout may fire at any time. The one exception
+is that with PreVote, a pre-candidate or a candidate does not time out. A list of moves can be replayed on the
+production core.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class Scope(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     transfers: int = 0
     changes: tuple[tuple[tuple[int, int], ...], ...] = ()  # each a tuple of (ChangeKind, node)
     batch: int = 0  # maximum entries per append; 0: unlimited
-    pre_vote: bool = False
+    pre_vote: bool = False  # also keeps a node from timing out during its campaign
     strict: bool = True  # check votes and acknowledgments against the disk when they are sent
     lasting: bool = True  # messages persist and may be delivered any number of times; otherwise once
 
