@@ -21,6 +21,8 @@ from .scope import Kind, Move, Scope
 
 __all__ = ["concretize", "node_config"]
 
+_UNLIMITED_BATCH = 1024  # more entries than any scope has
+
 
 def node_config(scope: Scope, node: int) -> Config:
     """Return the configuration of one node of the scope."""
@@ -31,7 +33,7 @@ def node_config(scope: Scope, node: int) -> Config:
         election_ticks=2,
         pre_vote=scope.pre_vote,
         check_quorum=False,
-        max_append_entries=scope.batch or 1024,
+        max_append_entries=scope.batch or _UNLIMITED_BATCH,
     )
 
 
@@ -46,7 +48,7 @@ def concretize(scope: Scope, moves: Sequence[Move]) -> tuple[Move, ...]:
     all_moves = []
     for index, move in enumerate(concrete_moves):
         all_moves.append(move)
-        all_moves += [elided.move for elided in run.needed if elided.after_index == index]
+        all_moves += [elided.move for elided in run.inserted if elided.after_index == index]
     return tuple(all_moves)
 
 
@@ -66,13 +68,13 @@ class _Run:
         self.nodes = {node_id: initial_node(node_config(scope, node_id)) for node_id in node_ids}
         #: For each message, the delivery that must be inserted to send it; None if the run already sends it.
         self.sources: dict[Message, _ElidedDelivery | None] = {}
-        self.needed: list[_ElidedDelivery] = []  # the deliveries to insert, each after those it depends on
+        self.inserted: list[_ElidedDelivery] = []  # each follows those that it depends on
 
     def execute(self, index: int, move: Move) -> Move:
         """Execute the move at ``index`` of the run, and return it with a message that was really sent."""
         if move.message is not None:
             message = self._equivalent_sent_message(move, move.message)
-            self._require(message)
+            self._insert_deliveries_for(message)
             move = replace(move, message=message)
         outcome = self._outcome(move)
         if outcome is None:
@@ -80,7 +82,7 @@ class _Run:
         self.nodes[move.node] = outcome.model
         for message in outcome.sent:
             self.sources.setdefault(message, None)
-        # New responses are possible only to the new messages, and from the node that has changed.
+        # Only a new message, or one to the node that has changed, can get a response that is not known yet.
         affected = [message for message in self.sources if message.to == move.node or message in outcome.sent]
         self._add_elided_responses(index, affected)
         return move
@@ -99,18 +101,22 @@ class _Run:
         while messages:
             new_responses = []
             for message in messages:
-                receiver = self.nodes.get(message.to)
-                if receiver is None:
-                    continue
-                move = Move(Kind.DELIVER, message.to, message)
-                outcome = self._outcome(move)
-                if outcome is None or not _is_unchanged(receiver, outcome):
-                    continue
-                for response in outcome.sent:
+                delivery = Move(Kind.DELIVER, message.to, message)
+                for response in self._echo_responses(delivery):
                     if response not in self.sources:
-                        self.sources[response] = _ElidedDelivery(index, move)
+                        self.sources[response] = _ElidedDelivery(index, delivery)
                         new_responses.append(response)
             messages = new_responses
+
+    def _echo_responses(self, delivery: Move) -> tuple[Message, ...]:
+        """Return what a delivery would send now if it leaves its receiver unchanged, or else ()."""
+        receiver = self.nodes.get(delivery.node)
+        if receiver is None:
+            return ()
+        outcome = self._outcome(delivery)
+        if outcome is None or not _is_unchanged(receiver, outcome):
+            return ()
+        return outcome.sent
 
     def _equivalent_sent_message(self, move: Move, message: Message) -> Message:
         """Return a message from ``sources`` with which ``move`` has the same outcome as with ``message``.
@@ -128,8 +134,8 @@ class _Run:
                 return candidate
         raise ValueError(f"need messages that were sent, got {message}")
 
-    def _require(self, message: Message) -> None:
-        """Add to ``needed`` the chain of elided deliveries that leads to the sending of ``message``."""
+    def _insert_deliveries_for(self, message: Message) -> None:
+        """Add to ``inserted`` the chain of elided deliveries that leads to the sending of ``message``."""
         source = self.sources[message]
         if source is None:
             return
@@ -137,8 +143,8 @@ class _Run:
         self.sources[message] = None
         request = source.move.message
         assert request is not None
-        self._require(request)
-        self.needed.append(source)
+        self._insert_deliveries_for(request)
+        self.inserted.append(source)
 
 
 def _is_unchanged(model: NodeModel, outcome: StepResult) -> bool:

@@ -92,35 +92,43 @@ class _Cluster:
     def record(self, steps: Sequence[tuple[Event | None, Effects, RaftState]]) -> None:
         """Add steps to the trace. A step without an event is the start of a node."""
         for event, effects, state in steps:
-            if event is None and self.now_ns > 0:  # a restart, which immediately follows its crash
+            is_restart = event is None and self.now_ns > 0
+            if is_restart:  # the model has no downtime, so the crash is recorded at the same time
                 self.chunks.append(self.encoder.update(self.now_ns, Conditions(down=(state.config.node_id,))))
             self.chunks.append(self.encoder.record(self.now_ns, event, effects, state))
+
+    def note(self, node: int, kind: str, text: str) -> None:
+        """Add a note to the trace. ``node`` is 0 if it concerns no single node."""
+        self.chunks.append(self.encoder.encode(Note(node, self.now_ns, kind, text)))
 
     def move(self, move: Move) -> None:
         """Execute a move. Raise ``RuleViolation`` if it violates a rule."""
         self.now_ns += _MOVE_NS
         note_kind = _note_kind(move)
         if note_kind is not None:
-            note = Note(move.node, self.now_ns, note_kind, describe_move(move))
-            self.chunks.append(self.encoder.encode(note))
+            self.note(move.node, note_kind, describe_move(move))
         if move.kind == Kind.READ:
             self.history = with_read(self.history, move.number)
-        steps: Steps = []
-        before = self.nodes[move.node]
-        # The search strips rejection reasons. Deliver the message with its reason, as the trace has recorded
-        # it when it was sent.
-        if move.message is not None:
-            move = msgspec.structs.replace(move, message=self.sent.get(move.message, move.message))
-        outcomes = execute_move(self.scope, before, move, steps=steps, only=move.how)
-        self.record(steps)
-        outcome = next((outcome for outcome in outcomes if outcome.io_mode == move.how), None)
-        if outcome is None:
-            raise ValueError(f"move is not enabled in this core: {move}")
+        outcome = self._execute_and_record(move)
         self.nodes[move.node] = outcome.model
         self.sent |= {without_reason(message): message for message in outcome.sent}
         if outcome.violation is not None:
             raise RuleViolation(*outcome.violation)
         self.check(move.node, outcome)
+
+    def _execute_and_record(self, move: Move) -> StepResult:
+        """Return the outcome of a move, and record its steps. Raise ``ValueError`` if it is not enabled."""
+        # The search strips rejection reasons. Deliver the message with its reason, as the trace has recorded
+        # it when it was sent.
+        if move.message is not None:
+            move = msgspec.structs.replace(move, message=self.sent.get(move.message, move.message))
+        steps: Steps = []
+        outcomes = execute_move(self.scope, self.nodes[move.node], move, steps=steps, only=move.how)
+        self.record(steps)
+        outcome = next((outcome for outcome in outcomes if outcome.io_mode == move.how), None)
+        if outcome is None:
+            raise ValueError(f"move is not enabled in this core: {move}")
+        return outcome
 
     def check(self, moved: int, outcome: StepResult) -> None:
         """Check a move's observation against the history and the other nodes.
@@ -170,7 +178,7 @@ def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Repl
         except RuleViolation as violation:
             rule = violation.rule
             text = violation.text
-            cluster.chunks.append(cluster.encoder.encode(Note(0, cluster.now_ns, "other", f"{rule}: {text}")))
+            cluster.note(node=0, kind="other", text=f"{rule}: {text}")
         digests.append(cluster.chunks[-1])
         if rule:
             break

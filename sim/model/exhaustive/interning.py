@@ -115,6 +115,10 @@ class Interner:
         number = self._node_numbers.get(digest)
         if number is not None:
             return number
+        return self._add_symmetry_class(model, digest)
+
+    def _add_symmetry_class(self, model: NodeModel, digest: bytes) -> int:
+        """Number a new node state and all its renamed copies. Return the number of the state itself."""
         representative = len(self._representatives) * self.renaming_count
         self._representatives.append(model)
         # Several renamings give the same state if the node does not distinguish its peers, as at the start.
@@ -147,8 +151,13 @@ class Interner:
     def message_number(self, message: Message) -> int:
         """Return the number of a message. A new one is interned together with all its renamed copies."""
         number = self._message_numbers.get(message)
-        if number is not None:
-            return number
+        if number is None:
+            self._add_renamed_copies(message)
+            number = self._message_numbers[message]
+        return number
+
+    def _add_renamed_copies(self, message: Message) -> None:
+        """Number a new message and all its renamed copies, and add them to ``renamed_messages``."""
         copies = [rename(message, id_map) for id_map in self._id_maps]  # by renaming
         for copy in copies:
             if copy not in self._message_numbers:
@@ -162,7 +171,6 @@ class Interner:
         for first, number in enumerate(numbers):
             for second, table in enumerate(self.renamed_messages):
                 table[number] = numbers[self.composed[second][first]]
-        return self._message_numbers[message]
 
     def observation_number(self, observation: Observation) -> int:
         """Intern an observation and return its number."""
@@ -287,26 +295,29 @@ class Interner:
             number = self._renamed_histories[key] = self.history_number(renamed)
         return number
 
-    def check_against_peers(self, observation: int, moved: int, nodes: tuple[int, ...]) -> Violation | None:
+    def check_against_peers(
+        self, observation: int, moved_position: int, nodes: tuple[int, ...]
+    ) -> Violation | None:
         """Check log matching and match indexes after a move. Return the first violation, or None.
 
         Args:
-            moved: The position of the node that produced ``observation``.
+            moved_position: The position of the node that produced ``observation``.
             nodes: The states of all nodes after the move, by position.
         """
         changes = self.observations[observation]
+        moved_id = moved_position + 1
         if changes.log_changed:
             for position, other in enumerate(nodes):
-                if position != moved and not self._logs_agree(nodes[moved], other):
-                    description = f"nodes {moved + 1} and {position + 1} share an entry but differ before it"
+                if position != moved_position and not self._logs_agree(nodes[moved_position], other):
+                    description = f"nodes {moved_id} and {position + 1} share an entry but differ before it"
                     return Violation("log matching", description)
         for peer_id, match_index in changes.matches:
-            leader = self.model(nodes[moved]).state
+            leader = self.model(nodes[moved_position]).state
             peer = self.model(nodes[peer_id - 1]).state
             if not match_index_valid(leader, peer, match_index):
                 return Violation(
                     "match index",
-                    f"leader {moved + 1} has an incorrect match index {match_index} for node {peer_id}",
+                    f"leader {moved_id} has an incorrect match index {match_index} for node {peer_id}",
                 )
         return None
 
@@ -348,9 +359,8 @@ class Interner:
         if receiver.pending_writes:
             return number
         if isinstance(message, VoteRequest):
-            # Only ``_without_candidacy`` produces a request of term 0.
-            is_erased = message.term == 0
-            if not is_erased and _is_obsolete(message, receiver) and self._is_only_rejected(number, node):
+            has_candidacy = message.term != 0  # ``_without_candidacy`` sets the term to 0
+            if has_candidacy and _is_obsolete(message, receiver) and self._is_only_rejected(number, node):
                 message = _without_candidacy(message)
             return self.message_number(_without_stale_commit(message, receiver))
         if isinstance(message, VoteReply) and _conveys_only_commit(message, receiver):
@@ -474,19 +484,26 @@ def _is_dead_reply(message: Message, receiver: NodeModel, may_crash: bool) -> bo
         return False
     if receiver.state.released_index < receiver.state.commit_index:
         return False  # just restarted: any message makes it apply its committed entries
-    # A PreVote does not raise the term, so the node may start another one in this term, and count the reply
-    # then.
-    if isinstance(message, VoteReply) and message.pre_vote:
-        return False
+    if isinstance(message, VoteReply):
+        return _is_dead_vote_reply(message, receiver, may_crash)
     term = receiver.hard_state.current_term
     if message.term != term:
         return message.term < term
-    role = receiver.state.role
-    # A node is a candidate only once in a term. But a vote rejection also carries a commit index.
-    if isinstance(message, VoteReply):
-        return role != Role.CANDIDATE and not _may_raise_commit(message, receiver, may_crash)
     # Only a leader uses replies to appends and heartbeats. A candidate may still become this term's leader.
-    return role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
+    return receiver.state.role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
+
+
+def _is_dead_vote_reply(reply: VoteReply, receiver: NodeModel, may_crash: bool) -> bool:
+    """Return whether a reply is for an election that is over, and cannot raise the commit index either."""
+    # A PreVote does not raise the term, so the node may start another one in this term, and count the reply
+    # then.
+    if reply.pre_vote:
+        return False
+    term = receiver.hard_state.current_term
+    if reply.term != term:
+        return reply.term < term
+    is_election_over = receiver.state.role != Role.CANDIDATE  # a node is a candidate only once in a term
+    return is_election_over and not _may_raise_commit(reply, receiver, may_crash)
 
 
 def _is_obsolete(request: VoteRequest, receiver: NodeModel) -> bool:

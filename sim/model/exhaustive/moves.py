@@ -59,16 +59,22 @@ def execute_move(
         return [sync(model, strict=scope.strict, steps=steps)]
     if move.kind == Kind.APPLY:
         return [resume(model, strict=scope.strict, steps=steps)]
-    state = model.state
     events: tuple[Event, ...]
     if move.kind != Kind.CAMPAIGN:
         events = (_event_of(scope, move),)
-    elif steps is None:  # skip ahead so that a single tick triggers the timeout
-        model = replace(model, state=replace(state, election_elapsed=state.election_timeout - 1))
+    elif steps is None:
+        model = _one_tick_before_timeout(model)
         events = (Tick(),)
     else:  # a trace must have every tick, or it would not replay
-        events = (Tick(),) * max(1, state.election_timeout - state.election_elapsed)
+        ticks_until_timeout = model.state.election_timeout - model.state.election_elapsed
+        events = (Tick(),) * max(1, ticks_until_timeout)
     return apply_events(model, events, strict=scope.strict, steps=steps, only=only)
+
+
+def _one_tick_before_timeout(model: NodeModel) -> NodeModel:
+    """Return the node with its election timer advanced, so that the next tick makes it expire."""
+    state = model.state
+    return replace(model, state=replace(state, election_elapsed=state.election_timeout - 1))
 
 
 def _event_of(scope: Scope, move: Move) -> Event:

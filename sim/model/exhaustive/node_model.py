@@ -118,7 +118,7 @@ def _normalized(state: RaftState) -> RaftState:
         state,
         election_elapsed=0,
         election_timeout=state.config.election_ticks,
-        # The count only varies the election timeout.
+        # The number of campaigns affects only the random election timeout.
         campaigns=0,
         # This term only exposes the report of an outdated write, so it is irrelevant once the whole log is
         # durable.
@@ -338,17 +338,21 @@ def _results_of_faulty_write(
     model = execution.model
     if only in (None, IoMode.LOST):
         results.append(execution.result_after_crash(IoMode.LOST, model.hard_state, model.disk))
-    # A torn write preserves the hard state and half of the entries, so it needs at least two parts.
-    part_count = len(effects.entries)
-    if effects.hard_state is not None:
-        part_count += 1
-    if only in (None, IoMode.TORN) and part_count >= 2:
+    if only in (None, IoMode.TORN) and _can_tear(effects):
         first_half = effects.entries[: len(effects.entries) // 2]
         torn = _after_write(model, effects.hard_state, first_half)
         results.append(execution.result_after_crash(IoMode.TORN, torn.hard_state, torn.disk))
     if only in (None, IoMode.SLOW):
         results.append(_result_of_write(execution, effects, IoMode.SLOW))
     return results
+
+
+def _can_tear(effects: Effects) -> bool:
+    """Return whether a write has at least two parts. A torn one keeps its hard state and half its entries."""
+    part_count = len(effects.entries)
+    if effects.hard_state is not None:
+        part_count += 1
+    return part_count >= 2
 
 
 def crash(model: NodeModel, *, steps: Steps | None = None) -> StepResult:
@@ -403,11 +407,18 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
         check_commit_quorum(node, after)
     if effects.configuration is not None:
         _check_configuration(after, effects.configuration)
-    if before.role == _LEADER == after.role and before.current_term == after.current_term:
-        next_index = before.log.last_index + 1
-        overwrites = bool(effects.entries) and effects.entries[0].index != next_index
-        if overwrites or after.log.last_index < before.log.last_index:
-            raise RuleViolation("leader append-only", f"node {node} changed its log before {next_index}")
+    is_still_leader = before.role == _LEADER and after.role == _LEADER
+    if is_still_leader and before.current_term == after.current_term:
+        _check_only_appends(before, after, effects)
+
+
+def _check_only_appends(before: RaftState, after: RaftState, effects: Effects) -> None:
+    """Check that a step of a leader has neither overwritten nor removed any of its entries."""
+    next_index = before.log.last_index + 1
+    overwrites = bool(effects.entries) and effects.entries[0].index != next_index
+    if overwrites or after.log.last_index < before.log.last_index:
+        node = after.config.node_id
+        raise RuleViolation("leader append-only", f"node {node} changed its log before {next_index}")
 
 
 def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
@@ -445,6 +456,7 @@ def _check_promise(model: NodeModel, message: Message) -> None:
 def _is_durable(model: NodeModel, reply: AppendReply) -> bool:
     """Return whether the disk has the acknowledged entries, not merely a log of that length."""
     index = reply.match_index
-    if model.state.current_term != reply.term:  # the in-memory log has changed since the acknowledgment
+    # In a later term, the log in memory may no longer have that entry, so only the length can be checked.
+    if model.state.current_term != reply.term:
         return model.disk.last_index >= index
     return model.disk.term_at(index) == model.state.log.term_at(index)

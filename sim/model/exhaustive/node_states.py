@@ -211,12 +211,14 @@ class NodeStates:
         lasting = interner.scope.lasting
         may_duplicate = uses_left(budget, _ONE_DUPLICATE) > 0
         for index, message in enumerate(inbox):
-            if index and message == inbox[index - 1]:  # another copy has the same transitions
+            is_repeated_copy = index > 0 and message == inbox[index - 1]  # the inbox is sorted
+            if is_repeated_copy:  # it has the same transitions as the first copy
                 continue
             position = interner.receivers[message]
-            # Each delivery of a forwarded read may start a round, so a lasting one has no bound.
-            stays = lasting and type(interner.messages[message]) is not ReadIndexRequest
-            next_inbox = inbox if stays else inbox[:index] + inbox[index + 1 :]
+            # A forwarded read never lasts. Each of its deliveries may start another round of heartbeats, so
+            # the search would not end.
+            stays_in_flight = lasting and type(interner.messages[message]) is not ReadIndexRequest
+            next_inbox = inbox if stays_in_flight else inbox[:index] + inbox[index + 1 :]
             for outcome in interner.outcomes(node, Kind.DELIVER, message):
                 # With lasting messages, ``_extended_inbox`` has already sent the responses of an echo.
                 if _is_noop(outcome, node) or (lasting and is_echo(outcome, node)):
@@ -225,7 +227,7 @@ class NodeStates:
                     continue
                 label = Label(Kind.DELIVER, position, message, outcome.io_mode)
                 yield self._transition(label, budget, node, next_inbox, outcome)
-                if may_duplicate and not stays:
+                if may_duplicate and not stays_in_flight:
                     label = Label(Kind.DELIVER, position, message, outcome.io_mode, is_duplicated=True)
                     yield self._transition(label, budget - _ONE_DUPLICATE, node, inbox, outcome)
 
@@ -238,10 +240,11 @@ class NodeStates:
         for kind in interner.enabled_events(node):
             cost = _KIND_COSTS.get(kind, 0)
             # A crash needs budget too, but ``_transition`` subtracts it, as the cost of the I/O mode.
-            required = _ONE_CRASH if kind == Kind.CRASH else cost
-            if required and not uses_left(budget, required):
+            required_unit = _ONE_CRASH if kind == Kind.CRASH else cost
+            is_free = required_unit == 0
+            if not is_free and uses_left(budget, required_unit) == 0:
                 continue
-            for argument in self._arguments(kind, position, budget):
+            for argument in self._possible_arguments(kind, position, budget):
                 for outcome in interner.outcomes(node, kind, argument):
                     # A read changes the history even if the node ignores it.
                     if kind != Kind.READ and _is_noop(outcome, node):
@@ -250,10 +253,11 @@ class NodeStates:
                         label = Label(kind, position, argument, outcome.io_mode)
                         yield self._transition(label, budget - cost, node, inbox, outcome)
 
-    def _arguments(self, kind: Kind, position: int, budget: int) -> Sequence[int]:
+    def _possible_arguments(self, kind: Kind, position: int, budget: int) -> Sequence[int]:
         """Return the values of ``Move.number`` with which an event can happen at the node at ``position``."""
         if kind == Kind.TRANSFER:
-            return [target for target in range(1, self.interner.node_count + 1) if target != position + 1]
+            own_id = position + 1
+            return [target for target in range(1, self.interner.node_count + 1) if target != own_id]
         unit = _KIND_COSTS.get(kind)
         if unit is None:
             return (0,)

@@ -11,6 +11,7 @@ Source: Ongaro and Ousterhout 2014, figure 3; section 6.4 of Ongaro's thesis for
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from tercet.core.raft import Entry, Log, RaftState, Role
 from tercet.sim.checkers.invariants import RuleViolation
@@ -57,7 +58,8 @@ def observation_of(
 ) -> Observation | None:
     """Return the observation for a transition from ``before`` to ``after``, or None if there is none."""
     same_term = before.current_term == after.current_term
-    elected = after.role == _LEADER and not (before.role == _LEADER and same_term)
+    was_leader_of_term = before.role == _LEADER and same_term
+    elected = after.role == _LEADER and not was_leader_of_term
     commits: tuple[Entry, ...] = ()
     if after.commit_index > before.commit_index:
         commits = after.log.entries(before.commit_index + 1, after.commit_index)
@@ -82,13 +84,13 @@ def _advanced_matches(before: RaftState, after: RaftState) -> tuple[tuple[int, i
     """Return the ID and the match index of each peer whose match index a leader has advanced."""
     if after.leadership is None:
         return ()
-    previous = {}
+    old_match_indexes = {}
     if before.leadership is not None and before.current_term == after.current_term:
-        previous = {peer.node_id: peer.match_index for peer in before.leadership.progress}
+        old_match_indexes = {peer.node_id: peer.match_index for peer in before.leadership.progress}
     return tuple(
         (peer.node_id, peer.match_index)
         for peer in after.leadership.progress
-        if peer.match_index > previous.get(peer.node_id, 0) and peer.node_id != after.config.node_id
+        if peer.match_index > old_match_indexes.get(peer.node_id, 0) and peer.node_id != after.config.node_id
     )
 
 
@@ -100,7 +102,7 @@ def terms_of(log: Log) -> tuple[int, ...]:
 def with_read(history: History, context: int) -> History:
     """Record a read request, whose response must cover everything committed so far."""
     read = (context, len(history.committed))
-    return msgspec.structs.replace(history, pending_reads=(*history.pending_reads, read))
+    return replace(history, pending_reads=(*history.pending_reads, read))
 
 
 def update_history(history: History, observation: Observation) -> History:
@@ -109,16 +111,29 @@ def update_history(history: History, observation: Observation) -> History:
     Raises:
         RuleViolation: The observation contradicts the history.
     """
-    elected = history.elected
-    committed = history.committed
-    commit_terms = history.commit_terms
     if observation.elected:
         _check_election(history, observation)
-        leader_by_term = dict(elected)
-        leader_by_term[observation.term] = observation.node_id
-        elected = tuple(sorted(leader_by_term.items()))
+        history = _with_election(history, observation)
+    history = _with_commits(history, observation)
+    _check_reads(history, observation)
+    return _without_confirmed_reads(history, observation)
+
+
+def _with_election(history: History, election: Observation) -> History:
+    leader_by_term = dict(history.elected)
+    leader_by_term[election.term] = election.node_id
+    return replace(history, elected=tuple(sorted(leader_by_term.items())))
+
+
+def _with_commits(history: History, observation: Observation) -> History:
+    """Return the history with the entries that the observed node is the first to commit.
+
+    Raises:
+        RuleViolation: The node commits another entry than an earlier node has at the same index.
+    """
+    committed = history.committed
+    commit_terms = history.commit_terms
     for entry in observation.commits:
-        # The first node to commit an index defines its entry. Every other node must commit the same one.
         if entry.index > len(committed):
             committed = (*committed, entry)
             commit_terms = (*commit_terms, observation.term)
@@ -126,10 +141,13 @@ def update_history(history: History, observation: Observation) -> History:
             raise RuleViolation(
                 "state machine safety", f"{entry} is committed where {committed[entry.index - 1]} was before"
             )
-    _check_reads(history, observation)
+    return replace(history, committed=committed, commit_terms=commit_terms)
+
+
+def _without_confirmed_reads(history: History, observation: Observation) -> History:
     confirmed = {context for context, _ in observation.reads}
     pending_reads = [(context, index) for context, index in history.pending_reads if context not in confirmed]
-    return History(elected, committed, commit_terms, tuple(pending_reads))
+    return replace(history, pending_reads=tuple(pending_reads))
 
 
 def _check_election(history: History, election: Observation) -> None:

@@ -45,12 +45,12 @@ def parse_changes(text: str) -> tuple[tuple[int, int], ...]:
 
 def command_of(scope: Scope, mutation: str | None = None) -> str:
     """Return the command line that searches ``scope``."""
-    defaults = Scope()
     tokens = ["tercet sim explore --exhaustive", f"--nodes {scope.nodes}"]
     for name in scope.__struct_fields__:
         value = getattr(scope, name)
+        has_nonzero_default = name in ("terms", "entries")
         is_count = name in BUDGETS and name != "changes"
-        if name in ("terms", "entries") or (is_count and value > 0):
+        if has_nonzero_default or (is_count and value > 0):
             tokens.append(f"--{name.replace('_', '-')} {value}")
     tokens += [f"--change '{_change_text(change)}'" for change in scope.changes]
     if scope.batch:
@@ -59,7 +59,7 @@ def command_of(scope: Scope, mutation: str | None = None) -> str:
         tokens.append("--once")
     if scope.pre_vote:
         tokens.append("--pre-vote")
-    if scope.strict != defaults.strict:
+    if not scope.strict:
         tokens.append("--consequences")
     if mutation:
         tokens.append(f"--mutation {mutation}")
@@ -103,16 +103,20 @@ def search_scope(
         moves = moves_of(run, finding)
         replayed = replay_moves(scope, moves, command_of(scope, mutation))
         if trace is not None:
-            try:
-                Path(trace).write_bytes(replayed.trace)
-            except OSError as error:
-                raise click.FileError(trace, str(error)) from error
+            _write_trace(trace, replayed.trace)
         _check_replay_agrees(finding, replayed)
     if as_json:
         click.echo(msgspec.json.encode(_as_dict(finding, moves)).decode())
     else:
         _print_result(finding, moves)
     return _EXIT_CODES[finding.verdict]
+
+
+def _write_trace(path: str, data: bytes) -> None:
+    try:
+        Path(path).write_bytes(data)
+    except OSError as error:
+        raise click.FileError(path, str(error)) from error
 
 
 def _check_replay_agrees(finding: search.Finding, replayed: Replayed) -> None:

@@ -109,7 +109,7 @@ def _bound(scope: Scope, name: str) -> int:
 
 def full_budget(scope: Scope) -> int:
     """Return the initial packed budget."""
-    return sum(_bound(scope, name) << (_BITS_PER_BUDGET * index) for index, name in enumerate(BUDGETS))
+    return sum(_bound(scope, name) * budget_unit(name) for name in BUDGETS)
 
 
 def budget_unit(name: str) -> int:

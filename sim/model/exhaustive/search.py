@@ -121,7 +121,7 @@ class Search:
         was_gc_enabled = gc.isenabled()
         gc.disable()  # there are no reference cycles, and the collector would rescan all states
         try:
-            self._visit(self.initial_state(), parent=0, label=0)  # it has neither, and both are ignored
+            self._visit(self.initial_state(), parent=0, label=0)  # placeholders that ``_path`` never reads
             return self._search_levels()
         except _LimitReached as limit:
             return self._finding("unknown", reason=str(limit))
@@ -148,7 +148,7 @@ class Search:
         index = 0  # of the state to expand, in the order found
         length = self._state_length
         while self._next_level:
-            level = self._next_level
+            level = self._next_level  # the states of one depth, each as ``length`` consecutive numbers
             self._next_level = array("Q")
             for start in range(0, len(level), length):
                 if index % _STATES_PER_LIMIT_CHECK == 0:
@@ -156,9 +156,7 @@ class Search:
                 try:
                     self._expand(tuple(level[start : start + length]), index)
                 except _ViolationFound as error:
-                    rule, text = error.violation
-                    labels = (*self._path(index), self.cells.labels[error.transition.label])
-                    return self._finding("invalid", rule=rule, text=text, labels=labels)
+                    return self._finding_of_violation(error, index)
                 index += 1
             if self._next_level:
                 self.depth += 1
@@ -187,7 +185,8 @@ class Search:
         history = state[_HISTORY]
         cells = list(state[_FIRST_CELL:])
         may_crash = (transition.budget & _CRASHES_MASK) != 0
-        if not may_crash and state[_BUDGET] & _CRASHES_MASK:  # this transition is the last crash
+        is_last_crash = not may_crash and (state[_BUDGET] & _CRASHES_MASK) != 0
+        if is_last_crash:
             cells = [self.cells.without_crashes(cell) for cell in cells]
         cells[position] = transition.next_cell
         if transition.read_context:
@@ -256,6 +255,12 @@ class Search:
             raise _LimitReached(f"time: {cpu_seconds:.0f} s of {self._max_cpu_seconds:g}")
         if self._max_states is not None and states > self._max_states:
             raise _LimitReached(f"states: {states} of {self._max_states}")
+
+    def _finding_of_violation(self, error: _ViolationFound, state_index: int) -> Finding:
+        """Return the result for a violation in a transition from the state with this index."""
+        rule, text = error.violation
+        labels = (*self._path(state_index), self.cells.labels[error.transition.label])
+        return self._finding("invalid", rule=rule, text=text, labels=labels)
 
     def _finding(
         self, verdict: str, *, reason: str = "", rule: str = "", text: str = "", labels: Sequence[Label] = ()
