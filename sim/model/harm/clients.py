@@ -89,14 +89,17 @@ class Clients:
 
     def call(self, member: int, *, is_write: bool) -> Request:
         """Start a request at a running member. The caller must then run its ``command``."""
-        data = ""
-        if is_write:
-            count = sum(1 for request in self.requests if request.is_write)
-            data = f"{ascii_lowercase[count % len(ascii_lowercase)]}={count + 1}"
+        data = self._next_write() if is_write else ""
         request = Request(member, data, called=len(self._env.records))
         self.requests.append(request)
         self._servers[member].pending.append(request)
         return request
+
+    def _next_write(self) -> str:
+        """Return the data of a new write, which is unique: "a=1", "b=2" and so on."""
+        write_count = sum(1 for request in self.requests if request.is_write)
+        key = ascii_lowercase[write_count % len(ascii_lowercase)]
+        return f"{key}={write_count + 1}"
 
     def command(self, request: Request) -> str:
         """Return the transcript command that sends a request, for the first time or again."""
@@ -129,17 +132,21 @@ class Clients:
         """Apply the entries that a step commits, and complete the requests whose index is now applied."""
         for entry in step.effects.committed:
             server.applied.append(entry.data.decode() if entry.kind == EntryKind.NORMAL else "")
-        read_indexes = {read.context: read.read_index for read in step.effects.reads}
-        # A read learns its index when ReadIndex confirms it, and a write when its entry is applied. A retried
-        # write may be in the log twice, and the first entry counts.
         for request in tuple(server.pending):
-            if request.index is None and not request.is_write:
-                request.index = read_indexes.get(self._context_of(request))
-            elif request.is_write and request.data in server.applied:
-                request.index = server.applied.index(request.data) + 1
+            self._update_index(request, server, step)
             if request.index is not None and request.index <= len(server.applied):
                 server.pending.remove(request)
                 self._complete(server, request)
+
+    def _update_index(self, request: Request, server: _Server, step: Step) -> None:
+        """Set the index of a write whose entry is applied, or of a read that ``step`` confirms."""
+        if request.is_write:
+            if request.data in server.applied:
+                # A retried write may be in the log twice. The first entry counts.
+                request.index = server.applied.index(request.data) + 1
+        elif request.index is None:
+            read_indexes = {read.context: read.read_index for read in step.effects.reads}
+            request.index = read_indexes.get(self._context_of(request))
 
     def _complete(self, server: _Server, request: Request) -> None:
         """Record the response to a request. A read returns all applied writes, and is then checked."""
@@ -164,8 +171,8 @@ class Clients:
         another entry has taken the write's place, so the write is lost. Otherwise the read is only stale.
         """
         for write in self.requests:
-            is_earlier = write.returned is not None and write.returned < read.called
-            if write.is_write and is_earlier and write.data not in read.result:
+            was_acknowledged_before = write.returned is not None and write.returned < read.called
+            if write.is_write and was_acknowledged_before and write.data not in read.result:
                 assert write.index is not None
                 kind = HarmKind.LOST_WRITE if write.index <= last_applied else HarmKind.STALE_READ
                 return Harm(kind, read, write)

@@ -70,18 +70,18 @@ class Run:
         self.has_request_at_follower = False
         self.scope = scope
         self._transcript = Transcript(self.env, without)
-        self._timeout: Harm | None = None
-        self._command(f"cluster {scope.cluster} seed={seed}")
+        self._missed_deadline: Harm | None = None
+        self._run_command(f"cluster {scope.cluster} seed={seed}")
         for command in scope.start:
-            self._command(command)
+            self._run_command(command)
         if rule:
-            self._command(f"without {rule}")
+            self._run_command(f"without {rule}")
         self.first = len(self.env.records)
 
     @property
     def harm(self) -> Harm | None:
         """The harm that a client has seen, or None."""
-        return self.clients.harm or self._timeout
+        return self.clients.harm or self._missed_deadline
 
     def apply(self, event: str) -> None:
         """Let an event happen, unless it is impossible."""
@@ -101,17 +101,21 @@ class Run:
         read = self.clients.last_read
         if read is None or read.returned is not None:
             return range(first, first)
-        if self.env.cut:
-            self._command("heal")
-        for node, peer in self.env.peers.items():
-            if peer.state is None:
-                self._command(f"restart {node}")
-            elif peer.held is not None:
-                self._command(f"disk release {node}")
+        self._end_faults()
         if not self.clients.is_pending(read):  # a restart has ended it
             read = self.clients.call(read.member, is_write=False)
-        self._repeat(read)
+        self._repeat_until_response(read)
         return range(first, len(self.env.records))
+
+    def _end_faults(self) -> None:
+        """Heal all links, restart the nodes that are down, and release all held disks."""
+        if self.env.cut:
+            self._run_command("heal")
+        for node, peer in self.env.peers.items():
+            if peer.state is None:
+                self._run_command(f"restart {node}")
+            elif peer.held_writes is not None:
+                self._run_command(f"disk release {node}")
 
     def delivery_of(self, position: int) -> str:
         """Return the arguments of ``deliver`` for the message at a position in ``env.in_flight``."""
@@ -132,24 +136,29 @@ class Run:
         """
         match event.split():
             case ["write" | "read" as operation, node]:
-                self.env.running(int(node))  # raises if the node is down
-                if not self.is_leader(int(node)):
-                    self.has_request_at_follower = True
-                request = self.clients.call(int(node), is_write=operation == "write")
-                self._command(self.clients.command(request))
-            case ["deliver" | "duplicate" as verb, link, kind, *age]:
-                self._deliver(f"{link} {kind}", int(age[0]) if age else 1, is_copy=verb == "duplicate")
+                self._send_request(int(node), is_write=operation == "write")
+            case ["deliver" | "duplicate" as verb, link, message_class, *optional_age]:
+                age = int(optional_age[0]) if optional_age else 1
+                self._deliver(f"{link} {message_class}", age, is_copy=verb == "duplicate")
             case ["pass", ticks]:
                 for _ in range(int(ticks)):
                     self._pass_tick()
             case ["retry", operation, node]:
-                self._retry(int(node), is_write=operation == "write")
+                self._start_retried_request(int(node), is_write=operation == "write")
             case ["campaign", node] if self.is_leader(int(node)):
                 pass  # a leader has no election timer
             case _:
-                self._command(event)
+                self._run_command(event)
 
-    def _command(self, command: str) -> None:
+    def _send_request(self, node: int, *, is_write: bool) -> None:
+        """Let a client send a new request once. Raise ``BadCommand`` if the node is down."""
+        self.env.running(node)  # raises if the node is down
+        if not self.is_leader(node):
+            self.has_request_at_follower = True
+        request = self.clients.call(node, is_write=is_write)
+        self._run_command(self.clients.command(request))
+
+    def _run_command(self, command: str) -> None:
         """Run a transcript command, and let the members respond to their clients."""
         self._transcript.run([command])
         self.clients.respond()
@@ -163,38 +172,39 @@ class Run:
         """
         link = name.split()[0]
         on_link = [_name_of(message) for message in self.env.in_flight if _link_of(message) == link]
-        positions = [position for position, other in enumerate(on_link, 1) if other == name]
+        positions = [position for position, sent in enumerate(on_link, 1) if sent == name]
         if len(positions) < age:
             return
+        position = positions[-age]  # on the link, where 1 is the oldest message
         if is_copy:
-            self._command(f"duplicate {link}#{positions[-age]}")  # moves both copies to the front
-            self._command(f"deliver {link}")
+            self._run_command(f"duplicate {link}#{position}")  # moves both copies to the front
+            self._run_command(f"deliver {link}")
         else:
-            self._command(f"deliver {link}#{positions[-age]}")
+            self._run_command(f"deliver {link}#{position}")
 
     def _pass_tick(self) -> None:
         """Deliver the messages that are in flight, but not their responses, and then advance every clock."""
         for _ in range(len(self.env.in_flight)):
-            self._command("deliver")
+            self._run_command("deliver")
         for node, peer in self.env.peers.items():
             if peer.is_active:
-                self._command(f"tick {node}")
+                self._run_command(f"tick {node}")
 
-    def _retry(self, node: int, *, is_write: bool) -> None:
+    def _start_retried_request(self, node: int, *, is_write: bool) -> None:
         self.env.running(node)  # raises if the node is down
-        self._repeat(self.clients.call(node, is_write=is_write))
+        self._repeat_until_response(self.clients.call(node, is_write=is_write))
 
-    def _repeat(self, request: Request) -> None:
+    def _repeat_until_response(self, request: Request) -> None:
         """Send a request again and again while time passes. At the deadline, record a lack of progress."""
         node = request.member
         deadline_ticks = self.scope.deadline_ticks
         for tick in range(deadline_ticks):
             if tick % _RETRY_TICKS == 0:
-                self._command(self.clients.command(request))
+                self._run_command(self.clients.command(request))
             self._pass_tick()
             if request.returned is not None:
                 return
-        self._timeout = Harm(HarmKind.NO_PROGRESS, request)
+        self._missed_deadline = Harm(HarmKind.NO_PROGRESS, request)
         text = "{0} has not responded to its client for {1} ticks"
         self.env.note("client", text, self.env.name(node), str(deadline_ticks), node_id=node)
 

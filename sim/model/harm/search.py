@@ -25,7 +25,7 @@ from .run import Run, Scope, replay
 __all__ = ["find_run"]
 
 _MAX_ATTEMPTS: Final = 4_000
-#: The search returns the shortest of this many runs, or of those in twice the attempts that the first took.
+#: The search returns the shortest of up to this many harmful runs.
 _CANDIDATES: Final = 5
 _MIN_ATTEMPTS: Final = 300
 _MAX_ROUNDS: Final = 8
@@ -55,13 +55,10 @@ def find_run(scope: Scope, without: Without, rule: str) -> tuple[int, list[str]]
     for seed in range(_MAX_ATTEMPTS):
         if len(candidates) == _CANDIDATES or seed > last_seed:
             break
-        run = _Attempt(scope, seed, without, rule).play()
-        if run.harm is None or run.harm.kind != scope.harm:
-            continue
-        shrinker = _Shrinker(scope, seed, without, rule)
-        events = shrinker.if_harmful(_chosen_events(scope, run))
+        events = _try_seed(scope, seed, without, rule)
         if events is not None:
-            candidates.append((seed, [*scope.prefix, *shrinker.shrink(events)]))
+            candidates.append((seed, events))
+            # Look for shorter runs only until the attempts that the first one took have doubled.
             last_seed = min(last_seed, max(2 * seed, _MIN_ATTEMPTS))
     if not candidates:
         raise LookupError(
@@ -69,6 +66,18 @@ def find_run(scope: Scope, without: Without, rule: str) -> tuple[int, list[str]]
             "add events or a prefix to its scope"
         )
     return min(candidates, key=lambda candidate: len(candidate[1]))
+
+
+def _try_seed(scope: Scope, seed: int, without: Without, rule: str) -> list[str] | None:
+    """Make one random attempt. Return its shrunk events if the missing rule causes the harm, or else None."""
+    run = _Attempt(scope, seed, without, rule).play()
+    if run.harm is None or run.harm.kind != scope.harm:
+        return None
+    shrinker = _Shrinker(scope, seed, without, rule)
+    events = shrinker.if_harmful(_chosen_events(scope, run))
+    if events is None:
+        return None
+    return [*scope.prefix, *shrinker.shrink(events)]
 
 
 def _chosen_events(scope: Scope, run: Run) -> list[str]:
@@ -101,10 +110,10 @@ class _Attempt:
             if self._run.harm is not None:
                 return self._run
         for template in scope.ending:
-            self._run.apply(self._fill(template, self._random.choice(self._nodes)))
+            self._run.apply(self._fill_template(template, self._random.choice(self._nodes)))
         return self._run
 
-    def _fill(self, template: str, node: int) -> str:
+    def _fill_template(self, template: str, node: int) -> str:
         """Return an event with ``node`` for each ``N``, and a random number of ticks for each ``T``."""
         values = {"N": str(node), "T": str(self._random.randint(1, _MAX_TICKS))}
         return " ".join(values.get(word, word) for word in template.split())
@@ -118,14 +127,14 @@ class _Attempt:
             self._deliver_delayed_message()
             return
         node = self._random.choice(nodes)
-        event = self._fill(template, node)
+        event = self._fill_template(template, node)
         # A node that has missed a term must campaign twice to get ahead of the others.
         if event.startswith("campaign") and self._random.random() < _P_CAMPAIGN_TWICE:
             run.apply(event)
         delayed = self._messages_to_delay(node)
         run.apply(event)
         if self._random.random() >= _P_NO_EXCHANGE:
-            self._exchange(self._group_with({node}), delayed, may_stop=True)
+            self._exchange(self._random_group_with({node}), delayed, may_stop=True)
 
     def _deliver_delayed_message(self) -> None:
         """Deliver a random message in flight, and let a group around its link exchange the responses."""
@@ -135,9 +144,8 @@ class _Attempt:
             return
         position = self._random.randrange(len(delayed))
         run.apply(f"deliver {run.delivery_of(position)}")
-        self._exchange(
-            self._group_with({delayed[position].sender, delayed[position].to}), delayed, may_stop=True
-        )
+        message = delayed[position]
+        self._exchange(self._random_group_with({message.sender, message.to}), delayed, may_stop=True)
 
     def _try_reads(self) -> None:
         """Read from the members that have not applied an acknowledged write, and let the reads complete."""
@@ -147,7 +155,7 @@ class _Attempt:
             if may_serve and run.clients.is_behind(node) and self._random.random() < _P_READ:
                 delayed = self._messages_to_delay(node)
                 run.apply(f"read {node}")
-                self._exchange(self._group_with({node}), delayed, may_stop=False)
+                self._exchange(self._random_group_with({node}), delayed, may_stop=False)
 
     def _nodes_for(self, template: str) -> list[int]:
         """Return the nodes at which an event makes sense."""
@@ -166,7 +174,7 @@ class _Attempt:
             return list(in_flight)
         return [message for message in in_flight if message.term != state.current_term]
 
-    def _group_with(self, nodes: set[int]) -> set[int]:
+    def _random_group_with(self, nodes: set[int]) -> set[int]:
         """Return a group that contains ``nodes``. It is usually a bare majority."""
         majority = len(self._nodes) // 2 + 1
         size = self._random.choice([2, majority, majority, majority, len(self._nodes)])
@@ -174,7 +182,11 @@ class _Attempt:
         return nodes | set(self._random.sample(others, size - len(nodes)))
 
     def _exchange(self, group: set[int], delayed: list[Message], *, may_stop: bool) -> None:
-        """Deliver the messages within ``group`` in order, except the ``delayed`` ones."""
+        """Deliver the messages within ``group`` in order, except the ``delayed`` ones.
+
+        Args:
+            may_stop: Allow a random early end, which is most likely after an election or a response.
+        """
         run = self._run
         delayed_ids = {id(message) for message in delayed}  # an equal message may be sent again
         for _ in range(_MAX_DELIVERIES):
@@ -185,9 +197,10 @@ class _Attempt:
             ]
             if not positions or run.harm is not None:
                 return
-            successes = self._count_successes()
+            successes_before = self._count_successes()
             run.apply(f"deliver {run.delivery_of(positions[0])}")
-            p_stop = _P_STOP_AFTER_SUCCESS if self._count_successes() > successes else _P_STOP
+            has_succeeded = self._count_successes() > successes_before
+            p_stop = _P_STOP_AFTER_SUCCESS if has_succeeded else _P_STOP
             if may_stop and self._random.random() < p_stop:
                 return
 
@@ -220,12 +233,17 @@ class _Shrinker:
         if run.has_request_at_follower and not scope.followers_serve:
             return None
         events = _chosen_events(scope, run)
-        # With the rule, a client must be served long before its deadline. Otherwise the run could merely
-        # show an election that takes a few ticks longer.
-        impatient = replace(scope, deadline_ticks=scope.deadline_ticks * 3 // 5)
-        if replay(impatient, self._seed, [*scope.prefix, *events], self._without, "").harm is not None:
-            return None
-        return events
+        return None if self._is_harmful_with_rule(events) else events
+
+    def _is_harmful_with_rule(self, events: list[str]) -> bool:
+        """Return whether the events cause any harm on a core that has all rules.
+
+        Here a client must be served long before its deadline. Otherwise the run without the rule could merely
+        show an election that takes a few ticks longer.
+        """
+        scope = replace(self._scope, deadline_ticks=self._scope.deadline_ticks * 3 // 5)
+        run = replay(scope, self._seed, [*scope.prefix, *events], self._without, rule="")
+        return run.harm is not None
 
     def shrink(self, events: list[str]) -> list[str]:
         """Return a subsequence of harmful ``events`` from which no event and no pair can be removed."""
@@ -239,9 +257,8 @@ class _Shrinker:
     def _without_a_pair(self, events: list[str]) -> list[str] | None:
         """Remove two events that are needed only because of each other, such as an election of each rival."""
         for pair in combinations(range(len(events)), 2):
-            shorter = self.if_harmful(
-                [event for position, event in enumerate(events) if position not in pair]
-            )
+            remaining = [event for position, event in enumerate(events) if position not in pair]
+            shorter = self.if_harmful(remaining)
             if shorter is not None:
                 return shorter
         return None

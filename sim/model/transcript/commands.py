@@ -39,7 +39,7 @@ complete immediately except after ``disk hold``, and messages are delivered only
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import permutations, product
 from typing import TypeAlias
@@ -55,6 +55,7 @@ from tercet.core.raft import (
     Entry,
     EntryKind,
     HardState,
+    Log,
     MemberDown,
     Message,
     ProgressState,
@@ -75,15 +76,17 @@ from tercet.core.raft import (
 from tercet.core.suggest import unknown_name_message
 
 from ..disk import Disk
-from .env import BadCommand, InteractionEnv, Peer
+from .env import BadCommand, Hold, InteractionEnv, Peer
 from .format import configuration_text, entry_text, message_text, parse_change
-from .given_logs import ImpossibleLogs, check_elections, parse_logs
+from .given_logs import GivenLog, ImpossibleLogs, check_elections, parse_logs
 from .syntax import check_syntax
 
 __all__ = ["Transcript", "Without", "no_such_rule", "run_file"]
 
 #: Limit on the steps of a single command, so that a typo cannot run forever.
 MAX_STEPS = 10_000
+_MAX_SETTLE_DELIVERIES = 1000
+_MAX_SILENT_TICKS = 50  # for which ``go`` waits until a node sends a message
 
 
 #: Returns a context manager that disables the named rule in the core, or raises ``BadCommand``.
@@ -134,10 +137,10 @@ class Transcript:
         self.env.lines = lines
         for command in commands:
             word, *rest = command.split()
-            printed = len(lines)
             if word == "quietly" and rest:
+                earlier_line_count = len(lines)
                 self._run(command, rest[0], rest[1:])
-                del lines[printed:]
+                del lines[earlier_line_count:]
             else:
                 self._run(command, word, rest)
         return "\n".join(lines) or "ok"
@@ -151,7 +154,7 @@ class Transcript:
             yield
 
     def _run(self, command: str, word: str, rest: list[str]) -> None:
-        """Run one command, already split into ``word`` and ``rest``, without the disabled rules.
+        """Run one command, already split into ``word`` and ``rest``, on a core that lacks the disabled rules.
 
         Raises:
             BadCommand: The command is malformed or fails. The message quotes ``command``.
@@ -167,7 +170,7 @@ class Transcript:
             except (ValueError, IndexError, msgspec.MsgspecError) as error:
                 raise BadCommand(f"cannot parse {command!r}: {error}") from None
 
-    def _link(self, word: str) -> tuple[int, int]:
+    def _parse_link(self, word: str) -> tuple[int, int]:
         sender, arrow, to = word.partition("->")
         if not arrow:
             raise BadCommand(f"{word!r} is not a link; write it as 1->2")
@@ -177,30 +180,31 @@ class Transcript:
         """Return the ID for a name or number, whether or not that node exists."""
         return self.env.number(word) or int(word)
 
-    def _take(self, word: str) -> Message:
+    def _take_message(self, word: str) -> Message:
         """Remove and return the in-flight message that ``FROM->TO`` or ``FROM->TO#POSITION`` selects."""
         link, _, position = word.partition("#")
-        return self.env.take(*self._link(link), int(position or 1))
+        sender, to = self._parse_link(link)
+        return self.env.take_message(sender, to, int(position or 1))
 
     # --- nodes ----------------------------------------------------------------------------------------
 
     def _do_cluster(self, args: list[str]) -> None:
         """Replace all nodes with a new cluster. The arguments are voter IDs and ``name=value`` settings."""
         voters = tuple(int(word) for word in args if "=" not in word)
-        given = dict(word.split("=") for word in args if "=" in word)
-        learners = tuple(int(word) for word in given.pop("learners", "").split(",") if word)
-        bootstrap: tuple[Entry, ...] = ()
-        if given.pop("bootstrap", "no") == "yes":
-            change = ConfChange(tuple(Change(ChangeKind.ADD_VOTER, voter) for voter in voters))
-            bootstrap = (Entry(1, 1, encode_conf_change(change), EntryKind.CONF_CHANGE),)
-        settings = {name: _parse_setting(name, value) for name, value in given.items()}
+        options = dict(word.split("=") for word in args if "=" in word)
+        learners = tuple(int(word) for word in options.pop("learners", "").split(",") if word)
+        is_bootstrapped = options.pop("bootstrap", "no") == "yes"
+        initial_log = (_bootstrap_entry(voters),) if is_bootstrapped else ()
+        settings = {name: _parse_setting(name, value) for name, value in options.items()}
         self.env.reset()
         for node_id in voters + learners:
             fields = {"node_id": node_id, "voters": voters, "learners": learners, **settings}
-            self.env.peers[node_id] = Peer(msgspec.convert(fields, Config), bootstrap)
-            self.env.begin(node_id)
+            self.env.peers[node_id] = Peer(msgspec.convert(fields, Config), initial_log)
+            self.env.record_start(node_id)
 
-    def _add(self, node_id: int, voters: tuple[int, ...] = (), learners: tuple[int, ...] = ()) -> None:
+    def _start_empty_node(
+        self, node_id: int, voters: tuple[int, ...] = (), learners: tuple[int, ...] = ()
+    ) -> None:
         """Start a node with an empty disk, the settings of the cluster and this initial configuration."""
         if not self.env.peers:
             raise BadCommand("there is no cluster; start one with the command cluster")
@@ -208,21 +212,20 @@ class Transcript:
         self.env.peers[node_id] = Peer(
             msgspec.structs.replace(config, node_id=node_id, voters=voters, learners=learners)
         )
-        self.env.begin(node_id)
+        self.env.record_start(node_id)
 
     def _do_join(self, args: list[str]) -> None:
         """Start the named nodes with empty disks. They are not members until a change adds them."""
         peers = list(self.env.peers.values())
-        initial = next((peer.config for peer in peers if peer.config.voters), None)
-        first_entries = [entry for peer in peers for entry in peer.disk.entries[:1] if entry.index == 1]
-        is_bootstrapped = any(entry.kind == EntryKind.CONF_CHANGE for entry in first_entries)
+        initial_config = next((peer.config for peer in peers if peer.config.voters), None)
+        is_bootstrapped = any(_starts_with_change(peer.disk) for peer in peers)
         for word in args:
-            if initial is None or is_bootstrapped:
-                self._add(self._member_id(word))
+            if initial_config is None or is_bootstrapped:
+                self._start_empty_node(self._member_id(word))
             else:
                 # The log does not name the initial members. Without them, a new node would apply the entry
                 # that adds it, take itself for the only voter, and elect itself.
-                self._add(self._member_id(word), initial.voters, initial.learners)
+                self._start_empty_node(self._member_id(word), initial_config.voters, initial_config.learners)
 
     def _do_holds(self, args: list[str]) -> None:
         """Restart nodes with given logs: ``NODE TERM ... [in=TERM] | NODE ... [writes=yes]``.
@@ -234,24 +237,32 @@ class Transcript:
         has_writes = args[-1] == "writes=yes"
         if has_writes:
             args = args[:-1]
-        parts = [part.split() for part in " ".join(args).split("|")]  # each is a node and its log
-        logs = parse_logs({env.name(env.node(part[0])): part[1:] for part in parts})
+        writes: dict[tuple[int, int], bytes] = {}
+        for node_id, log in self._parse_possible_logs(args).items():
+            entries = _entries_of(log, writes, has_writes=has_writes)
+            peer = env.peers[node_id]
+            peer.disk = Disk(HardState(current_term=log.current_term), entries)
+            peer.state = peer.disk.restart(peer.config)
+            env.record_start(node_id)
+
+    def _parse_possible_logs(self, args: list[str]) -> dict[int, GivenLog]:
+        """Parse ``NODE TERM ... [in=TERM] | NODE ...``, and return the logs by node ID.
+
+        Raises:
+            ImpossibleLogs: Raft cannot produce these logs.
+        """
+        env = self.env
+        words_by_name = {}
+        for part in " ".join(args).split("|"):
+            words = part.split()
+            words_by_name[env.name(env.node(words[0]))] = words[1:]
+        logs = parse_logs(words_by_name)
         logs_by_node = {env.node(log.name): log for log in logs}
         voters = env.peers[env.node(logs[0].name)].config.voters
         # Whether a majority can have elected each leader is decidable only with the logs of all voters.
         if voters and logs_by_node.keys() >= set(voters):
             check_elections([logs_by_node[voter] for voter in voters])
-        writes: dict[tuple[int, int], bytes] = {}  # by index and term, which identify an entry
-        for node_id, log in logs_by_node.items():
-            entries = []
-            for index, term in enumerate(log.terms, 1):
-                # The same entry must have the same data in every log (Log Matching).
-                write = writes.setdefault((index, term), f"x={len(writes) + 1}".encode())
-                entries.append(Entry(term, index, write if has_writes else b""))
-            peer = env.peers[node_id]
-            peer.disk = Disk(HardState(current_term=log.current_term), entries)
-            peer.state = peer.disk.restart(peer.config)
-            env.begin(node_id)
+        return logs_by_node
 
     def _do_crash(self, args: list[str]) -> None:
         self.env.crash(self.env.node(args[0]), "{0} crashes")
@@ -275,19 +286,20 @@ class Transcript:
         if peer.paused or peer.held_components():  # neither outlasts the process
             self._do_crash(args)
         peer.state = peer.disk.restart(peer.config)
-        self.env.begin(node_id)
+        self.env.record_start(node_id)
 
     def _do_wipe(self, args: list[str]) -> None:
         for word in args:
             node_id = self.env.node(word)
             self.env.crash(node_id, "{0} loses its disk")
-            self._add(node_id)
+            self._start_empty_node(node_id)
 
     # --- client requests, ticks and administration --------------------------------------------------------
 
     def _do_tick(self, args: list[str]) -> None:
         node_id = self.env.node(args[0])
-        for _ in range(_parse_repetitions(args[1]) if len(args) > 1 else 1):
+        tick_count = _parse_repetitions(args[1]) if len(args) > 1 else 1
+        for _ in range(tick_count):
             self.env.step(node_id, Tick())
 
     def _do_campaign(self, args: list[str]) -> None:
@@ -303,11 +315,8 @@ class Transcript:
         """Tick each of ``nodes`` that is a leader and serves reads from a lease."""
         for node_id in nodes:
             peer = self.env.peers[node_id]
-            if (
-                peer.is_active
-                and peer.config.read_only_lease
-                and self.env.running(node_id).role == Role.LEADER
-            ):
+            is_active_leader = peer.is_active and self.env.running(node_id).role == Role.LEADER
+            if is_active_leader and peer.config.read_only_lease:
                 self.env.step(node_id, Tick())
 
     def _do_propose(self, args: list[str]) -> None:
@@ -333,7 +342,7 @@ class Transcript:
         self.env.peers[node_id].disk.save(meta, self.env.running(node_id).log.base_index)
 
     def _do_report(self, args: list[str]) -> None:
-        sender, to = self._link(args[0])
+        sender, to = self._parse_link(args[0])
         self.env.step(sender, SnapshotSent(to, ok=args[1] == "ok"))
 
     def _do_unreachable(self, args: list[str]) -> None:
@@ -346,30 +355,31 @@ class Transcript:
 
     def _do_deliver(self, args: list[str]) -> None:
         if args:
-            self.env.deliver(self._take(args[0]))
+            self.env.deliver(self._take_message(args[0]))
         elif not self.env.deliver_next():
             raise BadCommand("no message is in flight; first make a member send one, as with `tick 1`")
 
     def _do_settle(self, args: list[str]) -> None:
-        for _ in range(1000):
+        for _ in range(_MAX_SETTLE_DELIVERIES):
             if not self.env.deliver_next():
                 return
-        raise BadCommand("messages are still in flight after 1000 deliveries")
+        raise BadCommand(f"messages are still in flight after {_MAX_SETTLE_DELIVERIES} deliveries")
 
     def _do_go(self, args: list[str]) -> None:
-        for _ in range(_parse_repetitions(args[0]) if args else 1):
+        step_count = _parse_repetitions(args[0]) if args else 1
+        for _ in range(step_count):
             if not self.env.deliver_next():
                 self._tick_until_message()
 
     def _tick_until_message(self) -> None:
-        """Tick all running nodes until one sends a message, for at most 50 ticks."""
-        waiting = len(self.env.in_flight)  # for paused nodes
-        for _ in range(50):
+        """Tick all running nodes until one sends a message, for at most ``_MAX_SILENT_TICKS``."""
+        undeliverable_count = len(self.env.in_flight)  # these messages wait for paused nodes
+        for _ in range(_MAX_SILENT_TICKS):
             for node_id, peer in self.env.peers.items():
                 if peer.is_active:
                     self._report_lost_snapshots(node_id)
                     self.env.step(node_id, Tick())
-            if len(self.env.in_flight) > waiting:
+            if len(self.env.in_flight) > undeliverable_count:
                 return
 
     def _report_lost_snapshots(self, node_id: int) -> None:
@@ -378,15 +388,16 @@ class Transcript:
         if leadership is None:
             return
         for follower in leadership.progress:
-            if follower.state != ProgressState.SNAPSHOT:
-                continue
-            snapshots = [message for message in self.env.in_flight if isinstance(message, SnapshotRequest)]
-            links = [(snapshot.sender, snapshot.to) for snapshot in snapshots]
-            if (node_id, follower.node_id) not in links:
+            awaits_snapshot = follower.state == ProgressState.SNAPSHOT
+            if awaits_snapshot and not self._is_snapshot_in_flight(node_id, follower.node_id):
                 self.env.step(node_id, SnapshotSent(follower.node_id, ok=False))
 
+    def _is_snapshot_in_flight(self, sender: int, to: int) -> bool:
+        snapshots = [message for message in self.env.in_flight if isinstance(message, SnapshotRequest)]
+        return any(snapshot.sender == sender and snapshot.to == to for snapshot in snapshots)
+
     def _do_drop(self, args: list[str]) -> None:
-        message = self._take(args[0])
+        message = self._take_message(args[0])
         self.env.lose([message])
         self.env.lines.append(f"   {message_text(message)} is lost")
 
@@ -396,12 +407,12 @@ class Transcript:
         self.env.in_flight.clear()
 
     def _do_duplicate(self, args: list[str]) -> None:
-        message = self._take(args[0])
+        message = self._take_message(args[0])
         self.env.in_flight[:0] = [message, message]
         self._note_reordering("a message from {0} to {1} is duplicated", message)
 
     def _do_late(self, args: list[str]) -> None:
-        message = self._take(args[0])
+        message = self._take_message(args[0])
         self.env.in_flight.append(message)
         self._note_reordering("a message from {0} to {1} is delayed", message)
 
@@ -410,16 +421,16 @@ class Transcript:
             "fault", text, self.env.name(message.sender), self.env.name(message.to), with_in_flight=True
         )
 
-    def _sides(self, args: list[str]) -> list[list[int]]:
+    def _parse_sides(self, args: list[str]) -> list[list[int]]:
         """Parse ``1 2 | 3`` into lists of node IDs."""
         return [list(map(self.env.node, side.split())) for side in " ".join(args).split("|")]
 
-    def _links(self, args: list[str]) -> set[tuple[int, int]]:
+    def _parse_links(self, args: list[str]) -> set[tuple[int, int]]:
         """Return the links that the arguments of ``cut`` or ``heal`` select, as (sender, receiver)."""
         if any("->" in word for word in args):
-            links = set(map(self._link, args))
+            links = set(map(self._parse_link, args))
         else:
-            sides = self._sides(args)
+            sides = self._parse_sides(args)
             # Without "|", the other side is the whole cluster, which selects all links of the named nodes.
             if len(sides) == 1:
                 sides.append(list(self.env.peers))
@@ -432,63 +443,66 @@ class Transcript:
 
     def _do_cut(self, args: list[str]) -> None:
         """Cut the selected links, in addition to those that are cut already, and record a note."""
-        self.env.cut |= self._links(args)
+        self.env.cut |= self._parse_links(args)
         if "->" in args[0]:
             self.env.note("fault", "")  # the player describes the change
             return
-        sides = [", ".join(map(self.env.name, side)) for side in self._sides(args)]
+        sides = [", ".join(map(self.env.name, side)) for side in self._parse_sides(args)]
         self.env.note("fault", "partition: {0}" if len(sides) > 1 else "cut off: {0}", " | ".join(sides))
 
     def _do_heal(self, args: list[str]) -> None:
-        self.env.cut = (self.env.cut - self._links(args)) if args else set()
+        self.env.cut = (self.env.cut - self._parse_links(args)) if args else set()
         self.env.note("heal", "" if self.env.cut else "all links work")
 
     # --- disks, state machines, rules ---------------------------------------------------------------------
 
-    def _note_hold(self, args: list[str]) -> None:
-        self.env.note("fault" if args[0] == "hold" else "heal", "", node_id=self.env.node(args[1]))
+    def _note_hold_or_release(self, verb: str, node_id: int) -> None:
+        """Record a note without text, because the player describes the change of the conditions."""
+        self.env.note("fault" if verb == "hold" else "heal", "", node_id=node_id)
 
     def _do_disk(self, args: list[str]) -> None:
         """``hold NODE`` delays the node's writes. ``release NODE`` completes them in order."""
-        node_id = self.env.node(args[1])
+        verb, node = args
+        node_id = self.env.node(node)
         peer = self.env.peers[node_id]
-        if args[0] == "hold":
-            peer.held = peer.held or []
-            self._note_hold(args)
-            return
-        held = peer.held or []
-        peer.held = None
-        self._note_hold(args)
-        for effects, term in held:
-            self.env.write(node_id, effects, term)
+        waiting_writes = peer.held_writes or []
+        peer.held_writes = waiting_writes if verb == "hold" else None
+        self._note_hold_or_release(verb, node_id)
+        if verb == "release":
+            for effects, term in waiting_writes:
+                self.env.write(node_id, effects, term)
 
     def _do_apply(self, args: list[str]) -> None:
-        """Hold or release a node's state machine, or let all of them ``refuse`` the change at an index."""
-        if args[0] == "refuse":
-            self.env.rejected_changes += (int(args[1]),)
-            self.env.note("fault", "state machines reject the change in entry {0}", args[1])
+        """Run ``hold NODE``, ``release NODE`` or ``refuse INDEX`` on the state machines.
+
+        Both ``hold`` and ``release`` apply the entries that an earlier hold has delayed.
+        """
+        verb, node_or_index = args
+        if verb == "refuse":
+            self.env.rejected_changes += (int(node_or_index),)
+            self.env.note("fault", "state machines reject the change in entry {0}", node_or_index)
             return
-        node_id = self.env.node(args[1])
+        node_id = self.env.node(node_or_index)
         peer = self.env.peers[node_id]
-        # ``held_applied`` is None unless the state machine is held. Otherwise it is the index up to which
-        # entries wait, or 0 if none do.
-        unreported_index = peer.held_applied
-        peer.held_applied = 0 if args[0] == "hold" else None
-        self._note_hold(args)
-        if unreported_index:
-            self.env.step(node_id, Applied(unreported_index, self.env.rejected_changes))
+        earlier_hold = peer.apply_hold
+        peer.apply_hold = Hold() if verb == "hold" else None
+        self._note_hold_or_release(verb, node_id)
+        if earlier_hold is not None and earlier_hold.waiting_index:
+            self.env.step(node_id, Applied(earlier_hold.waiting_index, self.env.rejected_changes))
 
     def _do_install(self, args: list[str]) -> None:
-        """``hold NODE`` delays the installation of snapshots. ``release NODE`` completes a pending one."""
-        node_id = self.env.node(args[1])
+        """``hold NODE`` delays the installation of snapshots, and ``release NODE`` ends that.
+
+        Both complete the installation that an earlier hold has delayed.
+        """
+        verb, node = args
+        node_id = self.env.node(node)
         peer = self.env.peers[node_id]
-        # ``held_install`` is None unless installations are held. Otherwise it is the index of the snapshot
-        # that waits, or 0 if there is none.
-        pending_index = peer.held_install
-        peer.held_install = 0 if args[0] == "hold" else None
-        self._note_hold(args)
-        if pending_index:
-            self.env.installed(node_id)
+        earlier_hold = peer.install_hold
+        peer.install_hold = Hold() if verb == "hold" else None
+        self._note_hold_or_release(verb, node_id)
+        if earlier_hold is not None and earlier_hold.waiting_index:
+            self.env.complete_install(node_id)
 
     def _do_without(self, args: list[str]) -> None:
         """Disable a rule for the later commands, unless it is disabled already."""
@@ -510,15 +524,8 @@ class Transcript:
     # --- inspection -------------------------------------------------------------------------------------
 
     def _do_log(self, args: list[str]) -> None:
-        """Print each node's log. For a node that is down, print the log on its disk."""
         for node_id, peer in self.env.peers.items():
-            log = peer.disk if peer.state is None else peer.state.log
-            entries = (
-                log.entries if isinstance(log, Disk) else log.entries(log.base_index + 1, log.last_index)
-            )
-            shown = [f"snapshot {log.base_index}/{log.base_term}"] if log.base_index else []
-            shown += [entry_text(entry) for entry in entries]
-            self.env.lines.append(f"{node_id}: " + (" ".join(shown) or "empty"))
+            self.env.lines.append(f"{node_id}: {_log_text(peer)}")
 
     def _do_state(self, args: list[str]) -> None:
         """Print one line for each node, in the form that a lesson's expectations use."""
@@ -560,6 +567,49 @@ class Transcript:
         self.env.lines.append(state_digest(self.env.running(self.env.node(args[0]))).hex())
 
 
+def _bootstrap_entry(voters: tuple[int, ...]) -> Entry:
+    """Return the first entry of a bootstrapped cluster: one change that adds all voters."""
+    change = ConfChange(tuple(Change(ChangeKind.ADD_VOTER, voter) for voter in voters))
+    return Entry(1, 1, encode_conf_change(change), EntryKind.CONF_CHANGE)
+
+
+def _starts_with_change(disk: Disk) -> bool:
+    """Return whether a disk has the entry at index 1, and that entry is a configuration change."""
+    if not disk.entries:
+        return False
+    first = disk.entries[0]
+    return first.index == 1 and first.kind == EntryKind.CONF_CHANGE
+
+
+def _entries_of(log: GivenLog, writes: dict[tuple[int, int], bytes], *, has_writes: bool) -> list[Entry]:
+    """Return the entries of a given log. They are empty, unless ``has_writes`` makes each a client's write.
+
+    Args:
+        writes: The data of the entries so far, by index and term. New entries are added to it, because an
+            entry must have the same data in every log (Log Matching).
+    """
+    entries = []
+    for index, term in enumerate(log.terms, 1):
+        write = writes.setdefault((index, term), f"x={len(writes) + 1}".encode())
+        entries.append(Entry(term, index, write if has_writes else b""))
+    return entries
+
+
+def _log_text(peer: Peer) -> str:
+    """Format a node's log in memory or, while the node is down, the log on its disk."""
+    log: Disk | Log
+    entries: Sequence[Entry]
+    if peer.state is None:
+        log = peer.disk
+        entries = log.entries
+    else:
+        log = peer.state.log
+        entries = log.entries(log.base_index + 1, log.last_index)
+    parts = [f"snapshot {log.base_index}/{log.base_term}"] if log.base_index else []
+    parts += [entry_text(entry) for entry in entries]
+    return " ".join(parts) or "empty"
+
+
 def _parse_setting(name: str, value: str) -> bool | int:
     """Return the value for a field of ``Config``. Raise ``BadCommand`` for a wrong name or type."""
     if name not in Config.__struct_fields__:
@@ -583,13 +633,15 @@ def _parse_repetitions(word: str) -> int:
 def run_file(text: str) -> str:
     """Run a transcript and return its text with each expected output replaced by the actual output."""
     transcript = Transcript()
-    blocks: list[str] = []
-    for block in text.strip().split("\n\n"):
-        lines = block.split("\n")
-        head = lines[: lines.index("----")] if "----" in lines else lines
-        commands = [line for line in head if line and not line.startswith("#")]
-        if not commands:
-            blocks.append("\n".join(head))
-            continue
-        blocks.append("\n".join([*head, "----", transcript.run(commands)]))
+    blocks = [_run_block(transcript, block) for block in text.strip().split("\n\n")]
     return "\n\n".join(blocks) + "\n"
+
+
+def _run_block(transcript: Transcript, block: str) -> str:
+    """Run the commands of a block, and return the block with their output after the line ``----``."""
+    lines = block.split("\n")
+    input_lines = lines[: lines.index("----")] if "----" in lines else lines
+    commands = [line for line in input_lines if line and not line.startswith("#")]
+    if not commands:
+        return "\n".join(input_lines)
+    return "\n".join([*input_lines, "----", transcript.run(commands)])

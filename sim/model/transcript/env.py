@@ -7,6 +7,7 @@ Writes complete immediately unless the disk is held, and messages are delivered 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 
 from tercet.core.raft import (
@@ -32,10 +33,18 @@ from tercet.sim.checkers.invariants import Invariants, RuleViolation
 from ..disk import Disk
 from .format import effect_lines, message_text
 
-__all__ = ["BadCommand", "InteractionEnv", "Peer"]
+__all__ = ["BadCommand", "Hold", "InteractionEnv", "Peer"]
 
 #: Virtual time between two records, in nanoseconds.
 _RECORD_INTERVAL_NS = 1_000_000
+
+
+@dataclass(slots=True)
+class Hold:
+    """A hold on a node's state machine, or on its installation of snapshots."""
+
+    #: The index up to which entries wait to be applied, or that of the waiting snapshot. 0 if nothing waits.
+    waiting_index: int = 0
 
 
 class Peer:
@@ -48,11 +57,12 @@ class Peer:
         self.state: RaftState | None = self.disk.restart(config, len(entries))
         self.sequence = 0  # steps in this incarnation
         # The work that waits for a component. Each is None unless that component is held.
-        self.held: list[tuple[Effects, int]] | None = None  # the writes, each with its term
-        self.held_applied: int | None = None  # the index to apply up to; 0 if none
-        self.held_install: int | None = None  # the index of the snapshot to install; 0 if none
+        self.held_writes: list[tuple[Effects, int]] | None = None  # each with the node's term at its step
+        self.apply_hold: Hold | None = None
+        self.install_hold: Hold | None = None
         self.paused = False
-        self.unacknowledged: list[tuple[Effects, int]] = []  # durable writes that a fork has yet to report
+        #: Writes that were durable when a trace was forked, but were not yet reported to the core.
+        self.unreported_writes: list[tuple[Effects, int]] = []
 
     @property
     def is_active(self) -> bool:
@@ -61,21 +71,23 @@ class Peer:
 
     def held_components(self) -> list[Component]:
         """Return the components that are held, sorted."""
-        held: dict[Component, object] = {
-            "apply": self.held_applied,
-            "disk": self.held,
-            "install": self.held_install,
-        }
-        return [component for component, work in held.items() if work is not None]
+        components: list[Component] = []
+        if self.apply_hold is not None:
+            components.append("apply")
+        if self.held_writes is not None:
+            components.append("disk")
+        if self.install_hold is not None:
+            components.append("install")
+        return components
 
     def crash(self) -> None:
         """Discard everything but the disk."""
         self.state = None
-        self.held = None
-        self.held_applied = None
-        self.held_install = None
+        self.held_writes = None
+        self.apply_hold = None
+        self.install_hold = None
         self.paused = False
-        self.unacknowledged = []
+        self.unreported_writes = []
 
     @classmethod
     def of(cls, state: RaftState) -> Peer:
@@ -83,10 +95,11 @@ class Peer:
         peer = cls(state.config)
         log = state.log
         hard_state = HardState(state.current_term, state.voted_for, state.commit_index)
-        disk = peer.disk = Disk(hard_state, log.entries(log.base_index + 1, log.last_index))
+        disk = Disk(hard_state, log.entries(log.base_index + 1, log.last_index))
         disk.base_index = log.base_index
         disk.base_term = log.base_term
         disk.snapshot = state.snapshot
+        peer.disk = disk
         peer.state = state
         return peer
 
@@ -114,7 +127,7 @@ class InteractionEnv:
         self.disabled_rules: tuple[str, ...] = ()
         self.rejected_changes: tuple[int, ...] = ()
         self.violation = ""  # description of the first violation
-        self._reads: dict[tuple[int, int], int] = {}
+        self._read_numbers: dict[tuple[int, int], int] = {}  # by node and context
         self._invariants = Invariants() if self._watch else None
 
     def conditions(self) -> Conditions:
@@ -151,8 +164,11 @@ class InteractionEnv:
 
     def number(self, word: str) -> int:
         """Parse a name or number as a node ID, whether or not the node exists. Return 0 if it is neither."""
-        bare = word.removeprefix("n")
-        return self.names.get(word) or (int(bare) if bare.isdigit() else 0)
+        named_id = self.names.get(word)
+        if named_id:
+            return named_id
+        digits = word.removeprefix("n")
+        return int(digits) if digits.isdigit() else 0
 
     def name(self, node_id: int) -> str:
         """Return a node's name."""
@@ -165,7 +181,7 @@ class InteractionEnv:
             raise BadCommand(f"{self.name(node_id)} is down: restart it first")
         return state
 
-    def begin(self, node_id: int) -> None:
+    def record_start(self, node_id: int) -> None:
         """Record the start of a node's incarnation with its current state."""
         peer = self.peers[node_id]
         state = self.running(node_id)
@@ -187,7 +203,14 @@ class InteractionEnv:
         lost: Message | None = None,
         with_in_flight: bool = False,
     ) -> None:
-        """Record a ``Note`` with the current conditions. Call this after the event has taken effect."""
+        """Record a ``Note`` with the current conditions. Call this after the event has taken effect.
+
+        Args:
+            text: A template, such as "{0} crashes", whose fields are filled with ``arguments``.
+            node_id: The node that the note concerns, or 0 for none.
+            lost: The message whose loss the note reports.
+            with_in_flight: Also record all messages in flight, in their order.
+        """
         in_flight = tuple(self.in_flight) if with_in_flight else None
         self.records.append(
             Note(node_id, self.next_timestamp(), kind, text, arguments, self.conditions(), lost, in_flight)
@@ -200,8 +223,12 @@ class InteractionEnv:
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def take(self, sender: int, to: int, position: int = 1) -> Message:
-        """Remove and return the oldest in-flight message on a link, or the ``position``-th oldest."""
+    def take_message(self, sender: int, to: int, position: int = 1) -> Message:
+        """Remove and return the oldest in-flight message on a link, or the ``position``-th oldest.
+
+        Raises:
+            BadCommand: The link has no such message.
+        """
         on_link = [
             index
             for index, message in enumerate(self.in_flight)
@@ -209,16 +236,19 @@ class InteractionEnv:
         ]
         if 0 < position <= len(on_link):
             return self.in_flight.pop(on_link[position - 1])
-        links = dict.fromkeys(
-            f"{self.name(message.sender)}->{self.name(message.to)}" for message in self.in_flight
-        )
-        link = f"{self.name(sender)}->{self.name(to)}"
+        link = self._link_name(sender, to)
         if on_link:
             raise BadCommand(f"there is no message #{position} on {link}; use #1 to #{len(on_link)}")
-        remedy = "all links are empty, so first make a member send one, as with `tick` or `campaign`"
-        if links:
-            remedy = f"use a link that has one: {' '.join(links)}"
-        raise BadCommand(f"no message {link} is in flight; {remedy}")
+        raise BadCommand(f"no message {link} is in flight; {self._advice_for_empty_link()}")
+
+    def _link_name(self, sender: int, to: int) -> str:
+        return f"{self.name(sender)}->{self.name(to)}"
+
+    def _advice_for_empty_link(self) -> str:
+        if not self.in_flight:
+            return "all links are empty, so first make a member send one, as with `tick` or `campaign`"
+        links = dict.fromkeys(self._link_name(message.sender, message.to) for message in self.in_flight)
+        return f"use a link that has one: {' '.join(links)}"
 
     def deliver(self, message: Message) -> None:
         """Deliver a message. It is lost if the receiver is down or the link is cut."""
@@ -232,7 +262,8 @@ class InteractionEnv:
     def deliver_next(self) -> bool:
         """Deliver the oldest message whose receiver is not paused. Return False if there is none."""
         for position, message in enumerate(self.in_flight):
-            if message.to not in self.peers or not self.peers[message.to].paused:
+            is_receiver_paused = message.to in self.peers and self.peers[message.to].paused
+            if not is_receiver_paused:
                 self.deliver(self.in_flight.pop(position))
                 return True
         return False
@@ -264,43 +295,50 @@ class InteractionEnv:
         except Exception as error:  # as in a driver; a core without one of its rules can raise anything
             raised = Raised.of(error)
             self.lines.append(f"   {node_id}: stops: {raised.error}")
-            self._record(peer, event, raised)
+            self._record_step(peer, event, raised)
             peer.crash()
             return
-        self._record(peer, event, effects)
+        self._record_step(peer, event, effects)
         self.check_step(node_id, event, effects)
         self.lines += effect_lines(node_id, effects)
         self.in_flight += effects.send
-        # The write, the apply and the installation each complete now, which may step the node again, unless
-        # the transcript holds that component.
-        if peer.held is not None:
-            peer.held.append((effects, peer.state.current_term))
+        self._complete_or_hold(node_id, effects, peer.state.current_term)
+
+    def _complete_or_hold(self, node_id: int, effects: Effects, term: int) -> None:
+        """Complete the write, the apply and the installation of a step, except those that are held.
+
+        Each completion is reported to the core, which takes another step. ``term`` is the node's term.
+        """
+        peer = self.peers[node_id]
+        if peer.held_writes is None:
+            self.write(node_id, effects, term)
         else:
-            self.write(node_id, effects, peer.state.current_term)
+            peer.held_writes.append((effects, term))
         if effects.committed:
-            if peer.held_applied is None:
-                self.step(node_id, Applied(effects.committed[-1].index, self.rejected_changes))
+            last_committed = effects.committed[-1].index
+            if peer.apply_hold is None:
+                self.step(node_id, Applied(last_committed, self.rejected_changes))
             else:
-                peer.held_applied = effects.committed[-1].index
+                peer.apply_hold.waiting_index = last_committed
         if effects.install is not None:
-            if peer.held_install is None:
-                self.installed(node_id)
+            if peer.install_hold is None:
+                self.complete_install(node_id)
             else:
-                peer.held_install = effects.install.index
+                peer.install_hold.waiting_index = effects.install.index
 
     def write(self, node_id: int, effects: Effects, term: int) -> None:
         """Persist a step's effects and release the messages that waited for them."""
         self.peers[node_id].disk.persist(effects.hard_state, effects.entries)
-        self._acknowledge(node_id, effects, term)
+        self._report_durable(node_id, effects, term)
 
-    def _acknowledge(self, node_id: int, effects: Effects, term: int) -> None:
+    def _report_durable(self, node_id: int, effects: Effects, term: int) -> None:
         """Send the messages that waited for a durable write, and report the write to the core."""
         self.in_flight += effects.send_after_persist
         if effects.entries:
             last = effects.entries[-1]
             self.step(node_id, Persisted(last.index, last.term, term))
 
-    def installed(self, node_id: int) -> None:
+    def complete_install(self, node_id: int) -> None:
         """Complete a snapshot installation, which replaces the log on disk."""
         peer = self.peers[node_id]
         state = self.running(node_id)
@@ -311,15 +349,16 @@ class InteractionEnv:
     def complete_pending(self, node_id: int) -> None:
         """Complete the work that a node had started when its trace was forked, unless that work is held."""
         peer = self.peers[node_id]
-        while peer.unacknowledged:
-            self._acknowledge(node_id, *peer.unacknowledged.pop(0))
-        if self.running(node_id).installing is not None and peer.held_install is None:
-            self.installed(node_id)
+        while peer.unreported_writes:
+            effects, term = peer.unreported_writes.pop(0)
+            self._report_durable(node_id, effects, term)
+        if self.running(node_id).installing is not None and peer.install_hold is None:
+            self.complete_install(node_id)
         state = self.running(node_id)
-        if state.applied_index < state.released_index and peer.held_applied is None:
+        if state.applied_index < state.released_index and peer.apply_hold is None:
             self.step(node_id, Applied(state.released_index, self.rejected_changes))
 
-    def _record(self, peer: Peer, event: Event, effects: Effects) -> None:
+    def _record_step(self, peer: Peer, event: Event, effects: Effects) -> None:
         state = peer.state
         node_id = peer.config.node_id
         assert state is not None
@@ -338,20 +377,19 @@ class InteractionEnv:
         state = self.running(node_id)
         self._check(lambda invariants: invariants.observe(node_id, state, effects))
         if isinstance(event, ReadIndex):
-            self._check(
-                lambda invariants: invariants.read_requested(
-                    node_id, self._read_number(node_id, event.context)
-                )
-            )
+            self._check(partial(self._record_read_request, node_id, event.context))
         for read in effects.reads:
             self._check(partial(self._check_read, node_id, read))
+
+    def _record_read_request(self, node_id: int, context: int, invariants: Invariants) -> None:
+        invariants.read_requested(node_id, self._read_number(node_id, context))
 
     def _check_read(self, node_id: int, read: ReadState, invariants: Invariants) -> None:
         invariants.read_confirmed(node_id, self._read_number(node_id, read.context), read.read_index)
 
     def _read_number(self, node_id: int, context: int) -> int:
         """Return a number that is unique in the cluster. Different members may use the same context."""
-        return self._reads.setdefault((node_id, context), len(self._reads) + 1)
+        return self._read_numbers.setdefault((node_id, context), len(self._read_numbers) + 1)
 
     def _check(self, check: Callable[[Invariants], None]) -> None:
         """Run a safety check, if checks are enabled. Record the first violation, and disable them."""

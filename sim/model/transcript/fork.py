@@ -16,7 +16,7 @@ from tercet.core.raft import Message, SnapshotInstalled, SnapshotReady, step
 from tercet.core.trace import Conditions, Note, Record, Start, Step, Trace
 
 from .commands import Transcript, Without, no_such_rule
-from .env import BadCommand, InteractionEnv, Peer
+from .env import BadCommand, Hold, InteractionEnv, Peer
 from .messages import MessageTracker
 
 __all__ = ["fork"]
@@ -41,10 +41,10 @@ def fork(trace: Trace, at: int, without: Without = no_such_rule) -> Transcript:
     transcript = Transcript(env, without, bounded_drift=True)
     with ExitStack() as rules:
         for record in past:
-            disabled = env.disabled_rules
+            previously_disabled = env.disabled_rules
             replay.add(record)
             # Each step replays only on a core that lacks the same rules as when it was recorded.
-            if env.disabled_rules != disabled:
+            if env.disabled_rules != previously_disabled:
                 rules.close()
                 rules.enter_context(transcript.context())
         env.now_ns = max(record.time_ns for record in past)
@@ -64,7 +64,9 @@ class _Replay:
     def add(self, record: Record) -> None:
         """Replay the next record of the trace, and follow its changes to the conditions and the messages."""
         env = self.env
-        env.records.clear()  # the trace already reports a violation in an earlier record
+        # The checks add a note to ``env.records`` for a violation. The trace already reports one in an
+        # earlier record, so ``finish`` needs only the note for the last record.
+        env.records.clear()
         self._conditions = self._conditions.after(record)
         self._messages.add(record, self._conditions)
         if isinstance(record, Start):
@@ -103,24 +105,24 @@ class _Replay:
             raise BadCommand("this trace does not replay on the core; run tercet trace verify for details")
         peer.sequence = record.sequence
         self.env.check_step(record.node, event, effects)
-        if peer.held is None:
+        if peer.held_writes is None:
             peer.disk.persist(effects.hard_state, effects.entries)
         else:
-            peer.held.append((effects, peer.state.current_term))
+            peer.held_writes.append((effects, peer.state.current_term))
         # The core ignores a snapshot that is outdated, so compact the disk only if it has adopted this one.
         if isinstance(event, SnapshotReady) and peer.state.snapshot == event.meta:
             peer.disk.save(event.meta, peer.state.log.base_index)
 
     def _update_disks(self) -> None:
-        """Hold and release disks. A crash loses the held writes."""
+        """Hold and release disks as the conditions say. A node that is down loses its held writes."""
         for node, peer in self.env.peers.items():
             if (node, "disk") in self._conditions.held:
-                peer.held = peer.held or []
+                peer.held_writes = peer.held_writes or []
                 continue
             if node not in self._conditions.down:
-                for effects, _ in peer.held or ():
+                for effects, _ in peer.held_writes or ():
                     peer.disk.persist(effects.hard_state, effects.entries)
-            peer.held = None
+            peer.held_writes = None
 
     def finish(self, future: tuple[Record, ...]) -> None:
         """Put the conditions and the messages in place, and complete the work that is not held.
@@ -136,18 +138,16 @@ class _Replay:
             self._restore_conditions(node, peer)
         has_unreported_violation = bool(env.records)  # the last record violates a property
         env.records.clear()
-        if self._messages.complete:
+        if self._messages.reports_losses:
             env.in_flight = list(self._messages.in_flight.values())
         else:
             env.in_flight = self._not_lost_yet(future)
             env.note("branch", "the branch starts", with_in_flight=True)
             # The checks also fail if real members start from a snapshot, whose entries are unknown.
-            if env.violation and not has_unreported_violation:
-                env.note(
-                    "other",
-                    "safety is not checked, because the recorded steps fail a check: {0}",
-                    env.violation,
-                )
+            has_earlier_violation = bool(env.violation) and not has_unreported_violation
+            if has_earlier_violation:
+                text = "safety is not checked, because the recorded steps fail a check: {0}"
+                env.note("other", text, env.violation)
         if has_unreported_violation:
             env.note("broken", env.violation)
         for node, peer in env.peers.items():
@@ -160,13 +160,13 @@ class _Replay:
         state = self.env.running(node)
         peer.paused = node in conditions.paused
         # The replay has made these writes durable. ``complete_pending`` will report them to the core.
-        if peer.held is None:
-            peer.unacknowledged = list(self._messages.writes[node])
-        # A held component stores the index of the work that waits for it, or 0 if there is none.
+        if peer.held_writes is None:
+            peer.unreported_writes = list(self._messages.writes[node])
         if (node, "apply") in conditions.held:
-            peer.held_applied = state.released_index if state.applied_index < state.released_index else 0
+            has_unapplied_entries = state.applied_index < state.released_index
+            peer.apply_hold = Hold(state.released_index) if has_unapplied_entries else Hold()
         if (node, "install") in conditions.held:
-            peer.held_install = 0 if state.installing is None else state.installing.meta.index
+            peer.install_hold = Hold() if state.installing is None else Hold(state.installing.meta.index)
         if node in conditions.down:
             peer.crash()
 
@@ -177,9 +177,8 @@ class _Replay:
             self._conditions = self._conditions.after(record)
             self._messages.add(record, self._conditions)
         pending = self._messages.pending(self._conditions)
-        # ``arrived`` and ``lost`` are -1 unless a record has delivered the message or reported its loss.
         return [
             sent.message
             for number, sent in candidates.items()
-            if sent.arrived >= 0 or sent.lost >= 0 or number in pending
+            if sent.has_arrived or sent.is_lost or number in pending
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -85,9 +86,13 @@ def change_text(change: ConfChange) -> str:
 
 def configuration_text(meta: SnapshotMeta) -> str:
     """Format a configuration's voters and learners."""
-    groups = {"voters": meta.voters, "outgoing": meta.outgoing, "learners": meta.learners}
-    groups["learners_next"] = meta.learners_next
-    parts = [f"{name}={','.join(map(str, ids)) or '-'}" for name, ids in groups.items() if ids]
+    groups = {
+        "voters": meta.voters,
+        "outgoing": meta.outgoing,
+        "learners": meta.learners,
+        "learners_next": meta.learners_next,
+    }
+    parts = [f"{name}={','.join(map(str, ids))}" for name, ids in groups.items() if ids]
     if meta.auto_leave:
         parts.append("auto_leave")
     return " ".join(parts) or "nobody"
@@ -101,14 +106,21 @@ def message_text(message: Message) -> str:
         if name in ("sender", "to"):
             continue
         is_always_shown = name == "term" or (name == "prev_log_index" and isinstance(message, AppendRequest))
-        if value in (0, "", False, ()) and not is_always_shown:
-            continue
-        if name == "entries":
-            value = ",".join(entry_text(each) if isinstance(each, Entry) else _text(each) for each in value)
-        elif name == "conf_changes":
-            value = ",".join(change_text(decode_conf_change(each)) for each in value)
-        elif name == "meta":
-            name = "snapshot"
-            value = f"{value.index}/{value.term} {configuration_text(value)}"
-        shown.append(name if value is True else f"{name}={value}")
+        is_default = value in (0, "", False, ())
+        if is_always_shown or not is_default:
+            shown.append(_field_text(name, value))
     return f"{message.sender}->{message.to} {type(message).__name__} {' '.join(shown)}"
+
+
+def _field_text(name: str, value: Any) -> str:
+    """Format a field of a message as ``name=value``, or a true flag as its name alone."""
+    if value is True:
+        return name
+    if name == "entries":  # a forwarded proposal has only the data of its entries
+        texts = [entry_text(entry) if isinstance(entry, Entry) else _text(entry) for entry in value]
+        return "entries=" + ",".join(texts)
+    if name == "conf_changes":
+        return "conf_changes=" + ",".join(change_text(decode_conf_change(data)) for data in value)
+    if name == "meta":
+        return f"snapshot={value.index}/{value.term} {configuration_text(value)}"
+    return f"{name}={value}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import combinations, pairwise
+from itertools import chain, combinations, pairwise
 from typing import NamedTuple
 
 from .env import BadCommand
@@ -48,24 +48,31 @@ def parse_logs(words_by_name: dict[str, list[str]]) -> list[GivenLog]:
     Raises:
         ImpossibleLogs: A word is not a term, or the logs contradict themselves or each other.
     """
-    entry_terms = {
-        name: tuple(_parse_term(name, word) for word in words if not word.startswith("in="))
+    entry_terms = {name: _parse_entry_terms(name, words) for name, words in words_by_name.items()}
+    highest_term = max(chain.from_iterable(entry_terms.values()), default=0)
+    logs = [
+        GivenLog(name, entry_terms[name], _parse_current_term(name, words, default=highest_term))
         for name, words in words_by_name.items()
-    }
-    highest_term = max((term for terms in entry_terms.values() for term in terms), default=0)
-    logs = []
-    for name, words in words_by_name.items():
-        current_term = highest_term
-        for word in words:
-            if word.startswith("in="):
-                current_term = _parse_term(name, word.removeprefix("in="), lowest=0)
-        logs.append(GivenLog(name, entry_terms[name], current_term))
+    ]
     for log in logs:
         _check_log(log)
     for first, second in combinations(logs, 2):
         _check_log_matching(first, second)
         _check_term_starts(first, second)
     return logs
+
+
+def _parse_entry_terms(name: str, words: list[str]) -> tuple[int, ...]:
+    return tuple(_parse_term(name, word) for word in words if not word.startswith("in="))
+
+
+def _parse_current_term(name: str, words: list[str], default: int) -> int:
+    """Return the term of the last word ``in=TERM``, or ``default`` if there is none."""
+    current_term = default
+    for word in words:
+        if word.startswith("in="):
+            current_term = _parse_term(name, word.removeprefix("in="), lowest=0)
+    return current_term
 
 
 def _parse_term(name: str, word: str, lowest: int = 1) -> int:
@@ -130,29 +137,34 @@ def check_elections(voters: Sequence[GivenLog]) -> None:
     Raises:
         ImpossibleLogs: A term has entries, but can have had no leader.
     """
-    majority = len(voters) // 2 + 1
     for term in sorted({term for log in voters for term in log.terms}):
-        reached = [log for log in voters if log.current_term >= term]
-        if len(reached) < majority:
-            raise ImpossibleLogs(
-                "Term {0} has entries, but only {1} of {2} members have reached it. Its leader needed the "
-                "votes of a majority (5.2).",
-                term, len(reached), len(voters),
-            )  # fmt: skip
-        # The end of the leader's log when it was elected.
-        leader_end = next(_end_before(log, term) for log in voters if term in log.terms)
-        # A member in a later term may have voted first, and have received the entries from a later leader,
-        # like S3 in figure 8 (c).
-        more_up_to_date = [
-            log for log in reached if log.current_term == term and _end_before(log, term) > leader_end
-        ]
-        if len(reached) - len(more_up_to_date) < majority:
-            raise ImpossibleLogs(
-                "The leader of term {0} cannot have won a majority: its log ended at index {1}, and was less "
-                "up to date than that of {2} (5.4.1). If a later leader has copied those entries, give "
-                "the members a higher current term.",
-                term, leader_end.last_index, ", ".join(log.name for log in more_up_to_date),
-            )  # fmt: skip
+        _check_election(voters, term)
+
+
+def _check_election(voters: Sequence[GivenLog], term: int) -> None:
+    """Raise ``ImpossibleLogs`` unless a majority has reached ``term``, and can have voted for its leader."""
+    majority = len(voters) // 2 + 1
+    in_term_or_later = [log for log in voters if log.current_term >= term]
+    if len(in_term_or_later) < majority:
+        raise ImpossibleLogs(
+            "Term {0} has entries, but only {1} of {2} members have reached it. Its leader needed the "
+            "votes of a majority (5.2).",
+            term, len(in_term_or_later), len(voters),
+        )  # fmt: skip
+    # Any log with entries of the term shows where the leader's log ended when it was elected.
+    leader_end = next(_end_before(log, term) for log in voters if term in log.terms)
+    # A member whose log was more up to date has denied its vote. But one that is now in a later term may have
+    # voted first, and have received those entries from a later leader, like S3 in figure 8 (c).
+    more_up_to_date = [
+        log for log in in_term_or_later if log.current_term == term and _end_before(log, term) > leader_end
+    ]
+    if len(in_term_or_later) - len(more_up_to_date) < majority:
+        raise ImpossibleLogs(
+            "The leader of term {0} cannot have won a majority: its log ended at index {1}, and was less "
+            "up to date than that of {2} (5.4.1). If a later leader has copied those entries, give "
+            "the members a higher current term.",
+            term, leader_end.last_index, ", ".join(log.name for log in more_up_to_date),
+        )  # fmt: skip
 
 
 class _LogEnd(NamedTuple):

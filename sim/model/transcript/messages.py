@@ -24,6 +24,8 @@ TRANSCRIPT_WORLD = "transcript"
 #: If a trace does not report losses, a message that is this many median latencies old counts as lost.
 _LOST_LATENCIES = 2.5
 
+_NO_MESSAGE = -1  # in place of a message's number
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -36,6 +38,16 @@ class SentMessage:
     arrived: int = -1
     lost: int = -1
 
+    @property
+    def has_arrived(self) -> bool:
+        """Whether a record has delivered the message."""
+        return self.arrived >= 0
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether a record has reported the loss of the message."""
+        return self.lost >= 0
+
 
 class MessageTracker:
     """Follows the messages of a trace, one record at a time.
@@ -44,18 +56,18 @@ class MessageTracker:
         sent: Every message so far. A message's number is its position in this list.
         in_flight: The messages that were neither delivered nor reported lost, by number, in delivery order.
         writes: By node, the effects that wait for the disk, each with the node's term at that step.
-        complete: Whether the trace reports every loss. If not, ``in_flight`` includes lost messages.
+        reports_losses: Whether the trace reports every loss. If not, ``in_flight`` includes lost messages.
     """
 
     def __init__(self, header: Header) -> None:
         self.sent: list[SentMessage] = []
         self.in_flight: dict[int, Message] = {}
         self.writes: defaultdict[int, deque[tuple[Effects, int]]] = defaultdict(deque)
-        self.complete = header.world == TRANSCRIPT_WORLD
-        self._numbers: defaultdict[bytes, deque[int]] = defaultdict(deque)  # of ``in_flight``, by value
-        self._terms: dict[int, int] = {}
-        self._position = -1
-        self._times: list[int] = []  # of the records so far, in ns
+        self.reports_losses = header.world == TRANSCRIPT_WORLD
+        self._numbers_by_value: defaultdict[bytes, deque[int]] = defaultdict(deque)  # of ``in_flight``
+        self._terms: dict[int, int] = {}  # the current term, by node
+        self._position = -1  # of the latest record
+        self._record_times_ns: list[int] = []
 
     def add(self, record: Record, conditions: Conditions) -> int:
         """Process the next record, after which ``conditions`` are in effect.
@@ -63,11 +75,11 @@ class MessageTracker:
         Return the number of the message that the record delivers or loses, or -1.
         """
         self._position += 1
-        self._times.append(record.time_ns)
+        self._record_times_ns.append(record.time_ns)
         if isinstance(record, Start):
             self.writes.pop(record.node, None)
             self._terms[record.node] = record.hard_state.current_term
-            return -1
+            return _NO_MESSAGE
         if isinstance(record, Note):
             return self._add_note(record, conditions)
         return self._add_step(record, conditions)
@@ -77,29 +89,33 @@ class MessageTracker:
 
         If the trace does not report losses, these are the recent messages and those for paused nodes.
         """
-        if self.complete or not self.in_flight:
+        if self.reports_losses or not self.in_flight:
             return set(self.in_flight)
-        times = self._times
-        latencies = [times[sent.arrived] - times[sent.left] for sent in self.sent if sent.arrived >= 0]
-        oldest: float = times[0]  # the earliest time at which a pending message can have been sent
-        if latencies:
-            oldest = times[-1] - _LOST_LATENCIES * median_high(latencies)
+        oldest_ns = self._oldest_pending_time_ns()
         return {
             number
             for number, message in self.in_flight.items()
-            if times[self.sent[number].left] >= oldest or message.to in conditions.paused
+            if self._record_times_ns[self.sent[number].left] >= oldest_ns or message.to in conditions.paused
         }
+
+    def _oldest_pending_time_ns(self) -> float:
+        """Return the earliest sending time of a message that may still arrive, judged by past latencies."""
+        times = self._record_times_ns
+        latencies = [times[sent.arrived] - times[sent.left] for sent in self.sent if sent.has_arrived]
+        if not latencies:
+            return times[0]
+        return times[-1] - _LOST_LATENCIES * median_high(latencies)
 
     def _add_note(self, note: Note, conditions: Conditions) -> int:
         """Follow a note's crashes, released disks and messages. Return the lost message's number, or -1."""
         for node in conditions.down:
             self.writes.pop(node, None)
         for node in self.writes:
-            self._release(node, conditions)
+            self._complete_writes_without_entries(node, conditions)
         if note.in_flight is not None:
             self._replace_in_flight(note.in_flight)
-        number = -1 if note.lost is None else self._take(note.lost)
-        if number >= 0:
+        number = _NO_MESSAGE if note.lost is None else self._remove_from_flight(note.lost)
+        if number != _NO_MESSAGE:
             self.sent[number].lost = self._position
         return number
 
@@ -108,8 +124,8 @@ class MessageTracker:
         node = record.node
         event = record.event
         effects = record.effects
-        number = self._take(event.message) if isinstance(event, Receive) else -1
-        if number >= 0:
+        number = self._remove_from_flight(event.message) if isinstance(event, Receive) else _NO_MESSAGE
+        if number != _NO_MESSAGE:
             self.sent[number].arrived = self._position
         # The core has raised, which stops the node and loses its pending writes.
         if record.error:
@@ -121,9 +137,9 @@ class MessageTracker:
         if effects.hard_state is not None:
             self._terms[node] = effects.hard_state.current_term
         # Queue every step, even one that writes nothing, because its messages wait for the earlier writes.
-        # ``_release`` sends them now if there are none.
+        # If no write is waiting, the next call sends them immediately.
         self.writes[node].append((effects, self._terms.get(node, 0)))
-        self._release(node, conditions)
+        self._complete_writes_without_entries(node, conditions)
         return number
 
     def _complete_writes(self, node: int, persisted: Persisted) -> None:
@@ -137,7 +153,7 @@ class MessageTracker:
                 if last.index == persisted.index and last.term == persisted.term:
                     return
 
-    def _release(self, node: int, conditions: Conditions) -> None:
+    def _complete_writes_without_entries(self, node: int, conditions: Conditions) -> None:
         """Complete the oldest writes if they have no entries, because no event reports their completion."""
         if (node, "disk") in conditions.held:
             return
@@ -156,32 +172,32 @@ class MessageTracker:
 
     def _enqueue(self, number: int, message: Message) -> None:
         self.in_flight[number] = message
-        self._numbers[_encode(message)].append(number)
+        self._numbers_by_value[_encode(message)].append(number)
 
-    def _take(self, message: Message) -> int:
+    def _remove_from_flight(self, message: Message) -> int:
         """Remove a message from ``in_flight``. Return its number, or -1 if its sending was not recorded."""
-        numbers = self._numbers.get(_encode(message))
+        numbers = self._numbers_by_value.get(_encode(message))
         if not numbers:
-            return -1
+            return _NO_MESSAGE
         # If losses are not recorded, assume that an identical earlier message was lost.
-        number = numbers.popleft() if self.complete else numbers.pop()
+        number = numbers.popleft() if self.reports_losses else numbers.pop()
         del self.in_flight[number]
         return number
 
     def _replace_in_flight(self, messages: tuple[Message, ...]) -> None:
         """Make ``messages`` the only ones in flight, in this order. Known messages keep their numbers.
 
-        From here on, the trace counts as ``complete``, because only a transcript writes such a note.
+        From here on, ``reports_losses`` is true, because only a transcript writes such a note.
         """
-        numbers = [self._take(message) for message in messages]
-        if self.complete:  # otherwise, the remaining messages were lost at an unknown time
+        numbers = [self._remove_from_flight(message) for message in messages]
+        if self.reports_losses:  # otherwise, the remaining messages were lost at an unknown time
             for number in self.in_flight:
                 self.sent[number].lost = self._position
         self.in_flight.clear()
-        self._numbers.clear()
-        self.complete = True
+        self._numbers_by_value.clear()
+        self.reports_losses = True
         for number, message in zip(numbers, messages, strict=True):
-            if number < 0:
+            if number == _NO_MESSAGE:
                 self._send([message])
             else:
                 self._enqueue(number, message)

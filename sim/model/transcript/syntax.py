@@ -56,7 +56,7 @@ _FORMS: Final[dict[str, tuple[str, str]]] = {
     "install": (_HOLD, "`install hold 2` or `install release 2`"),
 }
 
-#: Common words for an event -> its command. The spelling of these words suggests nothing.
+#: Common words for an event -> its command. A suggestion by similar spelling would not find these commands.
 _SYNONYMS: Final = {
     **dict.fromkeys(("kill", "stop", "fail"), "crash"),
     **dict.fromkeys(("start", "recover"), "restart"),
@@ -81,7 +81,8 @@ def check_syntax(word: str, arguments: list[str], commands: Collection[str]) -> 
         raise BadCommand("write `quietly` once, before a command on the same line, as in `quietly settle`")
     if word in _SYNONYMS and word not in commands:
         synonym = _SYNONYMS[word]
-        raise BadCommand(f"unknown command {word!r}; did you mean {synonym}? Write {_FORMS[synonym][1]}")
+        _, examples = _FORMS[synonym]
+        raise BadCommand(f"unknown command {word!r}; did you mean {synonym}? Write {examples}")
     if word not in commands:
         raise BadCommand(unknown_name_message("command", word, sorted(commands)))
     if word not in _FORMS:

@@ -118,8 +118,8 @@ def test_lesson_branch_respects_drawn_cuts_and_invariants(lesson: Lesson) -> Non
 
 def state_of(env: InteractionEnv) -> object:
     peers = {
-        node: (peer.state, peer.disk.restart(peer.config), peer.held,
-               peer.held_applied, peer.held_install)
+        node: (peer.state, peer.disk.restart(peer.config), peer.held_writes,
+               peer.apply_hold, peer.install_hold)
         for node, peer in env.peers.items()
     }  # fmt: skip
     return peers, env.in_flight, env.conditions()
