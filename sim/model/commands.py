@@ -41,7 +41,7 @@ def explore_command(plant: Planter) -> click.Command:
         output = Output(mutation, options["trace"], options["as_json"])
         try:
             planted = plant(mutation) if mutation else nullcontext()
-            search = _search(output, options)
+            search = _selected_search(output, options)
         except ValueError as error:
             raise click.UsageError(str(error)) from error
         with planted:
@@ -50,7 +50,7 @@ def explore_command(plant: Planter) -> click.Command:
     return command
 
 
-def _search(output: Output, options: dict[str, Any]) -> Callable[[], int]:
+def _selected_search(output: Output, options: dict[str, Any]) -> Callable[[], int]:
     """Return a function that runs the selected search and returns the exit code.
 
     Raises:

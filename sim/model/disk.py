@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
+from typing import NamedTuple
 
 from tercet.core.raft import (
     Change,
@@ -37,14 +38,21 @@ class Survival(IntEnum):
     HALF = 2
 
 
+class _Update(NamedTuple):
+    """The part of one step's effects that must become durable."""
+
+    hard_state: HardState | None
+    entries: tuple[Entry, ...]
+    install: SnapshotMeta | None  # a snapshot from the leader
+
+
 class Batch:
     """The updates of one write, in order, and the messages to send once it is durable."""
 
     __slots__ = ("messages", "steps", "term")
 
     def __init__(self) -> None:
-        #: For each step of the core: its hard state, its entries and the snapshot that it installs.
-        self.steps: list[tuple[HardState | None, tuple[Entry, ...], SnapshotMeta | None]] = []
+        self.steps: list[_Update] = []  # one for each step of the core that writes
         self.messages: list[Message] = []
         self.term = 0  # the core's term when the write began
 
@@ -80,7 +88,7 @@ class Disk:
         if self.waiting is None:
             self.waiting = Batch()
         if has_update:
-            self.waiting.steps.append((effects.hard_state, effects.entries, effects.install))
+            self.waiting.steps.append(_Update(effects.hard_state, effects.entries, effects.install))
         self.waiting.messages += effects.send_after_persist
         return True
 
@@ -129,12 +137,8 @@ class Disk:
         self.waiting = None
         if batch is None or not batch.steps or survival == Survival.NOTHING:
             return
-        steps = batch.steps
-        if survival == Survival.HALF:  # the write ends in the middle of its middle step
-            middle = len(steps) // 2
-            hard_state, entries, _ = steps[middle]
-            steps = [*steps[:middle], (hard_state, entries[: len(entries) // 2], None)]
-        for hard_state, entries, install in steps:
+        surviving = _first_half(batch.steps) if survival == Survival.HALF else batch.steps
+        for hard_state, entries, install in surviving:
             self.persist(hard_state, entries, install)
 
     def restart(self, config: Config, applied: int = 0) -> RaftState:
@@ -159,3 +163,11 @@ class Disk:
         if entries:
             del self.entries[entries[0].index - self.base_index - 1 :]
             self.entries += entries
+
+
+def _first_half(updates: list[_Update]) -> list[_Update]:
+    """Return the part of a torn write that is durable. It ends in the middle of the middle update."""
+    middle = len(updates) // 2
+    torn = updates[middle]
+    first_entries = torn.entries[: len(torn.entries) // 2]
+    return [*updates[:middle], _Update(torn.hard_state, first_entries, install=None)]

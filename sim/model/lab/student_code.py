@@ -85,8 +85,10 @@ def _interrupt_long_steps(thread_id: int, current_step: Callable[[], object], do
             watched_step = step
             first_seen_at = time.process_time()
             polls = 0
-        elif time.process_time() - first_seen_at >= _STEP_CPU_LIMIT_SECONDS or polls >= _MAX_POLLS:
-            # The limit on polls catches a handler that sleeps or blocks, and therefore uses no CPU time.
+            continue
+        is_over_cpu_limit = time.process_time() - first_seen_at >= _STEP_CPU_LIMIT_SECONDS
+        # The limit on polls catches a handler that sleeps or blocks, and therefore uses no CPU time.
+        if is_over_cpu_limit or polls >= _MAX_POLLS:
             watched_step = None  # a handler that catches the exception gets another full period
             raise_in_thread(thread_id, HandlerTimeout)
 

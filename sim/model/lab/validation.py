@@ -94,7 +94,8 @@ def _validate_and_copy_own_message(message: Any) -> Any:
     if isinstance(message, LAB_MESSAGES):
         raise TypeError(f"{type(message).__name__} must not be a subclass of one of the lab's messages")
     is_class = isinstance(message, type)  # the student has forgotten to create an instance
-    if not _is_named_tuple_or_dataclass(message) or is_class or isinstance(message, Entry | Snapshot):
+    is_part_of_message = isinstance(message, Entry | Snapshot)  # these are named tuples, too
+    if not _is_named_tuple_or_dataclass(message) or is_class or is_part_of_message:
         raise TypeError(
             "a message must be one of the lab's messages, or your own NamedTuple or dataclass, "
             f"got {short_repr(message)}"

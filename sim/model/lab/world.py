@@ -18,8 +18,9 @@ from tercet.core import raft
 from tercet.core.raft import Applied, Config, Event, RaftState, Receive, Tick
 from tercet.sim.checkers.invariants import RuleViolation
 
+from ..disk import Survival
 from ..random.choices import Choices
-from ..random.schedule import Action, ActionKind, Settings, link_number
+from ..random.schedule import Action, ActionKind, CrashOutcome, Settings, link_number
 from ..random.world import Node, World
 from .actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay, Split
 from .adapter import Envelope, Incarnation, PersistentState, trace_label
@@ -119,7 +120,8 @@ class LabWorld(World):
         Servers with even IDs get about half of the run's limit, so that snapshots are at different indexes.
         """
         limit = self.settings.snapshot_every
-        if server % 2 == 1 or limit <= _MIN_HALVED_LOG_LIMIT:
+        has_odd_id = server % 2 == 1
+        if has_odd_id or limit <= _MIN_HALVED_LOG_LIMIT:
             return limit
         about_half = limit // 2 - 1  # at exactly half, every second snapshot could coincide with the others'
         return max(_MIN_HALVED_LOG_LIMIT, about_half)
@@ -158,8 +160,7 @@ class LabWorld(World):
         """Stop a server until it is started explicitly."""
         if self._lab_recorder is not None and node.state is not None:
             self._lab_recorder.record_stop(self.now, node.node_id, reason)
-        # ``extra`` selects what survives of a write in flight. The lab's saves are atomic, so there is none.
-        self.stop(node, extra=0)
+        self.stop(node, CrashOutcome(Survival.NOTHING))  # saves are atomic, so no write is in flight
 
     def step(self, node: Node, event: Event) -> None:
         """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
@@ -502,9 +503,8 @@ class LabWorld(World):
     def _deliver_now(self, action: Action, envelope: Envelope) -> None:
         """Deliver a message now, even if its link is cut. Record its cause, ``action``, in the trace."""
         node = self.nodes[envelope.to]
-        # The message is lost if its receiver is down or paused.
-        if node.state is None or node.paused_until > self.now:
-            return
+        if not self._is_responsive(node):
+            return  # the message is lost
         # A trace must not show a message that arrives over a cut link. So heal the link for this one message,
         # and cut it again afterward. Update the trace before and after, so that it shows both changes.
         self._trace_link_states()

@@ -18,7 +18,7 @@ guarantees of finding bugs" (PCT).
 from __future__ import annotations
 
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -27,8 +27,10 @@ from tercet.core.raft import Change, ChangeKind, TransitionKind
 
 from .schedule import (
     ARMED_ACTIONS,
+    CUT_BOTH_WAYS,
     CUT_FROM_SIDE,
     CUT_TO_SIDE,
+    MAX_CRASH_OUTCOME,
     MESSAGE_FAULTS,
     Action,
     ActionKind,
@@ -40,13 +42,23 @@ from .schedule import (
 
 __all__ = ["Choices", "FixedChoices", "RandomChoices", "generate_settings"]
 
-_FAULTS = (ActionKind.CRASH, ActionKind.PARTITION, ActionKind.PAUSE, ActionKind.HURRY)
+_NODE_FAULTS = (ActionKind.CRASH, ActionKind.PARTITION, ActionKind.PAUSE, ActionKind.HURRY)
 _ELECTION_TIMEOUT_TICKS = 20  # a clock jump of this length exceeds every default election timeout
-_GROUPS: dict[int, int] = {  # action kinds that share a decision point
+#: Armed actions for the same kind of event share a queue. Its key is this kind, or else the action's own.
+_QUEUE_KINDS: dict[int, int] = {
     ActionKind.DUPLICATE: ActionKind.DROP,
     ActionKind.DELAY: ActionKind.DROP,
     ActionKind.CRASH_WRITE: ActionKind.SLOW_WRITE,
 }
+_P_CHURN = 0.2  # the probability that a run has churn
+_P_FAULT_KIND = 0.6  # the probability that a run uses a given kind of fault
+_P_PRIORITIES = 0.3  # the probability that a run without churn has node priorities
+# A number from 0 to 1 selects the first kind of membership change whose limit is above it. A number above all
+# limits selects a change of one node.
+_GROW_DURING_STALL_LIMIT = 0.15
+_REJOIN_WIPED_LIMIT = 0.35
+_SEVERAL_NODES_LIMIT = 0.55
+_LEAVE_JOINT_LIMIT = 0.6
 
 
 class Choices(Protocol):
@@ -82,35 +94,45 @@ class Choices(Protocol):
 def generate_settings(seed: int, nodes: int, seconds: float, strict: bool = True) -> Settings:
     """Generate the settings of a run: mostly the defaults, sometimes with a protection disabled."""
     rng = random.Random(f"{seed}/settings")
-    # ``RandomChoices`` recognizes churn by ``pre_vote``, ``check_quorum`` and ``max_append_entries``.
-    # Latencies are doubled, so that they are even.
-    if rng.random() < 0.2:  # churn: leaders fail while their first entries are replicated one by one
-        return Settings(
-            seed=seed,
-            nodes=nodes,
-            duration_us=int(seconds * 1_000_000),
-            pre_vote=False,
-            check_quorum=False,
-            election_ticks=5,
-            latency_us=rng.choice((5_000, 10_000)) * 2,
-            write_us=rng.choice((200, 1_000)) * 2,
-            max_append_entries=1,
-            strict=strict,
-        )
-    base = Settings(
-        seed=seed,
-        nodes=nodes,
-        duration_us=int(seconds * 1_000_000),
+    base = Settings(seed=seed, nodes=nodes, duration_us=int(seconds * 1_000_000), strict=strict)
+    if rng.random() < _P_CHURN:
+        return _with_churn(base, rng)
+    return _with_random_features(_with_random_tuning(base, rng), rng)
+
+
+def _with_churn(base: Settings, rng: random.Random) -> Settings:
+    """Return settings in which elections are easy to win, and entries are replicated slowly, one by one."""
+    return replace(
+        base,
+        pre_vote=False,
+        check_quorum=False,
+        election_ticks=5,
+        latency_us=rng.choice((10_000, 20_000)),
+        write_us=rng.choice((400, 2_000)),
+        max_append_entries=1,
+    )
+
+
+def _has_churn(settings: Settings) -> bool:
+    """Return whether a run has churn. ``Settings`` has no field for that, so three other settings decide.
+
+    This is true for every result of ``_with_churn``, and for a few results of ``_with_random_tuning``.
+    """
+    return not settings.pre_vote and not settings.check_quorum and settings.max_append_entries == 1
+
+
+def _with_random_tuning(base: Settings, rng: random.Random) -> Settings:
+    """Randomly choose PreVote, CheckQuorum, the timing and the limits of replication."""
+    return replace(
+        base,
         pre_vote=rng.random() < 0.6,
         check_quorum=rng.random() < 0.7,
         election_ticks=rng.choice((3, 5, 10, 10)),
-        latency_us=rng.choice((500, 2_000, 10_000)) * 2,
-        write_us=rng.choice((200, 1_000, 8_000)) * 2,
+        latency_us=rng.choice((1_000, 4_000, 20_000)),
+        write_us=rng.choice((400, 2_000, 16_000)),
         max_append_entries=rng.choice((1, 2, 1024, 1024)),
         max_inflight_appends=rng.choice((1, 3, 256, 256)),
-        strict=strict,
     )
-    return _with_random_features(base, rng)
 
 
 def _with_random_features(base: Settings, rng: random.Random) -> Settings:
@@ -146,49 +168,52 @@ class RandomChoices:
         self._used_times: set[int] = set()  # action times, which must be unique
         self._planned: list[Action] = []  # pending actions, next one last
         self._rng = random.Random(f"{settings.seed}/choices")
-        # With these settings, every new leader is deposed while its first entries are in flight.
-        self._has_churn = (
-            not settings.pre_vote and not settings.check_quorum and settings.max_append_entries == 1
-        )
+        self._has_churn = _has_churn(settings)
         self._choose_io_faults(acts)
         self._choose_node_faults(acts)
         self._choose_requests(acts)
-        if not self._has_churn and self._rng.random() < 0.3:
+        if not self._has_churn and self._rng.random() < _P_PRIORITIES:
             self._plan_priorities()
+
+    def _random_subset(self, kinds: Sequence[ActionKind]) -> list[ActionKind]:
+        """Return those of the given kinds of fault that this run uses (swarm testing)."""
+        return [kind for kind in kinds if self._rng.random() < _P_FAULT_KIND]
 
     def _choose_io_faults(self, acts: Collection[int]) -> None:
         """Choose the faults of messages, writes and applies, and their probabilities per event."""
         rng = self._rng
-        self._message_faults = [act for act in MESSAGE_FAULTS if rng.random() < 0.6 and act in acts]
+        self._message_faults = [act for act in self._random_subset(MESSAGE_FAULTS) if act in acts]
         messages_per_fault = rng.choice((12, 40, 150))
-        self._message_rate = 1.0 / messages_per_fault if self._message_faults else 0.0
-        disk_rate = rng.choice((0.0, 0.02, 0.1))
-        self._disk_rate = disk_rate if ActionKind.SLOW_WRITE in acts else 0.0
+        self._p_message_fault = 1.0 / messages_per_fault if self._message_faults else 0.0
+        p_disk_fault = rng.choice((0.0, 0.02, 0.1))
+        self._p_disk_fault = p_disk_fault if ActionKind.SLOW_WRITE in acts else 0.0
         # Subtract the faulty message itself. Without message faults, the result is negative, so the sender's
         # countdown never reaches 0.
-        self.fault_free_messages = self._events_until_fault(self._message_rate) - 1
-        self._writes_until_fault = self._events_until_fault(self._disk_rate)
-        self._applies_until_fault = self._events_until_fault(self._disk_rate / 2)
+        self.fault_free_messages = self._events_until_fault(self._p_message_fault) - 1
+        self._writes_until_fault = self._events_until_fault(self._p_disk_fault)
+        self._applies_until_fault = self._events_until_fault(self._p_disk_fault / 2)
 
     def _choose_node_faults(self, acts: Collection[int]) -> None:
         """Choose among crashes, partitions, pauses and clock jumps, and how often and where they strike."""
         rng = self._rng
         # Without proposals, as in the first part of the lab, every action is a fault.
         has_only_faults = ActionKind.PROPOSE not in acts
-        faults = [act for act in _FAULTS if (rng.random() < 0.6 or has_only_faults) and act in acts]
+        chosen = self._random_subset(_NODE_FAULTS)
+        if has_only_faults:
+            chosen = list(_NODE_FAULTS)
+        faults = [act for act in chosen if act in acts]
         if self.settings.lease:  # leases tolerate clock drift, but not jumps or pauses
             faults = [act for act in faults if act not in (ActionKind.PAUSE, ActionKind.HURRY)]
-        self._faults = faults
+        self._node_faults = faults
         self._has_crashes = ActionKind.CRASH in faults
+        # The probability that an action is a fault, and not a read or a proposal.
         self._fault_share = rng.choice((0.1, 0.25, 0.5)) if faults else 0.0
         if has_only_faults:
             self._fault_share = 1.0
-        self._action_gap_us = rng.choice((60_000, 120_000, 250_000))  # the mean time between actions
-        # The probability that an action targets the leader.
-        self._leader_share = rng.choice((0.2, 0.5, 0.8))
+        self._mean_action_gap_us = rng.choice((60_000, 120_000, 250_000))
+        self._p_target_leader = rng.choice((0.2, 0.5, 0.8))
         self._has_long_delays = rng.random() < 0.3  # of the order of election timeouts
-        # The probability that a fault follows an election; see ``elected``.
-        self._depose_rate = rng.choice((0.0, 0.0, 0.4, 0.8)) if faults else 0.0
+        self._p_fault_after_election = rng.choice((0.0, 0.0, 0.4, 0.8)) if faults else 0.0
 
     def _choose_requests(self, acts: Collection[int]) -> None:
         """Choose the probabilities of configuration changes, leadership transfers and reads."""
@@ -200,13 +225,13 @@ class RandomChoices:
         read_share = 0.35 if self._has_churn else rng.choice((0.35, 0.35, 0.7))
         self._read_share = read_share if ActionKind.READ in acts else 0.0
 
-    def _events_until_fault(self, rate: float) -> int:
-        """Return the count of events up to and including the next faulty one. Each fails at ``rate``."""
-        if rate <= 0.0:
+    def _events_until_fault(self, p_fault: float) -> int:
+        """Return the count of events up to and including the next faulty one, or -1 if none can fail."""
+        if p_fault <= 0.0:
             return -1  # a countdown from here never reaches 0
         count = 1
         random_ = self._rng.random
-        while random_() >= rate:
+        while random_() >= p_fault:
             count += 1
         return count
 
@@ -217,8 +242,8 @@ class RandomChoices:
         return 2_000 * self._rng.randint(1, skewed_limit)
 
     def _random_node(self, leader: int) -> int:
-        """Return ``leader`` with the run's preference for it, or else any node. 0 means no preference."""
-        if leader and self._rng.random() < self._leader_share:
+        """Return a random node, with a bias toward ``leader``, which is 0 if there is none."""
+        if leader and self._rng.random() < self._p_target_leader:
             return leader
         return self._rng.randint(1, self.settings.nodes)
 
@@ -232,8 +257,7 @@ class RandomChoices:
 
         None means that the fault phase ends before the next action.
         """
-        rng = self._rng
-        at = now + int(rng.expovariate(1.0) * self._action_gap_us)
+        at = now + int(self._rng.expovariate(1.0) * self._mean_action_gap_us)
         if self._planned and self._planned[-1].at <= at:
             planned = self._planned.pop()
             # An earlier action may have taken the planned time, or may have been moved beyond it.
@@ -242,15 +266,20 @@ class RandomChoices:
         at = self._unique_time(at)
         if at >= self.settings.duration_us:
             return None
+        return self._record(self._random_action(at, leader))
+
+    def _random_action(self, at: int, leader: int) -> Action:
+        """Return a membership change, a leadership transfer, a read, a proposal or a fault of a node."""
+        rng = self._rng
         if self._change_share and rng.random() < self._change_share:
-            return self._record(self._random_change(at, leader))
+            return self._random_change(at, leader)
         if self._transfer_share and rng.random() < self._transfer_share:
-            target = rng.randint(0, self.settings.nodes)
-            return self._record(Action(ActionKind.TRANSFER, at, self._random_node(leader), target))
-        if rng.random() >= self._fault_share:
-            act = ActionKind.READ if rng.random() < self._read_share else ActionKind.PROPOSE
-            return self._record(Action(act, at, self._random_node(leader)))
-        return self._record(self._random_fault(rng.choice(self._faults), at, leader))
+            target = rng.randint(0, self.settings.nodes)  # 0 lets the leader choose
+            return Action(ActionKind.TRANSFER, at, self._random_node(leader), amount=target)
+        if rng.random() < self._fault_share:
+            return self._random_fault(rng.choice(self._node_faults), at, leader)
+        act = ActionKind.READ if rng.random() < self._read_share else ActionKind.PROPOSE
+        return Action(act, at, self._random_node(leader))
 
     def _plan(self, actions: list[Action]) -> None:
         """Let ``next_action`` return these actions at their times."""
@@ -264,15 +293,14 @@ class RandomChoices:
         """
         rng = self._rng
         settings = self.settings
-        delays = [settings.latency_us * factor for factor in (0, 1, 3, 10, 30, 100)]
-        actions = [
-            Action(ActionKind.PRIORITY, 1, node, rng.choice(delays)) for node in range(1, settings.nodes + 1)
-        ]
+        delays_us = [settings.latency_us * factor for factor in (0, 1, 3, 10, 30, 100)]
+        actions = []
+        for node in range(1, settings.nodes + 1):
+            actions.append(Action(ActionKind.PRIORITY, at=1, node=node, amount=rng.choice(delays_us)))
         for _ in range(rng.randint(1, 5)):
             at = rng.randrange(settings.duration_us)
-            actions.append(
-                Action(ActionKind.PRIORITY, at, rng.randint(1, settings.nodes), rng.choice(delays))
-            )
+            node = rng.randint(1, settings.nodes)
+            actions.append(Action(ActionKind.PRIORITY, at, node, amount=rng.choice(delays_us)))
         self._plan(actions)
 
     def _random_change(self, at: int, leader: int) -> Action:
@@ -280,56 +308,64 @@ class RandomChoices:
         rng = self._rng
         settings = self.settings
         proposer = leader or self._random_node(leader)
-        implicit = TransitionKind.IMPLICIT
-        explicit = TransitionKind.EXPLICIT
         draw = rng.random()
-        spares = range(settings.voters + 1, settings.nodes + 1)
-        if draw < 0.15 and leader:
-            return self._grow_during_stall(at, proposer)
-        if draw < 0.35 and leader:
-            return self._rejoin_wiped(at, proposer, rng.choice(spares))
-        if draw < 0.55:
-            changes = tuple([self._random_single_change() for _ in range(rng.randint(2, 3))])
-            transition = rng.choice((TransitionKind.AUTO, implicit, implicit, explicit))
-            return Action(ActionKind.CHANGE, at, proposer, pack_changes(changes), transition)
-        if draw < 0.6:  # an empty change leaves the joint configuration
-            return Action(ActionKind.CHANGE, at, proposer)
-        transition = TransitionKind.AUTO if rng.random() < 0.8 else rng.choice((implicit, explicit))
-        return Action(
-            ActionKind.CHANGE, at, proposer, pack_changes((self._random_single_change(),)), transition
+        if leader and draw < _GROW_DURING_STALL_LIMIT:
+            return self._start_scenario(self._grow_during_stall(at, proposer))
+        if leader and draw < _REJOIN_WIPED_LIMIT:
+            spare = rng.choice(range(settings.voters + 1, settings.nodes + 1))
+            return self._start_scenario(self._rejoin_wiped(at, proposer, spare))
+        if draw < _SEVERAL_NODES_LIMIT:
+            return self._change_several_nodes(at, proposer)
+        if draw < _LEAVE_JOINT_LIMIT:
+            return _change_action(at, proposer, changes=())
+        return self._change_one_node(at, proposer)
+
+    def _start_scenario(self, actions: list[Action]) -> Action:
+        """Return the first of several actions, and plan the others."""
+        first, *later = actions
+        self._plan(later)
+        return first
+
+    def _change_several_nodes(self, at: int, proposer: int) -> Action:
+        """Return one proposal of 2 or 3 random changes, with a random kind of transition."""
+        rng = self._rng
+        changes = tuple([self._random_single_change() for _ in range(rng.randint(2, 3))])
+        transition = rng.choice(
+            (TransitionKind.AUTO, TransitionKind.IMPLICIT, TransitionKind.IMPLICIT, TransitionKind.EXPLICIT)
         )
+        return _change_action(at, proposer, changes, transition)
+
+    def _change_one_node(self, at: int, proposer: int) -> Action:
+        """Return the proposal of one random change, which sometimes uses joint consensus anyway."""
+        transition = TransitionKind.AUTO
+        if self._rng.random() >= 0.8:
+            transition = self._rng.choice((TransitionKind.IMPLICIT, TransitionKind.EXPLICIT))
+        return _change_action(at, proposer, (self._random_single_change(),), transition)
 
     def _random_single_change(self) -> Change:
         kinds = (ChangeKind.ADD_VOTER, ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)
         return Change(self._rng.choice(kinds), self._rng.randint(1, self.settings.nodes))
 
-    def _grow_during_stall(self, at: int, proposer: int) -> Action:
-        """Stall one state machine while voters are added one by one, then trigger an election.
+    def _grow_during_stall(self, at: int, proposer: int) -> list[Action]:
+        """Return actions that stall a voter's state machine, add voters one by one, and let it campaign.
 
-        Return the first action, and plan the others.
+        The node's election timeout may thus fire while it has committed changes that it has not applied.
         """
         rng = self._rng
         settings = self.settings
         stalled_node = rng.randint(1, settings.voters)
-        actions = [Action(ActionKind.STALL, at, stalled_node, 2_000 * rng.choice((100, 300, 1000)))]
+        stall_us = rng.choice((200_000, 600_000, 2_000_000))
+        actions = [Action(ActionKind.STALL, at, stalled_node, amount=stall_us)]
         for node in rng.sample(range(1, settings.nodes + 1), settings.nodes):
             at += rng.randint(2, 12) * settings.latency_us
-            change = pack_changes((Change(ChangeKind.ADD_VOTER, node),))
-            actions.append(Action(ActionKind.CHANGE, at, proposer, change))
+            actions.append(_change_action(at, proposer, (Change(ChangeKind.ADD_VOTER, node),)))
         at += rng.randint(0, 12) * settings.latency_us
-        actions.append(
-            Action(
-                ActionKind.HURRY, at, stalled_node, _ELECTION_TIMEOUT_TICKS, rng.randint(0, settings.nodes)
-            )
-        )
-        self._plan(actions[1:])
-        return actions[0]
+        rival = rng.randint(0, settings.nodes)  # times out at the same moment; 0 for none
+        timeout = Action(ActionKind.HURRY, at, stalled_node, amount=_ELECTION_TIMEOUT_TICKS, extra=rival)
+        return [*actions, timeout]
 
-    def _rejoin_wiped(self, at: int, proposer: int, node: int) -> Action:
-        """Add a learner, remove it, wipe its disk, add it again and try to promote it.
-
-        Return the first action, and plan the others.
-        """
+    def _rejoin_wiped(self, at: int, proposer: int, node: int) -> list[Action]:
+        """Return actions that add a learner, remove it, wipe its disk, add it again and try to promote it."""
         rng = self._rng
         latency_us = self.settings.latency_us
         wipe = None  # the only step that is not a configuration change
@@ -343,16 +379,16 @@ class RandomChoices:
         actions = []
         for kind in steps:
             if kind is None:
-                actions.append(Action(ActionKind.WIPE, at, node, 2_000 * rng.choice((1, 5, 50))))
+                downtime_us = rng.choice((2_000, 10_000, 100_000))
+                actions.append(Action(ActionKind.WIPE, at, node, amount=downtime_us))
             else:
-                actions.append(Action(ActionKind.CHANGE, at, proposer, pack_changes((Change(kind, node),))))
+                actions.append(_change_action(at, proposer, (Change(kind, node),)))
             at += rng.randint(2 * latency_us, 40 * latency_us)
-        self._plan(actions[1:])
-        return actions[0]
+        return actions
 
     def _unique_time(self, at: int) -> int:
         """Reserve and return the first odd time after ``at`` that no other action has."""
-        at = (at + 1) | 1
+        at += 1 if at % 2 == 0 else 2
         while at in self._used_times:
             at += 2
         self._used_times.add(at)
@@ -364,20 +400,22 @@ class RandomChoices:
             return self._depose(now, leader)
         rng = self._rng
         latency_us = self.settings.latency_us
-        if rng.random() >= self._depose_rate:
+        if rng.random() >= self._p_fault_after_election:
             return ()
         fault_time = now + rng.randint(0, 10 * latency_us)
-        act = rng.choice(self._faults)
-        if act == ActionKind.HURRY:
-            fault = self._random_timeout(fault_time)
-        else:
-            fault = self._random_fault(act, self._unique_time(fault_time), leader)
-            # The ``node`` of a partition is a bit mask, so only the other faults are redirected to the
-            # leader.
-            if act != ActionKind.PARTITION:
-                fault = replace(fault, node=leader)
+        fault = self._random_fault_of_leader(fault_time, leader)
         timeout = self._random_timeout(fault_time + rng.randint(latency_us, 20 * latency_us))
         return self._record(fault), self._record(timeout)
+
+    def _random_fault_of_leader(self, after: int, leader: int) -> Action:
+        """Return a fault that is likely to depose ``leader``, just after a given time."""
+        act = self._rng.choice(self._node_faults)
+        if act == ActionKind.HURRY:
+            return self._random_timeout(after)
+        fault = self._random_fault(act, self._unique_time(after), leader)
+        if act == ActionKind.PARTITION:  # its ``node`` is a bit mask, which often includes the leader
+            return fault
+        return replace(fault, node=leader)
 
     def _random_timeout(self, after: int) -> Action:
         """Return a clock jump that fires the election timeout of a random node, just after a given time."""
@@ -393,10 +431,9 @@ class RandomChoices:
         if rng.random() < 0.5:
             side.add(rng.randint(1, self.settings.nodes))
         duration_us = 2_000 * rng.randint(20, 200)
-        direction = rng.choice((0, 0, CUT_FROM_SIDE, CUT_TO_SIDE))
-        cut = Action(
-            ActionKind.PARTITION, self._unique_time(fault_time), mask_of(side), duration_us, direction
-        )
+        direction = rng.choice((CUT_BOTH_WAYS, CUT_BOTH_WAYS, CUT_FROM_SIDE, CUT_TO_SIDE))
+        at = self._unique_time(fault_time)
+        cut = Action(ActionKind.PARTITION, at, mask_of(side), amount=duration_us, extra=direction)
         timeout = self._random_timeout(fault_time + rng.randint(0, 6 * latency_us))
         return self._record(cut), self._record(timeout)
 
@@ -405,24 +442,34 @@ class RandomChoices:
         rng = self._rng
         nodes = self.settings.nodes
         if act == ActionKind.CRASH:
-            downtime_us = 2_000 * rng.choice((10, 100, 400, 900))
-            # ``extra`` selects what survives the crash; see ``World.stop``.
-            return Action(act, at, self._random_node(leader), downtime_us, extra=rng.randint(0, 5))
+            downtime_us = rng.choice((20_000, 200_000, 800_000, 1_800_000))
+            node = self._random_node(leader)
+            return Action(act, at, node, amount=downtime_us, extra=rng.randint(0, MAX_CRASH_OUTCOME))
         if act == ActionKind.PAUSE:
-            return Action(act, at, self._random_node(leader), amount=2_000 * rng.randint(20, 700))
+            node = self._random_node(leader)
+            duration_us = 2_000 * rng.randint(20, 700)
+            return Action(act, at, node, amount=duration_us)
         if act == ActionKind.HURRY:
             second_node = rng.randint(1, nodes) if rng.random() < 0.5 else 0
-            return Action(act, at, rng.randint(1, nodes), amount=rng.choice((5, 10, 20)), extra=second_node)
+            node = rng.randint(1, nodes)
+            ticks = rng.choice((5, 10, 20))
+            return Action(act, at, node, amount=ticks, extra=second_node)
+        return self._random_partition(at, leader)
+
+    def _random_partition(self, at: int, leader: int) -> Action:
+        """Cut a few nodes, often with the leader, off from the others for 0.1 to 3 s."""
+        rng = self._rng
+        nodes = self.settings.nodes
         side = {self._random_node(leader)}
         for _ in range(rng.randint(0, nodes // 2)):
             side.add(rng.randint(1, nodes))
         duration_us = 2_000 * rng.randint(50, 1500)
-        direction = rng.choice((0, 0, 0, CUT_FROM_SIDE, CUT_TO_SIDE))
-        return Action(act, at, mask_of(side), duration_us, direction)
+        direction = rng.choice((CUT_BOTH_WAYS, CUT_BOTH_WAYS, CUT_BOTH_WAYS, CUT_FROM_SIDE, CUT_TO_SIDE))
+        return Action(ActionKind.PARTITION, at, mask_of(side), amount=duration_us, extra=direction)
 
     def message(self, link: int, now: int, nth: int) -> Action | None:
         """Return a fault for this message, and choose how many messages pass before the next fault."""
-        self.fault_free_messages = self._events_until_fault(self._message_rate) - 1
+        self.fault_free_messages = self._events_until_fault(self._p_message_fault) - 1
         act = self._rng.choice(self._message_faults)
         delay_us = 0 if act == ActionKind.DROP else self._random_delay_us()
         return self._record(Action(act, now, link, delay_us, extra=nth))
@@ -432,11 +479,12 @@ class RandomChoices:
         self._writes_until_fault -= 1
         if self._writes_until_fault:
             return None
-        self._writes_until_fault = self._events_until_fault(self._disk_rate)
+        self._writes_until_fault = self._events_until_fault(self._p_disk_fault)
         rng = self._rng
         if self._has_crashes and rng.random() < 0.5:
-            downtime_us = 2_000 * rng.choice((1, 5, 50, 400))
-            return self._record(Action(ActionKind.CRASH_WRITE, now, node, downtime_us, rng.randint(0, 5)))
+            downtime_us = rng.choice((2_000, 10_000, 100_000, 800_000))
+            outcome = rng.randint(0, MAX_CRASH_OUTCOME)
+            return self._record(Action(ActionKind.CRASH_WRITE, now, node, amount=downtime_us, extra=outcome))
         return self._record(Action(ActionKind.SLOW_WRITE, now, node, self._random_delay_us()))
 
     def apply(self, node: int, now: int, nth: int) -> Action | None:
@@ -444,8 +492,8 @@ class RandomChoices:
         self._applies_until_fault -= 1
         if self._applies_until_fault:
             return None
-        self._applies_until_fault = self._events_until_fault(self._disk_rate / 2)
-        return self._record(Action(ActionKind.SLOW_APPLY, now, node, self._random_delay_us(), nth))
+        self._applies_until_fault = self._events_until_fault(self._p_disk_fault / 2)
+        return self._record(Action(ActionKind.SLOW_APPLY, now, node, self._random_delay_us(), extra=nth))
 
     def liveness_phase(self, now: int) -> Action:
         """Choose a random majority. If PreVote and CheckQuorum are on, sometimes test leader stability."""
@@ -457,6 +505,13 @@ class RandomChoices:
         return self._record(Action(ActionKind.FINALE, now, mask_of(majority), extra=int(tests_stability)))
 
 
+def _change_action(
+    at: int, proposer: int, changes: tuple[Change, ...], transition: TransitionKind = TransitionKind.AUTO
+) -> Action:
+    """Return the action that proposes ``changes``. Without any, it leaves the joint configuration."""
+    return Action(ActionKind.CHANGE, at, proposer, amount=pack_changes(changes), extra=transition)
+
+
 class FixedChoices:
     """Replays exactly the actions of a schedule."""
 
@@ -465,7 +520,8 @@ class FixedChoices:
         self.taken: list[Action] = list(schedule.actions)
         self.fault_free_messages = 0
         self._timed: list[Action] = []  # next one last
-        self._armed: dict[tuple[int, int], list[Action]] = {}  # by group and link or node, next one last
+        #: The queues of armed actions, by kind and by link or node. The next action of each is last.
+        self._armed: dict[tuple[int, int], list[Action]] = {}
         self._liveness_phase: Action | None = None
         self._nodes = schedule.settings.nodes
         for action in schedule.actions:
@@ -475,7 +531,7 @@ class FixedChoices:
             elif act not in ARMED_ACTIONS:
                 self._timed.append(action)
             else:
-                key = (_GROUPS.get(act, act), action.node)
+                key = (_QUEUE_KINDS.get(act, act), action.node)
                 self._armed.setdefault(key, []).append(action)
         self._timed.sort(key=lambda action: -action.at)
         for waiting in self._armed.values():
@@ -487,30 +543,29 @@ class FixedChoices:
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         return ()
 
-    def _pop_armed(self, group: ActionKind, target: int, now: int, nth: int) -> Action | None:
-        """Remove and return the first action of ``group`` for the link or node ``target``, if it is due.
+    def _pop_if_due(self, queue_kind: ActionKind, link_or_node: int, now: int, nth: int) -> Action | None:
+        """Remove and return the next armed action of a queue, if it applies to the event that starts now.
 
-        It is due from its time on. At exactly that time, it lets ``extra`` events pass first, and ``nth`` is
-        the number of this event among them. The ``extra`` of a CRASH_WRITE has another meaning: what
-        survives.
+        An action applies to the first event at or after its time. If several events start at exactly that
+        time, it applies to the one whose number ``nth`` equals its ``extra``.
         """
-        armed = self._armed.get((group, target))
-        if not armed:
+        queue = self._armed.get((queue_kind, link_or_node))
+        if not queue:
             return None
-        first = armed[-1]
-        events_to_skip = 0 if first.act == ActionKind.CRASH_WRITE else first.extra  # see ``ARMED_ACTIONS``
-        if first.at > now or (first.at == now and nth < events_to_skip):
-            return None
-        return armed.pop()
+        action = queue[-1]
+        # The ``extra`` of a CRASH_WRITE says what survives the crash, so it skips no events.
+        events_to_skip = 0 if action.act == ActionKind.CRASH_WRITE else action.extra
+        is_too_early = action.at > now or (action.at == now and nth < events_to_skip)
+        return None if is_too_early else queue.pop()
 
     def message(self, link: int, now: int, nth: int) -> Action | None:
-        return self._pop_armed(ActionKind.DROP, link, now, nth)
+        return self._pop_if_due(ActionKind.DROP, link, now, nth)
 
     def write(self, node: int, now: int) -> Action | None:
-        return self._pop_armed(ActionKind.SLOW_WRITE, node, now, nth=0)
+        return self._pop_if_due(ActionKind.SLOW_WRITE, node, now, nth=0)
 
     def apply(self, node: int, now: int, nth: int) -> Action | None:
-        return self._pop_armed(ActionKind.SLOW_APPLY, node, now, nth)
+        return self._pop_if_due(ActionKind.SLOW_APPLY, node, now, nth)
 
     def liveness_phase(self, now: int) -> Action:
         if self._liveness_phase is not None:

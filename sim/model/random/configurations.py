@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import combinations
+from typing import NamedTuple
 
 from tercet.core.raft import Entry, EntryKind, RaftState
 from tercet.core.raft.membership import ImpossibleChange, apply_change, decode_change
@@ -22,22 +23,27 @@ from .schedule import members_of
 __all__ = ["Configurations", "after_change", "quorums_intersect"]
 
 
+class _Committed(NamedTuple):
+    """A committed configuration, and the index of its entry, which is 0 for the initial configuration."""
+
+    log_index: int
+    configuration: Configuration
+
+
 class Configurations:
     """The chain of committed configurations, read from the committed log as it grows."""
 
     def __init__(self, voters: Sequence[int], committed: list[Entry]) -> None:
         self._committed = committed
         self._entries_read = 0
-        #: Each configuration, preceded by the index of its entry. The initial one has index 0.
-        self._chain: list[tuple[int, Configuration]] = [(0, configuration_of(voters))]
+        self._chain = [_Committed(0, configuration_of(voters))]
         self._past_voters = dict.fromkeys(voters)
 
     @property
     def _latest(self) -> Configuration:
-        _, configuration = self._chain[-1]
-        return configuration
+        return self._chain[-1].configuration
 
-    def _catch_up(self) -> None:
+    def _read_new_commits(self) -> None:
         """Extend the chain with the newly committed changes.
 
         Raises:
@@ -50,39 +56,39 @@ class Configurations:
                 if not quorums_intersect(before, configuration):
                     description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
                     raise RuleViolation("joint safety", description)
-                self._chain.append((entry.index, configuration))
+                self._chain.append(_Committed(entry.index, configuration))
                 self._past_voters.update(dict.fromkeys(configuration.voters))
         self._entries_read = len(self._committed)
 
     def was_voter(self, node: int) -> bool:
         """Return whether the node has ever been a voter."""
-        self._catch_up()
+        self._read_new_commits()
         return node in self._past_voters
 
     def is_member(self, node: int) -> bool:
         """Return whether the node is in the latest committed configuration."""
-        self._catch_up()
+        self._read_new_commits()
         return node in self._latest.members
 
     def is_quorum(self, nodes: Sequence[int]) -> bool:
         """Return whether ``nodes`` form a quorum of the latest committed configuration."""
-        self._catch_up()
+        self._read_new_commits()
         return vote_result(self._latest, nodes) == VoteResult.WON
 
-    def extend_to_quorum(self, mask: int, nodes: Iterable[tuple[Disk, RaftState | None]], size: int) -> int:
+    def extend_to_quorum(self, mask: int, nodes: Iterable[tuple[Disk, RaftState | None]], max_id: int) -> int:
         """Add nodes to the bit mask ``mask`` until it is a quorum of every possible configuration.
 
         A node may not have applied the latest configurations yet, and uncommitted changes may still commit.
 
         Args:
             nodes: The disk of each node, and its state, which is None while it is down.
-            size: The highest node ID. The lowest IDs are added first.
+            max_id: The highest node ID. The lowest IDs are added first.
         """
-        self._catch_up()
+        self._read_new_commits()
         possible = self._possibly_in_effect(tuple(nodes))
-        for node in range(1, size + 1):
+        for node in range(1, max_id + 1):
             # The mask of a shrunk schedule may name nodes that the shrinker has removed.
-            chosen = [member for member in members_of(mask) if member <= size]
+            chosen = [member for member in members_of(mask) if member <= max_id]
             if all(vote_result(configuration, chosen) == VoteResult.WON for configuration in possible):
                 break
             mask |= 1 << node
@@ -97,11 +103,8 @@ class Configurations:
         # Fast path: no node has seen any change.
         if newest_index == 0 and all(_has_no_changes(disk, state) for disk, state in nodes):
             return [newest]
-        # The node that has applied the least still uses an old configuration, and will pass through each
-        # later committed one.
         lowest_applied = min(_applied_index(disk, state) for disk, state in nodes)
-        oldest_in_use = max(index for index, _ in self._chain if index <= lowest_applied)
-        possible = [configuration for index, configuration in self._chain if index >= oldest_in_use]
+        possible = self._committed_since(lowest_applied)
         for disk, state in nodes:
             # If this node is elected, the uncommitted changes in its log will commit.
             possible += _uncommitted_configurations(newest, _current_log(disk, state), len(self._committed))
@@ -110,6 +113,11 @@ class Configurations:
             if state is not None and state.configuration.members:
                 possible.append(state.configuration)
         return possible
+
+    def _committed_since(self, applied_index: int) -> list[Configuration]:
+        """Return the configuration of a node with this applied index, and those that it has yet to apply."""
+        index_in_use = max(index for index, _ in self._chain if index <= applied_index)
+        return [configuration for index, configuration in self._chain if index >= index_in_use]
 
 
 @lru_cache(maxsize=4096)
@@ -155,10 +163,8 @@ def _current_log(disk: Disk, state: RaftState | None) -> Sequence[Entry]:
 
 def _has_no_changes(disk: Disk, state: RaftState | None) -> bool:
     """Return whether a node has no configuration change in its log, and no snapshot that could hide one."""
-    return (
-        not any(entry.kind == EntryKind.CONF_CHANGE for entry in _current_log(disk, state))
-        and disk.snapshot is None
-    )
+    has_change_in_log = any(entry.kind == EntryKind.CONF_CHANGE for entry in _current_log(disk, state))
+    return not has_change_in_log and disk.snapshot is None
 
 
 def _applied_index(disk: Disk, state: RaftState | None) -> int:

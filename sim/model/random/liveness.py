@@ -14,7 +14,7 @@ from tercet.core.raft import AppendRequest, EntryKind, Event, Propose, ProposeRe
 from tercet.sim.checkers.invariants import RuleViolation
 
 from ..disk import Survival
-from .schedule import link_number, members_of
+from .schedule import Action, CrashOutcome, link_number, members_of
 from .world import Node, World
 
 __all__ = ["check_progress"]
@@ -30,34 +30,46 @@ _PARTIAL_PARTITION_US = 4_000_000  # duration of the partial partition; longer t
 
 def check_progress(world: World) -> None:
     """Stop faults, keep only a majority running, and check that it commits a new entry in time."""
-    chosen, tests_stability = _keep_majority(world)
+    finale = world.choices.liveness_phase(world.now)
+    chosen = _choose_quorum(world, finale)
+    _end_faults(world)
+    _run_only(world, chosen)
     limit_us = _LIVENESS_US if world.settings.pre_vote else _LIVENESS_NO_PRE_VOTE_US
     _check_commit(world, chosen, limit_us)
     _check_catch_up(world, chosen, limit_us)
+    tests_stability = bool(finale.extra)
     if tests_stability:
         _check_stable_leader(world, chosen)
 
 
-def _keep_majority(world: World) -> tuple[list[Node], bool]:
-    """Heal all faults and stop all but a majority. Return it, and whether to test a partial partition."""
-    phase = world.choices.liveness_phase(world.now)
-    states = [(node.disk, node.state) for node in world.nodes[1:]]
-    # With membership changes, a majority of all nodes need not be a quorum. In the action ``phase``, ``node``
-    # is a bit mask of the nodes to keep, and ``extra`` requests the partial partition.
-    mask = world.configurations.extend_to_quorum(phase.node, states, world.settings.nodes)
-    world.note(msgspec.structs.replace(phase, node=mask))
+def _choose_quorum(world: World, finale: Action) -> list[Node]:
+    """Return the nodes that keep running, and record them in the trace.
+
+    The FINALE action names a majority of all nodes. After membership changes, that need not be a quorum, so
+    further nodes may be added.
+    """
+    disks_and_states = [(node.disk, node.state) for node in world.nodes[1:]]
+    mask = world.configurations.extend_to_quorum(finale.node, disks_and_states, world.settings.nodes)
+    world.note(msgspec.structs.replace(finale, node=mask))
+    return [node for node in world.nodes[1:] if node.node_id in members_of(mask)]
+
+
+def _end_faults(world: World) -> None:
+    """Inject no more faults, heal all links, and drop the configuration changes that are in flight."""
     world.in_fault_phase = False
     world.links.heal()
     world.drop_in_flight(_carries_conf_change)
-    chosen = [node for node in world.nodes[1:] if node.node_id in members_of(mask)]
+
+
+def _run_only(world: World, chosen: Sequence[Node]) -> None:
+    """End all pauses, start the chosen nodes that are down, and stop all other nodes."""
     for node in world.nodes[1:]:
         node.paused_until = 0
         if node not in chosen:
-            world.stop(node, extra=Survival.ALL)
+            world.stop(node, CrashOutcome(Survival.ALL))
         elif node.state is None:
             node.incarnation += 1  # cancels its scheduled restart
             world.start(node)
-    return chosen, bool(phase.extra)
 
 
 def _carries_conf_change(event: Event) -> bool:
@@ -73,9 +85,9 @@ def _carries_conf_change(event: Event) -> bool:
 def _check_commit(world: World, chosen: Sequence[Node], limit_us: int) -> None:
     """Propose at all chosen nodes until a proposal commits. Raise ``RuleViolation`` after ``limit_us``."""
     committed_before = len(world.invariants.committed)
-    end = world.now + limit_us
+    deadline_us = world.now + limit_us
     while not any(entry.data == b"final" for entry in world.invariants.committed[committed_before:]):
-        if world.now >= end:
+        if world.now >= deadline_us:
             side = ", ".join(str(node.node_id) for node in chosen)
             waited = f"{limit_us // 1000} ms"
             raise RuleViolation("liveness", f"majority {side} committed nothing in {waited}")
@@ -87,21 +99,21 @@ def _check_commit(world: World, chosen: Sequence[Node], limit_us: int) -> None:
 
 def _check_catch_up(world: World, chosen: Sequence[Node], limit_us: int) -> None:
     """Check that every chosen member learns the commit index in time."""
-    goal = len(world.invariants.committed)
-    end = world.now + limit_us
+    goal_index = len(world.invariants.committed)
+    deadline_us = world.now + limit_us
     while True:
-        behind = [node.node_id for node in chosen if _is_behind(world, node, goal)]
+        behind = [node.node_id for node in chosen if _is_behind(world, node, goal_index)]
         if not behind:
             return
-        if world.now >= end:
-            description = f"nodes {behind} did not commit entry {goal} in {limit_us // 1000} ms"
+        if world.now >= deadline_us:
+            description = f"nodes {behind} did not commit entry {goal_index} in {limit_us // 1000} ms"
             raise RuleViolation("liveness", description)
         world.run_until(world.now + _POLL_INTERVAL_US)
 
 
-def _is_behind(world: World, node: Node, goal: int) -> bool:
+def _is_behind(world: World, node: Node, goal_index: int) -> bool:
     assert node.state is not None
-    return node.state.commit_index < goal and world.configurations.is_member(node.node_id)
+    return node.state.commit_index < goal_index and world.configurations.is_member(node.node_id)
 
 
 def _check_stable_leader(world: World, chosen: Sequence[Node]) -> None:
@@ -114,13 +126,17 @@ def _check_stable_leader(world: World, chosen: Sequence[Node]) -> None:
     """
     world.run_until(world.now + _SETTLE_US)
     world.drop_in_flight(lambda event: True)
-    leaders = [node for node in chosen if node.state is not None and node.state.leadership is not None]
-    leader = max(leaders, key=lambda node: node.state.current_term if node.state else 0, default=None)
-    if leader is None or leader.state is None or leader.state.applied_index < leader.state.commit_index:
+    leader = _newest_leader(chosen)
+    if leader is None or leader.state is None:
+        return
+    if leader.state.applied_index < leader.state.commit_index:
         return  # an unapplied configuration change may be about to remove this leader
     voters = [node.node_id for node in chosen if node.node_id in leader.state.configuration.voters]
-    follower = next((node for node in voters if node != leader.node_id), None)
-    if follower is None or not world.configurations.is_quorum([node for node in voters if node != follower]):
+    follower = next((voter for voter in voters if voter != leader.node_id), None)
+    if follower is None:
+        return
+    reachable_voters = [voter for voter in voters if voter != follower]
+    if not world.configurations.is_quorum(reachable_voters):
         return  # the leader would lose its quorum
     term = leader.state.current_term
     for link in (link_number(follower, leader.node_id), link_number(leader.node_id, follower)):
@@ -130,3 +146,12 @@ def _check_stable_leader(world: World, chosen: Sequence[Node]) -> None:
     if leader.state.leadership is None or leader.state.current_term != term:
         description = f"leader {leader.node_id} was deposed although only node {follower} could not reach it"
         raise RuleViolation("stable leader", description)
+
+
+def _newest_leader(nodes: Sequence[Node]) -> Node | None:
+    """Return the leader with the highest term among ``nodes``, or None if none of them leads."""
+    leader_terms = {}
+    for node in nodes:
+        if node.state is not None and node.state.leadership is not None:
+            leader_terms[node] = node.state.current_term
+    return max(leader_terms, key=lambda node: leader_terms[node], default=None)

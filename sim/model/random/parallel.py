@@ -68,11 +68,11 @@ def _merge(earlier: Exploration, later: Exploration) -> Exploration:
     """Return the totals of two consecutive searches. The earlier one must not have failed."""
     digest = (int(earlier.digest, 16) + int(later.digest, 16)) % 2**64
     return Exploration(
-        earlier.first_seed,
-        earlier.schedules + later.schedules,
-        earlier.cpu_seconds + later.cpu_seconds,
-        earlier.virtual_seconds + later.virtual_seconds,
-        earlier.steps + later.steps,
-        f"{digest:016x}",
-        later.failure,
+        first_seed=earlier.first_seed,
+        schedules=earlier.schedules + later.schedules,
+        cpu_seconds=earlier.cpu_seconds + later.cpu_seconds,
+        virtual_seconds=earlier.virtual_seconds + later.virtual_seconds,
+        steps=earlier.steps + later.steps,
+        digest=f"{digest:016x}",
+        failure=later.failure,
     )

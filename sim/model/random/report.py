@@ -23,7 +23,7 @@ from .tracing import trace_schedule
 __all__ = ["Output", "random_search", "replay_schedule", "schedule_from_text", "schedule_to_text"]
 
 _DEFAULT_SCHEDULES = 1000
-_LINE_EVERY = 10_000  # schedules between progress lines when stderr is not a terminal
+_SCHEDULES_PER_LINE = 10_000  # between progress lines, when stderr is not a terminal
 
 
 class Output(msgspec.Struct, frozen=True):
@@ -93,7 +93,7 @@ def random_search(
         )
     shrunk = None
     if exploration.failure is not None:
-        _announce(exploration.failure, output, nodes=nodes, seconds=seconds, strict=strict)
+        _print_failing_seed(exploration.failure, output, nodes=nodes, seconds=seconds, strict=strict)
         shrunk = _shrink_until_interrupted(exploration.failure)
         _write_trace(shrunk.schedule, output)
     if output.as_json:
@@ -103,7 +103,9 @@ def random_search(
     return 0 if shrunk is None else 1
 
 
-def _announce(failure: SearchResult, output: Output, *, nodes: int, seconds: float, strict: bool) -> None:
+def _print_failing_seed(
+    failure: SearchResult, output: Output, *, nodes: int, seconds: float, strict: bool
+) -> None:
     """Print a failure before it is shrunk. The command names its seed, because its schedule is long."""
     options = f"--seed {failure.seed} --schedules 1 --nodes {nodes} --seconds {seconds}"
     if not strict:
@@ -177,7 +179,7 @@ def _progress(schedules: int | None, *, quiet: bool) -> Iterator[Callable[[int, 
 
 
 def _print_progress_line(count: int, cpu_seconds: float) -> None:
-    if count % _LINE_EVERY == 0:
+    if count % _SCHEDULES_PER_LINE == 0:
         click.echo(_progress_text(count, cpu_seconds), err=True)
 
 
@@ -216,9 +218,8 @@ def _print_result(exploration: Exploration, shrunk: SearchResult | None, output:
     assert exploration.failure is not None
     click.echo(f"invalid: seed {shrunk.seed} violates {shrunk.rule}")
     click.echo(f"  {shrunk.text}")
-    before = len(exploration.failure.schedule.actions)
-    after = len(shrunk.schedule.actions)
-    click.echo(f"shrunk from {before} actions to {after}:")
+    original_count = len(exploration.failure.schedule.actions)
+    click.echo(f"shrunk from {original_count} actions to {len(shrunk.schedule.actions)}:")
     for action in shrunk.schedule.actions:
         click.echo(f"  {describe(action)}")
     click.echo(f"reproduce with: {_replay_command(shrunk.schedule, output)}")

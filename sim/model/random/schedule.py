@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,14 +22,18 @@ from ..disk import Survival
 
 __all__ = [
     "ARMED_ACTIONS",
+    "CUT_BOTH_WAYS",
     "CUT_FROM_SIDE",
     "CUT_TO_SIDE",
     "ID_LIMIT",
+    "MAX_CRASH_OUTCOME",
     "MESSAGE_FAULTS",
     "Action",
     "ActionKind",
+    "CrashOutcome",
     "Schedule",
     "Settings",
+    "crash_outcome_of",
     "describe",
     "describe_action",
     "link_ends",
@@ -41,9 +46,11 @@ __all__ = [
 
 
 ID_LIMIT = 16  # node IDs are less than this
-# The ``extra`` of a one-way PARTITION. 0 cuts both ways.
+# The values for the ``extra`` of a PARTITION.
+CUT_BOTH_WAYS = 0
 CUT_FROM_SIDE = 1
 CUT_TO_SIDE = 2
+MAX_CRASH_OUTCOME = 2 * len(Survival) - 1  # the highest ``extra`` of a crash; see ``crash_outcome_of``
 
 
 class ActionKind(IntEnum):
@@ -51,7 +58,7 @@ class ActionKind(IntEnum):
 
     PROPOSE = 0  # at, node, amount: how many entries (0: one)
     READ = 1  # at, node
-    CRASH = 2  # at, node, amount: downtime, extra: what survives (see ``World.stop``)
+    CRASH = 2  # at, node, amount: downtime, extra: what survives (see ``crash_outcome_of``)
     PARTITION = 3  # at, node: bit mask of one side, amount: duration, extra: 0 both ways, 1 from, 2 to it
     PAUSE = 4  # at, node, amount: duration
     HURRY = 5  # at, node, amount: ticks delivered at once (a clock jump), extra: a second node or 0
@@ -126,6 +133,22 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
     settings: Settings
     actions: tuple[Action, ...]
+
+
+class CrashOutcome(NamedTuple):
+    """The state that a node keeps in a crash, besides its completed writes."""
+
+    survival: Survival  # of the write in flight
+    keeps_state_machine: bool = False  # otherwise, the state machine returns to the latest snapshot
+
+
+def crash_outcome_of(action: Action) -> CrashOutcome:
+    """Decode the ``extra`` of a CRASH or a CRASH_WRITE.
+
+    The values 0 to 2 are those of ``Survival``. The values 3 to 5 are the same with a durable state machine.
+    """
+    survival = Survival(action.extra % len(Survival))
+    return CrashOutcome(survival, keeps_state_machine=action.extra >= len(Survival))
 
 
 def pack_changes(changes: tuple[Change, ...]) -> int:
@@ -205,19 +228,26 @@ def describe_action(action: Action) -> str:
     if act == ActionKind.TRANSFER:
         target = f"n{action.amount}" if action.amount else "another"
         return f"{node} is asked to make {target} the leader"
+    if act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
+        return _describe_crash(action)
     duration = _duration_of(action)
-    survivor = Survival(action.extra % len(Survival)).name.lower()  # applies only to a crash
     return {
         ActionKind.READ: f"a client reads at {node}",
-        ActionKind.CRASH: f"{node} crashes for {duration}; {survivor} of the write in flight survives",
         ActionKind.PAUSE: f"{node} is paused for {duration}",
         ActionKind.SLOW_WRITE: f"the next write of {node} takes {duration}",
-        ActionKind.CRASH_WRITE: f"{node} crashes for {duration} in its next write, {survivor} survives",
         ActionKind.SLOW_APPLY: f"the next apply on {node} takes {duration}",
         ActionKind.WIPE: f"non-member {node} loses its disk",
         ActionKind.STALL: f"{node}'s state machine stalls for {duration}",
         ActionKind.PRIORITY: f"messages to {node} take {duration} longer from now on",
     }[act]
+
+
+def _describe_crash(action: Action) -> str:
+    crash = f"n{action.node} crashes for {_duration_of(action)}"
+    surviving_part = crash_outcome_of(action).survival.name.lower()
+    if action.act == ActionKind.CRASH_WRITE:
+        return f"{crash} in its next write, {surviving_part} survives"
+    return f"{crash}; {surviving_part} of the write in flight survives"
 
 
 def _describe_message_fault(action: Action) -> str:
@@ -236,7 +266,7 @@ def _describe_group_action(action: Action) -> str:
     if action.act == ActionKind.FINALE:
         return f"faults end; only {nodes} keep running"
     directions = {
-        0: "both ways",
+        CUT_BOTH_WAYS: "both ways",
         CUT_FROM_SIDE: "its messages are lost",
         CUT_TO_SIDE: "messages to it are lost",
     }

@@ -114,8 +114,7 @@ def explore(
         count += 1
         steps += outcome.steps
         virtual_us += outcome.virtual_us
-        # A sum does not depend on the order of the runs. An odd factor adds the seed, and loses no bits.
-        digest = (digest + int(outcome.digest, 16) * (2 * seed + 1)) % 2**64
+        digest = _add_to_digest(digest, outcome)
         used_seconds = time.process_time() - start
         if progress is not None:
             progress(count, used_seconds)
@@ -126,6 +125,12 @@ def explore(
             break
     used_seconds = time.process_time() - start
     return Exploration(first_seed, count, used_seconds, virtual_us / 1e6, steps, f"{digest:016x}", failure)
+
+
+def _add_to_digest(digest: int, outcome: SearchResult) -> int:
+    """Return the digest of a search after one more run. It is a sum, so the order of runs is irrelevant."""
+    seed_factor = 2 * outcome.seed + 1  # multiplication by an odd number loses no bits
+    return (digest + int(outcome.digest, 16) * seed_factor) % 2**64
 
 
 def _seeds(first_seed: int, schedules: int | None) -> Iterator[int]:

@@ -5,8 +5,8 @@ can be removed. A run stops at its first violation, so attempts are cheap and ge
 shrinks. Where the failure persists, settings are then reset to their defaults and nodes are removed. Finally,
 actions are merged: several proposals on a node become one batch, and two partitions become a longer one.
 
-The result is the run with the fewest actions, and of those the latest. The budget only decides where the
-sequence of candidates ends, so a larger budget never gives a longer schedule.
+Of the failing runs with the fewest actions, the result is the one that was tried last. The budget only
+decides where the sequence of candidates ends, so a larger budget never gives a longer schedule.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ class _Shrinker:
         self.on_smaller = on_smaller
 
     def try_candidate(self, settings: Settings, actions: tuple[Action, ...]) -> bool:
-        """Run a candidate. If it violates the same rule and is no longer, keep it as ``best``.
+        """Run a candidate. If it violates the same rule and has no more actions, keep it as ``best``.
 
-        Return whether it was kept. After the budget is spent, no candidate is.
+        Return whether it was kept. Once the budget is spent, no candidate runs.
         """
         if self.runs_left <= 0:
             return False
@@ -179,19 +179,25 @@ def _involves(action: Action, node: int) -> bool:
         return node in members_of(action.node)
     if act == ActionKind.CHANGE and any(change.node_id == node for change in unpack_changes(action.amount)):
         return True
-    return action.node == node or (act == ActionKind.HURRY and action.extra == node)
+    is_second_node_of_clock_jump = act == ActionKind.HURRY and action.extra == node
+    return action.node == node or is_second_node_of_clock_jump
 
 
 def _merge_actions(shrinker: _Shrinker) -> None:
     """Merge pairs of actions as long as the failure persists."""
-    merged = True
-    while merged and shrinker.runs_left > 0:
-        merged = False
-        schedule = shrinker.best.schedule
-        for fewer in _with_one_pair_merged(schedule.actions):
-            if shrinker.try_candidate(schedule.settings, fewer):
-                merged = True
-                break
+    while shrinker.runs_left > 0:
+        has_merged = _try_to_merge_one_pair(shrinker)
+        if not has_merged:
+            return
+
+
+def _try_to_merge_one_pair(shrinker: _Shrinker) -> bool:
+    """Merge the first pair of actions for which the failure persists. Return whether there is one."""
+    schedule = shrinker.best.schedule
+    for actions in _with_one_pair_merged(schedule.actions):
+        if shrinker.try_candidate(schedule.settings, actions):
+            return True
+    return False
 
 
 def _with_one_pair_merged(actions: tuple[Action, ...]) -> Iterator[tuple[Action, ...]]:
@@ -214,14 +220,17 @@ def _replacements_for(first: Action, second: Action) -> Iterator[Action]:
         yield replace(first, amount=entry_count)
         yield replace(second, amount=entry_count)
     elif first.act == ActionKind.HURRY:
-        if first.extra == second.extra == 0:  # one clock jump can affect at most two nodes
+        # One clock jump can affect at most two nodes. Its ``extra`` is the second one, or 0.
+        each_has_one_node = first.extra == 0 and second.extra == 0
+        if each_has_one_node:
             ticks = max(first.amount, second.amount)
             for at in (first.at, second.at):
                 yield Action(ActionKind.HURRY, at, first.node, amount=ticks, extra=second.node)
     else:  # a fault with a duration, which is extended to the end of both
         duration_us = max(first.at + first.amount, second.at + second.amount) - first.at
         if first.act == ActionKind.PARTITION:
-            for mask in (first.node, first.node | second.node, second.node):
-                yield replace(first, node=mask, amount=duration_us)
+            both_sides = first.node | second.node  # the ``node`` of a partition is a bit mask
+            for side in (first.node, both_sides, second.node):
+                yield replace(first, node=side, amount=duration_us)
         elif first.node == second.node:
             yield replace(first, amount=duration_us)

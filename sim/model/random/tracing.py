@@ -86,35 +86,36 @@ class ScheduleRecorder:
 
     def update(self, now_us: int) -> None:
         """Record every change of the cut links and of the stopped nodes up to ``now_us``, at its own time."""
-        if (
-            self._announced_fault is not None
-        ):  # the world announces an action first, and performs it afterward
-            conditions = self._conditions(self._updated_us)
-            self.chunks[-1] = self._encoder.encode(replace(self._announced_fault, conditions=conditions))
-            self._announced_fault = None
+        self._add_conditions_to_fault_note()
         # Cuts and pauses expire without an event.
-        ends = {*self._world.links.cut_until, *(node.paused_until for node in self._world.nodes)}
-        expirations = sorted(end for end in ends if self._updated_us < end < now_us)
+        end_times_us = {*self._world.links.cut_until, *(node.paused_until for node in self._world.nodes)}
+        expirations = sorted(end for end in end_times_us if self._updated_us < end < now_us)
         for time_us in (*expirations, now_us):
             change = self._encoder.update(time_us * 1000, self._conditions(time_us))
             if change:
                 self.chunks.append(change)
         self._updated_us = now_us
 
+    def _add_conditions_to_fault_note(self) -> None:
+        """If the last record announces a fault or its end, encode it again with the resulting conditions.
+
+        The world announces an action before it performs it, so the conditions were not known at first.
+        """
+        if self._announced_fault is None:
+            return
+        note = replace(self._announced_fault, conditions=self._conditions(self._updated_us))
+        self.chunks[-1] = self._encoder.encode(note)
+        self._announced_fault = None
+
     def _conditions(self, time_us: int) -> Conditions:
         """Return the nodes that are down now, and the pauses and cuts that last beyond ``time_us``."""
-        nodes = self._world.nodes
+        nodes = self._world.nodes[1:]
         cut_until = self._world.links.cut_until
-        node_ids = range(1, len(nodes))
-        # ``incarnation`` counts crashes. It is 0 for a node that has only not been started yet, which does
-        # not count as down.
-        down = {
-            node_id for node_id in node_ids if nodes[node_id].incarnation and nodes[node_id].state is None
-        }
+        node_ids = [node.node_id for node in nodes]
+        # A node that has not started yet has no state either, but it has never crashed and is not down.
+        down = {node.node_id for node in nodes if node.state is None and node.incarnation > 0}
         down.update(self._encoder.conditions.down)  # a node is down until its start is recorded
-        paused = [
-            node_id for node_id in node_ids if nodes[node_id].paused_until > time_us and node_id not in down
-        ]
+        paused = [node.node_id for node in nodes if node.paused_until > time_us and node.node_id not in down]
         cut = [link for link in product(node_ids, node_ids) if cut_until[link_number(*link)] > time_us]
         return Conditions(down=tuple(sorted(down)), paused=tuple(paused), cut=tuple(cut))
 

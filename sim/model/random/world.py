@@ -62,7 +62,9 @@ from .schedule import (
     ID_LIMIT,
     Action,
     ActionKind,
+    CrashOutcome,
     Settings,
+    crash_outcome_of,
     link_number,
     members_of,
     unpack_changes,
@@ -84,7 +86,8 @@ _REACTION = 6  # an action that reacts to an election
 _ACTION = 7  # an action from ``Choices.next_action``
 _END = 8  # nothing; ends ``run_until``
 
-_TRANSFER_FACTOR = 5  # snapshot transfer time, in message latencies
+_SNAPSHOT_LATENCIES = 5  # the transfer of a snapshot takes this many message latencies
+_TICK_OFFSET_US = 14_000  # between the first ticks of two nodes, so that the clocks do not tick in unison
 _DIGEST_MULTIPLIER = 0x9E3779B97F4A7C15
 _SPECIAL_MESSAGES = (AppendReply, VoteReply, VoteRequest, SnapshotRequest)  # need more than plain delivery
 _TICK_EVENT = Tick()
@@ -181,20 +184,21 @@ class World:
         """
         for node in self.nodes[1:]:
             node.tick_us = self._drifting_tick_us(node.node_id)
+            # In a run with spare nodes, the logs of the initial voters begin with their configuration.
             if node.node_id <= self.settings.voters:
                 node.disk.bootstrap(self.settings.voters)
             self.start(node)
-            first_tick_us = node.node_id * 14_000  # the clocks do not tick in unison
+            first_tick_us = node.node_id * _TICK_OFFSET_US
             self._push(first_tick_us, _TICK, node.node_id, _TICK_EVENT)
         self._schedule_next_action()
         self.run_until(self.settings.duration_us)
 
     def _drifting_tick_us(self, node_id: int) -> int:
         """Return a node's tick interval, which deviates from ``TICK_US`` by at most the run's drift."""
-        max_drift = self.settings.drift_permille
+        max_permille = self.settings.drift_permille
         scrambled = node_id * 7919 + self.settings.seed  # a cheap hash
-        drift = scrambled % (2 * max_drift + 1) - max_drift
-        return _even(TICK_US * (1000 + drift) // 1000)
+        drift_permille = scrambled % (2 * max_permille + 1) - max_permille  # from -max to +max
+        return _even(TICK_US * (1000 + drift_permille) // 1000)
 
     def drop_in_flight(self, should_drop: Callable[[Event], bool]) -> None:
         """Drop all in-flight messages for which ``should_drop`` is true, including delayed ones."""
@@ -219,7 +223,8 @@ class World:
             # Schedule the next tick first, because the clock also runs while the node is down or paused.
             if kind == _TICK:
                 heappush(heap, (now + node.tick_us, next_sequence(), _TICK, node_id, _TICK_EVENT))
-            if node.paused_until > now and kind < _REACTION:
+            is_held_by_pause = node.paused_until > now and kind < _REACTION
+            if is_held_by_pause:
                 if kind != _TICK:  # a paused node misses its ticks, and gets other events later
                     self._push(node.paused_until, kind, node_id, payload)
             elif kind <= _DELIVER:  # a tick or a delivery
@@ -269,28 +274,29 @@ class World:
                 self.recorder.step(self.now, event, Raised.of(error), before)
             raise _violation_from(node.node_id, event, error) from error
         node.state = after
-        # These are the fields that the digest covers. Logs are immutable, so a changed log is another object.
-        changed = (
+        # Logs are immutable, so a changed log is another object.
+        has_changed_digest_fields = (
             after.log is not before.log
             or after.commit_index != before.commit_index
             or after.current_term != before.current_term
             or after.role != before.role
         )
-        if changed:
+        if has_changed_digest_fields:
             node.update_digest(after)
-        self.digest = (
-            (self.digest ^ (self.now + node.digest_mixed)) * _DIGEST_MULTIPLIER + node.digest_added
-        ) & _DIGEST_MASK
+        mixed = self.digest ^ (self.now + node.digest_mixed)
+        self.digest = (mixed * _DIGEST_MULTIPLIER + node.digest_added) & _DIGEST_MASK
         if self.recorder is not None:
             self.recorder.step(self.now, event, effects, after)
         if effects is not NO_EFFECTS:
             self.invariants.observe(node.node_id, after, effects)
             self._run_effects(node, effects)
-        elif (
-            changed
+            return
+        has_changes_to_check = (
+            has_changed_digest_fields
             or after.leadership is not before.leadership
             or after.persisted_index != before.persisted_index
-        ):  # otherwise there is nothing new to check
+        )
+        if has_changes_to_check:
             self.invariants.observe(node.node_id, after, effects)
 
     def _run_effects(self, node: Node, effects: Effects) -> None:
@@ -305,7 +311,7 @@ class World:
             else:
                 self._send(node.node_id, effects.send_after_persist)
         if effects.committed:
-            self._apply(node, effects.committed[-1])
+            self._begin_apply(node, effects.committed[-1])
         for read in effects.reads:
             self.invariants.read_confirmed(node.node_id, read.context, read.read_index)
         if effects.soft_state is not None and effects.soft_state.role == Role.LEADER:
@@ -323,20 +329,21 @@ class World:
         """Start the node's queued write, unless one is in flight. Schedule its end, or a crash during it."""
         state = node.state
         assert state is not None
-        if not node.disk.begin(state.current_term):
+        has_begun = node.disk.begin(state.current_term)
+        if not has_begun:
             return
-        latency = self.settings.write_us
+        latency_us = self.settings.write_us
         if self.in_fault_phase:
             action = self.choices.write(node.node_id, self.now)
             if action is not None:
                 self.note(action)
                 if action.act == ActionKind.CRASH_WRITE:
                     # The write is scheduled as usual, but the crash ends the incarnation before it completes.
-                    halfway = self.now + _even(latency // 2)
+                    halfway = self.now + _even(latency_us // 2)
                     self._push(halfway, _POWER_CUT, node.node_id, (node.incarnation, action))
                 else:
-                    latency = action.amount
-        self._push(self.now + latency, _WRITTEN, node.node_id, node.incarnation)
+                    latency_us = action.amount
+        self._push(self.now + latency_us, _WRITTEN, node.node_id, node.incarnation)
 
     def _complete_write(self, node: Node) -> None:
         """Make the write in flight durable, send the messages that waited for it, and start the next one.
@@ -355,7 +362,7 @@ class World:
                 self.step(node, Persisted(entries[-1].index, entries[-1].term, batch.term))
                 break
 
-    def _apply(self, node: Node, last: Entry) -> None:
+    def _begin_apply(self, node: Node, last: Entry) -> None:
         """Schedule the apply of the entries up to ``last``. Raise ``RuleViolation`` if it is not durable."""
         if node.disk.term_at(last.index) != last.term:
             raise RuleViolation("applied before durable", f"node {node.node_id} may apply entry {last.index}")
@@ -363,15 +370,15 @@ class World:
 
     def _schedule_apply(self, node: Node, index: int) -> None:
         """Schedule the end of an apply up to ``index``, after the applies that are already in flight."""
-        latency = self.settings.apply_us
+        latency_us = self.settings.apply_us
         if self.in_fault_phase:
             # Receiver 0 stands for the node's own applies, so this numbers those that start at this instant.
-            nth = self.links.begin(link_number(node.node_id, receiver=0), self.now)
+            nth = self.links.count_event(link_number(node.node_id, receiver=0), self.now)
             action = self.choices.apply(node.node_id, self.now, nth)
             if action is not None:
                 self.note(action)
-                latency = action.amount
-        node.apply_end = max(node.apply_end, self.now) + latency
+                latency_us = action.amount
+        node.apply_end = max(node.apply_end, self.now) + latency_us
         self._push(node.apply_end, _APPLIED, node.node_id, (node.incarnation, index))
 
     def _applied(self, node: Node, index: int) -> None:
@@ -383,11 +390,15 @@ class World:
             return
         node.applied = index
         self.step(node, Applied(index))
+        self._take_snapshot_if_due(node)
+
+    def _take_snapshot_if_due(self, node: Node) -> None:
+        """Take a snapshot and compact the log, if enough entries were applied since the last snapshot."""
         state = node.state
         assert state is not None
         interval = self.settings.snapshot_every
         snapshot_index = 0 if state.snapshot is None else state.snapshot.index
-        is_snapshot_due = interval != 0 and index - snapshot_index >= interval
+        is_snapshot_due = interval != 0 and node.applied - snapshot_index >= interval
         if not is_snapshot_due or state.installing is not None:
             return
         meta = snapshot_meta(state)
@@ -399,21 +410,14 @@ class World:
     def _send_snapshot(self, message: SnapshotRequest) -> None:
         """Send a snapshot on a separate connection, and report the result to the sender."""
         link = link_number(message.sender, message.to)
-        duration_us = self.settings.latency_us * _TRANSFER_FACTOR
+        duration_us = self.settings.latency_us * _SNAPSHOT_LATENCIES
         is_lost = False
         if self.in_fault_phase:
-            # As in ``_send``, a snapshot counts toward the next message fault. Any fault other than a drop
-            # only delays it.
-            nth = self.links.begin(link, self.now)
-            if self.choices.fault_free_messages:
-                self.choices.fault_free_messages -= 1
-                action = None
-            else:
-                action = self.choices.message(link, self.now, nth)
+            action = self._next_message_fault(link)
             if action is not None:
                 self.note(action)
                 is_lost = action.act == ActionKind.DROP
-                duration_us += action.amount
+                duration_us += action.amount  # any other fault only delays a snapshot
             # A transfer survives a cut that ends within its first half.
             is_lost = is_lost or self.links.cut_until[link] > self.now + duration_us // 2
         arrival = self.now + duration_us
@@ -421,6 +425,14 @@ class World:
         if not is_lost:
             self._push(arrival, _DELIVER, message.to, Receive(message))
         self._push(arrival, _DELIVER, message.sender, SnapshotSent(message.to, ok=not is_lost))
+
+    def _next_message_fault(self, link: int) -> Action | None:
+        """Count a message on a link, and return its fault, if it has one. ``_send`` inlines this method."""
+        nth = self.links.count_event(link, self.now)
+        if self.choices.fault_free_messages:
+            self.choices.fault_free_messages -= 1
+            return None
+        return self.choices.message(link, self.now, nth)
 
     # --- the network -----------------------------------------------------------------------------------
 
@@ -436,7 +448,7 @@ class World:
         cut_until = links.cut_until
         extra_delay = links.extra_delay
         in_fault_phase = self.in_fault_phase
-        begun = links.begun(now)
+        links_used_now = links.used_at(now)
         heap = self._heap
         next_sequence = self._next_sequence
         for message in messages:
@@ -451,12 +463,12 @@ class World:
             if in_fault_phase:
                 # Count the message even if the link is cut. ``nth`` is its number among those sent on this
                 # link at this instant, by which a replay finds it again.
-                begun.append(link)
+                links_used_now.append(link)
                 if choices.fault_free_messages:
                     choices.fault_free_messages -= 1
                     action = None
                 else:
-                    action = choices.message(link, now, nth=begun.count(link) - 1)
+                    action = choices.message(link, now, nth=links_used_now.count(link) - 1)
                 if cut_until[link] > now:
                     continue
                 if action is not None:
@@ -482,15 +494,9 @@ class World:
             is_on_disk = durable.current_term == message.term and _is_durable(node, message)
         else:
             return
-        if not is_on_disk and durable.current_term <= message.term:  # a later term supersedes the promise
-            promise = f"its vote for {vote}"
-            if isinstance(message, AppendReply):
-                promise = f"entries up to {message.match_index}"
-            on_disk = (
-                f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
-            )
-            claim = f"node {message.sender} confirmed {promise} to node {message.to} in term {message.term}"
-            raise RuleViolation("promise before disk", f"{claim}, but has {on_disk} on disk")
+        is_superseded = durable.current_term > message.term  # the node can never act in that term again
+        if not is_on_disk and not is_superseded:
+            raise RuleViolation("promise before disk", _describe_broken_promise(message, disk))
 
     # --- actions ---------------------------------------------------------------------------------------
 
@@ -504,22 +510,31 @@ class World:
         self.note(action)
         act = action.act
         if act == ActionKind.PARTITION:
-            self.links.cut(action, self.now, len(self.nodes))
+            self.links.cut(action, self.now, node_ids=range(1, len(self.nodes)))
             return
         node = self.nodes[action.node]
+        end_us = self.now - 1 + action.amount  # of a stall or a pause; it is even, because ``now`` is odd
         if act == ActionKind.PRIORITY:
             self.links.extra_delay[action.node] = action.amount
         elif act == ActionKind.STALL:
-            node.apply_end = max(node.apply_end, self.now - 1 + action.amount)  # an even time
+            node.apply_end = max(node.apply_end, end_us)
         elif act == ActionKind.WIPE:
             self._wipe(node, action)
         elif act == ActionKind.PAUSE:
-            node.paused_until = max(node.paused_until, self.now - 1 + action.amount)  # an even time
+            node.paused_until = max(node.paused_until, end_us)
         elif act == ActionKind.CRASH:
             self._crash(node, action)
-        elif node.state is None or node.paused_until > self.now:
-            return
-        elif act == ActionKind.PROPOSE:
+        elif self._is_responsive(node):
+            self._perform_at_responsive_node(node, action)
+
+    def _is_responsive(self, node: Node) -> bool:
+        """Return whether a node is neither down nor paused."""
+        return node.state is not None and node.paused_until <= self.now
+
+    def _perform_at_responsive_node(self, node: Node, action: Action) -> None:
+        """Pass a request or a clock jump to the core of a node that is neither down nor paused."""
+        act = action.act
+        if act == ActionKind.PROPOSE:
             self._propose(node, entry_count=max(1, action.amount))
         elif act == ActionKind.CHANGE:
             change = ConfChange(unpack_changes(action.amount), TransitionKind(action.extra))
@@ -529,10 +544,10 @@ class World:
         elif act == ActionKind.READ:
             self._read(node)
         elif act == ActionKind.HURRY:
-            self._jump_clock(node, action.amount)
-            other = self.nodes[action.extra]
-            if other is not node and other.state is not None and other.paused_until <= self.now:
-                self._jump_clock(other, action.amount)
+            self._jump_clock(node, ticks=action.amount)
+            second_node = self.nodes[action.extra]  # without one, this is the unused node 0, which is down
+            if second_node is not node and self._is_responsive(second_node):
+                self._jump_clock(second_node, ticks=action.amount)
 
     def _end_of(self, action: Action) -> int:
         """Return the time at which a fault ends that starts now. It is even, like that of every event."""
@@ -560,7 +575,7 @@ class World:
 
     def _crash(self, node: Node, action: Action) -> None:
         if node.state is not None:
-            self.stop(node, action.extra)
+            self.stop(node, crash_outcome_of(action))
             self._push(self._end_of(action), _RESTART, node.node_id, node.incarnation)
 
     def _wipe(self, node: Node, action: Action) -> None:
@@ -570,22 +585,15 @@ class World:
         # that they have acknowledged.
         if self.configurations.was_voter(node_id) or self.configurations.is_member(node_id):
             return
-        if any(
-            other.state is not None and node_id in _tracked_members(other.state) for other in self.nodes[1:]
-        ):
+        if any(_leads_member(other, node_id) for other in self.nodes[1:]):
             return
-        self.stop(node, extra=Survival.NOTHING)
+        self.stop(node, CrashOutcome(Survival.NOTHING))
         node.disk = Disk()
         node.applied = 0
         self._push(self._end_of(action), _RESTART, node.node_id, node.incarnation)
 
-    def stop(self, node: Node, extra: int) -> None:
-        """Crash ``node``, and report it as unreachable to the others. No restart is scheduled.
-
-        Args:
-            extra: 0 to 2 is the ``Survival`` of the write in flight, with a state machine that falls back to
-                its snapshot. 3 to 5 is the same with a durable state machine.
-        """
+    def stop(self, node: Node, outcome: CrashOutcome) -> None:
+        """Crash ``node``, and report it as unreachable to the others. No restart is scheduled."""
         if node.state is not None:
             noticed_at = _even(self.now) + self.settings.latency_us
             for other in self.nodes[1:]:
@@ -593,30 +601,16 @@ class World:
                     self._push(noticed_at, _DELIVER, other.node_id, Unreachable(node.node_id))
         node.state = None
         node.incarnation += 1
-        node.disk.crash(Survival(extra % len(Survival)))
-        is_state_machine_durable = extra >= len(Survival)
-        if not is_state_machine_durable:
+        node.disk.crash(outcome.survival)
+        if not outcome.keeps_state_machine:
             node.applied = 0 if node.disk.snapshot is None else node.disk.snapshot.index
         if self.recorder is not None:  # the node may restart before any other node takes a step
             self.recorder.update(self.now)
 
     def start(self, node: Node) -> None:
         """Start an incarnation of ``node`` from its disk."""
-        settings = self.settings
-        config = Config(
-            node_id=node.node_id,
-            voters=self._voters,
-            seed=settings.seed,
-            election_ticks=settings.election_ticks,
-            pre_vote=settings.pre_vote,
-            check_quorum=settings.check_quorum,
-            max_append_entries=settings.max_append_entries,
-            max_inflight_appends=settings.max_inflight_appends,
-            max_inflight_bytes=settings.max_inflight_bytes,
-            max_uncommitted_bytes=settings.max_uncommitted_bytes,
-            read_only_lease=settings.lease,
-        )
-        if settings.lease and settings.mixed_timing:
+        config = self._config_of(node)
+        if self.settings.lease and self.settings.mixed_timing:
             config = _with_individual_timing(config, node)
             # With another election timeout, a later incarnation must still keep this one's promise not to
             # vote.
@@ -639,6 +633,23 @@ class World:
         if self.recorder is not None:
             self.recorder.step(self.now, None, NO_EFFECTS, node.state)
 
+    def _config_of(self, node: Node) -> Config:
+        """Return the core's configuration that the settings of the run give to a node."""
+        settings = self.settings
+        return Config(
+            node_id=node.node_id,
+            voters=self._voters,
+            seed=settings.seed,
+            election_ticks=settings.election_ticks,
+            pre_vote=settings.pre_vote,
+            check_quorum=settings.check_quorum,
+            max_append_entries=settings.max_append_entries,
+            max_inflight_appends=settings.max_inflight_appends,
+            max_inflight_bytes=settings.max_inflight_bytes,
+            max_uncommitted_bytes=settings.max_uncommitted_bytes,
+            read_only_lease=settings.lease,
+        )
+
 
 def _even(time_us: int) -> int:
     """Round down to an even time."""
@@ -654,13 +665,27 @@ def _is_durable(node: Node, reply: AppendReply) -> bool:
     state = node.state
     index = reply.match_index
     if state is None or state.current_term != reply.term or index < state.log.base_index:
-        return disk.last_index >= index  # the in-memory log has changed since the acknowledgment
+        # The log in memory may no longer have the acknowledged entry, so only the length can be checked.
+        return disk.last_index >= index
     return index <= disk.base_index or disk.term_at(index) == state.log.term_at(index)
 
 
-def _tracked_members(state: RaftState) -> tuple[int, ...]:
-    """Return the members that a node tracks as leader, or () if it is not a leader."""
-    return state.configuration.members if state.leadership is not None else ()
+def _describe_broken_promise(message: Message, disk: Disk) -> str:
+    """Describe a vote or an acknowledgment, and the durable state that does not back it."""
+    if isinstance(message, AppendReply):
+        promise = f"entries up to {message.match_index}"
+    else:
+        promise = f"its vote for {voted_for(message)}"
+    durable = disk.hard_state
+    on_disk = f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
+    claim = f"node {message.sender} confirmed {promise} to node {message.to} in term {message.term}"
+    return f"{claim}, but has {on_disk} on disk"
+
+
+def _leads_member(node: Node, member: int) -> bool:
+    """Return whether a node is a running leader that has ``member`` in its configuration."""
+    state = node.state
+    return state is not None and state.leadership is not None and member in state.configuration.members
 
 
 def _violation_from(node_id: int, event: Event, error: Exception) -> RuleViolation:
@@ -674,33 +699,33 @@ class Links:
     Links are indexed by ``link_number``. Receiver 0 stands for the node's own apply operations.
     """
 
-    __slots__ = ("_begun", "_instant", "cut_until", "extra_delay")
+    __slots__ = ("_instant", "_used", "cut_until", "extra_delay")
 
     def __init__(self) -> None:
         self.cut_until = [0] * ID_LIMIT**2  # by link
         self.extra_delay = [0] * ID_LIMIT  # extra message delay, by receiver
-        self._instant = -1
-        self._begun: list[int] = []  # the link of each event started at that instant
+        self._instant = -1  # the time of the latest event
+        self._used: list[int] = []  # the link of each event that has started at that time
 
-    def begun(self, now: int) -> list[int]:
-        """Return the links of the events started at this instant. The caller appends new ones."""
+    def used_at(self, now: int) -> list[int]:
+        """Return the links of the events that have started at this instant. The caller appends new ones."""
         if self._instant != now:
             self._instant = now
-            self._begun = []
-        return self._begun
+            self._used = []
+        return self._used
 
-    def begin(self, link: int, now: int) -> int:
+    def count_event(self, link: int, now: int) -> int:
         """Record an event and return how many have already started on this link at this instant."""
-        begun = self.begun(now)
-        before = begun.count(link)
-        begun.append(link)
-        return before
+        used = self.used_at(now)
+        earlier_count = used.count(link)
+        used.append(link)
+        return earlier_count
 
-    def cut(self, action: Action, now: int, end: int) -> None:
-        """Apply a PARTITION action. Node IDs are less than ``end``. No existing cut gets shorter."""
+    def cut(self, action: Action, now: int, node_ids: Sequence[int]) -> None:
+        """Apply a PARTITION action to a cluster of these nodes. No existing cut gets shorter."""
         side = members_of(action.node)
-        insiders = [node for node in range(1, end) if node in side]
-        outsiders = [node for node in range(1, end) if node not in side]
+        insiders = [node for node in node_ids if node in side]
+        outsiders = [node for node in node_ids if node not in side]
         links = []
         for insider, outsider in product(insiders, outsiders):
             if action.extra != CUT_TO_SIDE:
@@ -717,9 +742,10 @@ class Links:
 
 
 def _with_individual_timing(config: Config, node: Node) -> Config:
-    """Give node 1 a long election timeout and the others a short one. A restart may change either."""
+    """Give node 1 a long election timeout and the others a short one. After a restart, it is random."""
     rng = random.Random(f"{config.seed}/timing/{node.node_id}/{node.incarnation}")
-    is_long = rng.random() < 0.3 if node.incarnation else node.node_id == 1
+    has_restarted = node.incarnation > 0
+    is_long = (rng.random() < 0.3) if has_restarted else (node.node_id == 1)
     return replace(
         config,
         election_ticks=2 * config.election_ticks if is_long else 3,

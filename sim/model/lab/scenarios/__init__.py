@@ -124,7 +124,7 @@ _EARLIER_POSITION = 6  # the seed of a cycle that runs a scenario of an earlier 
 def fixed_scenario_for(part: str, seed: int) -> FixedScenario | None:
     """Return the scenario of an additional run for this seed, or None if there is no such run.
 
-    A *fixed* scenario reaches its state every time, so one run in every 100 seeds suffices. The part's first
+    A fixed scenario reaches its state every time, so one run in every 100 seeds suffices. The part's first
     one runs for the seeds 40, 140 and so on, its second one for 41, 141 and so on. The caller must set up a
     first configuration of three servers.
     """

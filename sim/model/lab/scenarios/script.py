@@ -49,7 +49,7 @@ class ScriptedChoices(FixedChoices):
 
     def __init__(self, settings: Settings) -> None:
         super().__init__(Schedule(settings, ()))
-        self.fault_free_messages = 1 << 60  # all of them
+        self.fault_free_messages = 1 << 60  # more than any run sends, so no message has a fault
 
     def liveness_phase(self, now: int) -> Action:
         """Return the FINALE action, which ``play`` has recorded after the script's last action."""
