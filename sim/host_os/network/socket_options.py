@@ -173,15 +173,16 @@ def tcp_settings(options: Mapping[tuple[int, int], Any]) -> TcpSettings:
     keepalive = None
     if values.get("SO_KEEPALIVE"):
         keepalive = KeepaliveSettings(values["TCP_KEEPIDLE"], values["TCP_KEEPINTVL"], values["TCP_KEEPCNT"])
-    return TcpSettings(keepalive, values["TCP_USER_TIMEOUT"] * _NS_PER_MILLISECOND, values["TCP_SYNCNT"])
+    user_timeout_ns = values["TCP_USER_TIMEOUT"] * _NS_PER_MILLISECOND
+    return TcpSettings(keepalive, user_timeout_ns, values["TCP_SYNCNT"])
 
 
 def get_option(transport: Transport, level: int, option: int) -> int | bytes:
     """Perform ``getsockopt``. An option that the program has not set has its default."""
     if level == socket.SOL_SOCKET:
-        state = _read_only_option(transport, option)
-        if state is not None:
-            return state
+        read_only_value = _read_only_option(transport, option)
+        if read_only_value is not None:
+            return read_only_value
     name = _checked_option_name("getsockopt", transport, level, option)
     value: int | bytes = transport.options.get((level, option), _DEFAULTS_BY_LEVEL[level][name])
     return value

@@ -76,6 +76,7 @@ _TIMEOUT_SECONDS_MAX: Final = 9e9  # CPython stores it as a 64-bit number of ns
 _C_INT: Final = struct.Struct("i")
 _SO_REUSEPORT: Final = getattr(socket, "SO_REUSEPORT", -1)
 _UNIX_NAME_BYTES_MAX: Final = 108
+_USE_DEFAULT: Final = -1  # as the family or type of a new socket, which then uses TCP over IPv4
 _TYPE_MASK: Final = 0xF  # without SOCK_NONBLOCK and SOCK_CLOEXEC
 _PORT_BY_SERVICE: Final = {
     "ftp": 21,
@@ -203,10 +204,12 @@ class Socket(socket.socket):
             refuse(call, f"the flags {unsupported_flags:#x} are not simulated")
         if ready():
             return
-        if not self._may_wait() or flags & _MSG_DONTWAIT:
+        is_nonblocking_call = not self._may_wait() or flags & _MSG_DONTWAIT
+        if is_nonblocking_call:
             raise os_error(errno.EAGAIN)
         # The wait also ends if another thread closes the socket, which sets ``_fd`` to -1.
-        if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
+        ended_in_time = block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed)
+        if not ended_in_time:
             raise TimeoutError("timed out")
         self.begin_call()  # raises EBADF if the socket was closed during the wait
 
@@ -317,9 +320,9 @@ class Socket(socket.socket):
             raise os_error(errno.EINPROGRESS)
         # The socket becomes writable when the attempt has ended, whether it has succeeded or failed.
         self._wait_until("socket.connect", transport.writable)
-        code = transport.take_error()
-        if code:
-            raise os_error(code)
+        connect_errno = transport.take_error()
+        if connect_errno:
+            raise os_error(connect_errno)
 
     def connect_ex(self, address: Any, /) -> int:
         """Like ``connect``, but return the errno, or 0. A failed name lookup still raises."""
@@ -403,7 +406,8 @@ class Socket(socket.socket):
             raise os_error(errno.EINVAL if transport.is_unix else errno.ENOTCONN)
         self._wait_until("socket.recv", transport.readable, flags)
         data, sender = transport.receive(size, peek=bool(flags & _MSG_PEEK))
-        if _requests_full_read(flags) and self._is_fully_blocking() and self.type == SOCK_STREAM:
+        waits_for_all = _requests_full_read(flags) and self._is_fully_blocking() and self.type == SOCK_STREAM
+        if waits_for_all:
             data = Socket._receive_rest(self, data, size)
         return data, sender
 
@@ -499,9 +503,10 @@ class Socket(socket.socket):
         """Take either ``(data, address)`` or ``(data, flags, address)``. A stream ignores the address."""
         if len(args) not in (2, 3):
             raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
-        data = bytes(memoryview(args[0]))
-        flags = index(args[1]) if len(args) == 3 else 0
-        address = self._parse_address(args[-1])
+        buffer, *optional_flags, destination = args
+        data = bytes(memoryview(buffer))
+        flags = index(optional_flags[0]) if optional_flags else 0
+        address = self._parse_address(destination)
         if self.type == SOCK_STREAM:
             return Socket.send(self, data, flags)
         transport = self.begin_call()
@@ -530,9 +535,10 @@ class Socket(socket.socket):
         # Take only the unbuffered binary file from the base class, and add the buffer and the text layer.
         binary_mode = mode.replace("b", "") + "b"
         raw = super().makefile(binary_mode, buffering=0)  # type: ignore[call-overload]
-        size = io.DEFAULT_BUFFER_SIZE if buffering is None or buffering < 0 else buffering
+        if buffering is None or buffering < 0:
+            buffering = io.DEFAULT_BUFFER_SIZE
         # A socket's input and output are separate streams, so ``is_duplex`` gives each its own buffer.
-        return add_layers(raw, mode, size, is_duplex=True, **options)
+        return add_layers(raw, mode, buffering, is_duplex=True, **options)
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
         """Send a file's contents with ``send``. The base class would use ``os.sendfile``."""
@@ -562,9 +568,8 @@ def _checked_c_int(value: int) -> int:
 
 def _new_transport(family: int, kind: int) -> Transport:
     """Return the kernel's side of a new socket. The arguments are those of ``socket.socket``."""
-    # As in CPython, -1 selects the default, which is a TCP socket. The mask removes flags from the type.
-    kind = SOCK_STREAM if kind == -1 else kind & _TYPE_MASK
-    if family not in (-1, AF_INET, _AF_UNIX):  # as on a kernel that was built without the family
+    kind = SOCK_STREAM if kind == _USE_DEFAULT else kind & _TYPE_MASK  # the mask removes the flags
+    if family not in (_USE_DEFAULT, AF_INET, _AF_UNIX):  # as on a kernel that was built without the family
         raise OSError(errno.EAFNOSUPPORT, "the simulated network supports only IPv4 and Unix sockets")
     is_udp = kind == SOCK_DGRAM and family != _AF_UNIX
     if kind != SOCK_STREAM and not is_udp:
@@ -591,7 +596,7 @@ def _simulated_class(socket_class: type[socket.socket]) -> type[socket.socket]:
 
 
 def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
-    """Stand in for ``socket.socketpair``."""
+    """Stand in for ``socket.socketpair``: return two Unix stream sockets, connected to each other."""
     system_call()
     if family not in (None, _AF_UNIX):
         raise os_error(errno.EOPNOTSUPP)
@@ -614,7 +619,8 @@ def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int
     address = address_of(name)
     is_numeric = address == name  # only an IP address resolves to itself
     accepts_ipv4 = family in (socket.AF_UNSPEC, AF_INET)  # hosts have no other addresses
-    if not accepts_ipv4 or (must_be_numeric and not is_numeric):
+    is_forbidden_name = must_be_numeric and not is_numeric
+    if not accepts_ipv4 or is_forbidden_name:
         raise socket.gaierror(socket.EAI_NONAME, f"lookup {name}: no such host")
     port_number = _port_number(port)
 
@@ -675,7 +681,7 @@ async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -
 
 
 def getnameinfo(address: Any, flags: int) -> tuple[str, str]:
-    """Stand in for ``socket.getnameinfo``."""
+    """Stand in for ``socket.getnameinfo``. The service is always the port's number, and never a name."""
     host = address[0]
     if not flags & socket.NI_NUMERICHOST:
         host, _, _ = gethostbyaddr(host)

@@ -132,27 +132,32 @@ class Session:
         with harness():
             real_time = time.time()
         for certificate in chain:
-            fields = certificate.get_info()
-            not_before = ssl.cert_time_to_seconds(fields["notBefore"])
-            not_after = ssl.cert_time_to_seconds(fields["notAfter"])
-            is_valid = not_before <= host_time <= not_after or not_before <= real_time <= not_after
-            if not is_valid:
-                # The two clocks can disagree about the reason. Use the one at which it was probably created.
-                is_from_program = abs(not_before - host_time) < abs(not_before - real_time)
-                now = host_time if is_from_program else real_time
-                reason = _EXPIRED if not_after < now else _NOT_YET_VALID
-                raise _verification_error(reason.code, reason.message)
+            _require_valid_dates(certificate, host_time=host_time, real_time=real_time)
         self._must_check_dates = False
 
 
-def _verification_error(code: int, message: str) -> ssl.SSLCertVerificationError:
-    """Return the exception that CPython raises when OpenSSL rejects a certificate with this code."""
-    text = f"[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: {message}"
+def _require_valid_dates(certificate: Any, *, host_time: float, real_time: float) -> None:
+    """Raise ``SSLCertVerificationError`` unless a certificate is valid at one of two times, in seconds."""
+    fields = certificate.get_info()
+    not_before = ssl.cert_time_to_seconds(fields["notBefore"])
+    not_after = ssl.cert_time_to_seconds(fields["notAfter"])
+    if not_before <= host_time <= not_after or not_before <= real_time <= not_after:
+        return
+    # The certificate can be expired on one clock, and not yet valid on the other. Report the reason for the
+    # clock that is nearer to its start, because it was probably created at that clock.
+    is_nearer_to_host_time = abs(not_before - host_time) < abs(not_before - real_time)
+    now = host_time if is_nearer_to_host_time else real_time
+    raise _verification_error(_EXPIRED if not_after < now else _NOT_YET_VALID)
+
+
+def _verification_error(reason: _VerifyError) -> ssl.SSLCertVerificationError:
+    """Return the exception that CPython raises when OpenSSL rejects a certificate for this reason."""
+    text = f"[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: {reason.message}"
     error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, text)
     error.library = "SSL"
     error.reason = "CERTIFICATE_VERIFY_FAILED"
-    error.verify_code = code
-    error.verify_message = message
+    error.verify_code = reason.code
+    error.verify_message = reason.message
     return error
 
 
@@ -165,11 +170,11 @@ class BlockingSession:
 
     def __init__(self, context: ssl.SSLContext, sock: Socket, *args: Any, **options: Any) -> None:
         self._socket = weakref.ref(sock)  # weak, because the socket owns this object
-        self._incoming = ssl.MemoryBIO()  # received bytes that OpenSSL has not consumed
-        self._outgoing = ssl.MemoryBIO()  # bytes that OpenSSL has just produced
-        self._session = Session(context, self._incoming, self._outgoing, *args, **options)
+        self._openssl_input = ssl.MemoryBIO()  # received bytes that OpenSSL has not consumed
+        self._openssl_output = ssl.MemoryBIO()  # bytes that OpenSSL has just produced
+        self._session = Session(context, self._openssl_input, self._openssl_output, *args, **options)
         self._unsent = bytearray()  # produced bytes that the socket has not accepted yet
-        self._header = b""  # the received part of the next record's header
+        self._partial_header = b""  # the received part of the next record's header
         self._missing_body_bytes = 0  # the bytes that the current record's body still lacks
         self._unfinished_write_size: int | None = None  # of a write that the caller has to repeat
 
@@ -269,20 +274,21 @@ class BlockingSession:
         def can_progress() -> bool:
             return transport.readable() or (bool(self._unsent) and transport.writable())
 
-        operation.wait(can_progress, ssl.SSL_ERROR_WANT_READ)
+        operation.wait(can_progress, nonblocking_error=ssl.SSL_ERROR_WANT_READ)
 
     def _send_alert(self, transport: Transport, error: ssl.SSLError) -> None:
         """Try to send the alert with which OpenSSL notifies the peer of ``error``."""
         # The dates of certificates are checked by ``Session``, after OpenSSL has produced the end of a
         # successful handshake. If they are the cause, the peer must not receive those bytes, so discard them.
-        if getattr(error, "verify_code", None) in (_EXPIRED.code, _NOT_YET_VALID.code):
-            self._outgoing.read()  # empties the buffer
+        is_about_dates = getattr(error, "verify_code", None) in (_EXPIRED.code, _NOT_YET_VALID.code)
+        if is_about_dates:
+            self._openssl_output.read()  # empties the buffer
         with suppress(OSError):  # the caller raises ``error``, which matters more
             self._send_without_waiting(transport)
 
     def _send_without_waiting(self, transport: Transport) -> None:
         """Send as much as the socket accepts without waiting."""
-        self._unsent += self._outgoing.read()
+        self._unsent += self._openssl_output.read()
         while self._unsent and transport.writable():
             sent = transport.write(bytes(self._unsent))
             del self._unsent[:sent]
@@ -291,7 +297,7 @@ class BlockingSession:
         """Send all bytes that OpenSSL has produced, and wait for the socket if necessary."""
         self._send_without_waiting(operation.transport)
         while self._unsent:
-            operation.wait(operation.transport.writable, ssl.SSL_ERROR_WANT_WRITE)
+            operation.wait(operation.transport.writable, nonblocking_error=ssl.SSL_ERROR_WANT_WRITE)
             self._send_without_waiting(operation.transport)
 
     def _receive_within_record(self, transport: Transport) -> None:
@@ -305,22 +311,22 @@ class BlockingSession:
         if is_in_body:
             size = self._missing_body_bytes
         else:
-            size = _RECORD_HEADER_BYTES - len(self._header)
+            size = _RECORD_HEADER_BYTES - len(self._partial_header)
         data = transport.read(size)
         # The peer has closed the connection. OpenSSL decides whether that is an error.
         if not data:
-            self._incoming.write_eof()
+            self._openssl_input.write_eof()
             return
-        self._incoming.write(data)
+        self._openssl_input.write(data)
         # Track the position within the record, to know how much the next call may read.
         if is_in_body:
             self._missing_body_bytes -= len(data)
             return
-        self._header += data
-        if len(self._header) == _RECORD_HEADER_BYTES:
+        self._partial_header += data
+        if len(self._partial_header) == _RECORD_HEADER_BYTES:
             # The last two bytes of the header are the length of the body.
-            self._missing_body_bytes = int.from_bytes(self._header[-2:])
-            self._header = b""
+            self._missing_body_bytes = int.from_bytes(self._partial_header[-2:])
+            self._partial_header = b""
 
 
 class _Operation:
@@ -334,24 +340,27 @@ class _Operation:
         self._clock = machine_of(self.transport.process).clock  # measures the timeout
         self._started_ns = self._clock.monotonic_ns()
 
-    def wait(self, ready: Callable[[], bool], code: int) -> None:
+    def wait(self, ready: Callable[[], bool], *, nonblocking_error: int) -> None:
         """Block until ``ready()`` is true, or raise ``TimeoutError`` when the operation's time is up.
 
         Args:
-            code: SSL_ERROR_WANT_READ or SSL_ERROR_WANT_WRITE. It selects the error that a non-blocking socket
-                raises instead of waiting.
+            nonblocking_error: What a non-blocking socket raises instead of waiting: SSL_ERROR_WANT_READ or
+                SSL_ERROR_WANT_WRITE.
         """
-        if self._timeout == 0:
-            if code == ssl.SSL_ERROR_WANT_READ:
-                raise ssl.SSLWantReadError(code, "The operation did not complete (read)")
-            raise ssl.SSLWantWriteError(code, "The operation did not complete (write)")
+        is_nonblocking = self._timeout == 0
+        if is_nonblocking:
+            if nonblocking_error == ssl.SSL_ERROR_WANT_READ:
+                raise ssl.SSLWantReadError(nonblocking_error, "The operation did not complete (read)")
+            raise ssl.SSLWantWriteError(nonblocking_error, "The operation did not complete (write)")
         seconds_left = self._timeout
         # The timeout covers the whole operation, which can wait several times.
         if seconds_left is not None:
             seconds_left -= (self._clock.monotonic_ns() - self._started_ns) / 1e9
-        # The wait also ends if another thread closes the socket, which makes ``fileno`` return -1.
-        call = f"SSLSocket.{self._name}"
-        if not block(call, lambda: self.socket.fileno() < 0 or ready(), seconds_left, self.transport.changed):
+
+        def is_closed_or_ready() -> bool:
+            return self.socket.fileno() < 0 or ready()  # another thread may close the socket
+
+        if not block(f"SSLSocket.{self._name}", is_closed_or_ready, seconds_left, self.transport.changed):
             raise TimeoutError(f"The {self._name} operation timed out")
         Socket.begin_call(self.socket)  # raises EBADF if the socket was closed during the wait
 
@@ -431,8 +440,11 @@ def _load_simulated_certificates(context: ssl.SSLContext, directory: str) -> Non
     """Load the files of a ``capath`` that exist only on the simulated disk, where OpenSSL cannot see them."""
     for name in sorted(os.listdir(directory)):
         path = os.path.join(directory, name)
-        if _CAPATH_FILE_NAME.fullmatch(name) and real_path_of(path) is None and os.path.isfile(path):
-            load_verify_locations(context, path)
+        if not _CAPATH_FILE_NAME.fullmatch(name):  # OpenSSL would ignore a file with this name
+            continue
+        is_simulated_file = real_path_of(path) is None and os.path.isfile(path)
+        if is_simulated_file:
+            load_verify_locations(context, cafile=path)
 
 
 def set_default_verify_paths(context: ssl.SSLContext) -> None:

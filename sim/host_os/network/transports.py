@@ -124,13 +124,13 @@ class TcpTransport(Transport):
         self._listener: SimListener | None = None  # from ``bind``; listens once it has a backlog
         self._attempt: ConnectionAttempt | None = None  # exists while the socket is connecting
         self._endpoint: Endpoint | None = None  # this end of the connection, once it is established
-        self._connect_error = 0  # the errno of a failed attempt, until the program has received it
+        self._connect_errno = 0  # the errno of a failed attempt, until the program has received it
         self._has_reported_error = False  # Linux reports the error of a connection only once
         self._is_reading_shut_down = False  # after ``shutdown`` with SHUT_RD or SHUT_RDWR
         self._is_writing_shut_down = False  # after ``shutdown`` with SHUT_WR or SHUT_RDWR
         self._bytes_written = 0  # by the program, in total
         self._bytes_read = 0  # by the program, in total
-        self._bytes_seen = 0  # the position in the stream up to which a peek or FIONREAD has shown the data
+        self._shown_position = 0  # in the stream; a peek or FIONREAD has shown the data up to here
         self._rng = current_kernel().io_choices  # random source for short reads and writes
         self._settings = TcpSettings()
 
@@ -153,7 +153,7 @@ class TcpTransport(Transport):
         count = 0 if self._endpoint is None else self._endpoint.available
         # The simulator shortens reads at random. Record that the program knows of these bytes, so that its
         # next read returns them all.
-        self._bytes_seen = self._bytes_read + count
+        self._shown_position = self._bytes_read + count
         return count
 
     def local_address(self) -> Address:
@@ -168,18 +168,21 @@ class TcpTransport(Transport):
 
     def take_error(self) -> int:
         """Return the errno of a failed attempt or of a broken connection, or 0. Each is returned once."""
-        code = self._connect_error
-        self._connect_error = 0
-        if self._endpoint is not None and self._endpoint.error and not self._has_reported_error:
-            code = self._endpoint.error
-            # Linux reports a reset that follows the peer's FIN as EPIPE.
-            if code == errno.ECONNRESET and self._endpoint.peer_has_finished:
-                code = errno.EPIPE
-            self._has_reported_error = True
-        return code
+        connect_errno = self._connect_errno
+        self._connect_errno = 0
+        endpoint = self._endpoint
+        if endpoint is None or not endpoint.error or self._has_reported_error:
+            return connect_errno
+
+        self._has_reported_error = True
+        is_reset_after_fin = endpoint.error == errno.ECONNRESET and endpoint.peer_has_finished
+        if is_reset_after_fin:  # Linux reports this as EPIPE
+            return errno.EPIPE
+        return endpoint.error
 
     def bind(self, address: Address) -> None:
-        if self._listener or self._endpoint or self._attempt:
+        has_local_port = self._listener or self._endpoint or self._attempt
+        if has_local_port:
             raise os_error(errno.EINVAL)
         # A listener with a backlog of 0 only reserves the port. ``listen`` raises the backlog later.
         self._listener = NetworkPort(self.process, self.network).listen_now(*address, backlog=0)
@@ -188,7 +191,8 @@ class TcpTransport(Transport):
 
     def listen(self, backlog: int) -> None:
         """Start to accept connections. An unbound socket first gets a free port."""
-        if self._endpoint or self._attempt:
+        is_connected_or_connecting = self._endpoint or self._attempt
+        if is_connected_or_connecting:
             raise os_error(errno.EINVAL)
         if self._listener is None:
             self.bind((ANY, 0))
@@ -251,7 +255,7 @@ class TcpTransport(Transport):
         if attempt is None or not self.process.alive:
             return False
         if attempt.error or attempt.endpoint is None:
-            self._connect_error = attempt.error
+            self._connect_errno = attempt.error
             attempt.abort()  # also resets the connection, if the attempt has already created one
         else:
             self._attach_endpoint(attempt.endpoint)
@@ -315,7 +319,7 @@ class TcpTransport(Transport):
         if is_connecting or self.is_listening():
             return POLLIN if self.readable() else 0
         # These are the masks that Linux reports after a failed ``connect``, and for an unconnected socket.
-        if self._connect_error:
+        if self._connect_errno:
             return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | POLLERR
         return POLLOUT | POLLHUP
 
@@ -327,7 +331,7 @@ class TcpTransport(Transport):
         which expect a whole message from one ``recv``.
         """
         # If a peek or FIONREAD has shown unread data to the program, the read must return that data.
-        if self._bytes_seen > self._bytes_read:
+        if self._shown_position > self._bytes_read:
             return size
         sender = endpoint.arriving_from(_PACKET_GAP_NS)
         if sender is None:  # the data is so old that all of its packets would have arrived by now
@@ -336,11 +340,12 @@ class TcpTransport(Transport):
         # depends on the size, so splitting such a message would make those runs differ.
         if endpoint.has_unread_handshake:
             return size
-        if size <= _SEGMENT_BYTES and self._is_unread_data_from_one_send(sender):  # it is a single packet
+        is_single_packet = size <= _SEGMENT_BYTES and self._is_unread_data_from_latest_send(sender)
+        if is_single_packet:
             return size
-        return self._choose_packet_end(sender, size)
+        return self._choose_size_at_packet_end(sender, size)
 
-    def _is_unread_data_from_one_send(self, sender: Endpoint) -> bool:
+    def _is_unread_data_from_latest_send(self, sender: Endpoint) -> bool:
         """Return whether all unread data comes from the peer's latest ``send``."""
         # ``send_ends`` has the stream positions at which the latest calls of ``send`` ended.
         if len(sender.send_ends) < 2:  # there was no earlier ``send``
@@ -348,21 +353,21 @@ class TcpTransport(Transport):
         start_of_latest_send = sender.send_ends[-2]
         return self._bytes_read >= start_of_latest_send
 
-    def _choose_packet_end(self, sender: Endpoint, size: int) -> int:
+    def _choose_size_at_packet_end(self, sender: Endpoint, size: int) -> int:
         """Return how many of ``size`` unread bytes a read gets: usually all, but at random a shorter part.
 
         A short read imitates data whose later packets have not arrived yet, so it ends where a packet would:
         at the end of one of the ``send`` calls of ``sender``, or after a full TCP segment.
         """
         is_loopback = sender.process.host is self.process.host
-        segment = _LOOPBACK_SEGMENT_BYTES if is_loopback else _SEGMENT_BYTES
-        # Convert the positions in the stream to offsets in the unread data.
+        segment_bytes = _LOOPBACK_SEGMENT_BYTES if is_loopback else _SEGMENT_BYTES
+        # ``send_ends`` has positions in the whole stream. Convert them to offsets in the unread data.
         offsets = [position - self._bytes_read for position in sender.send_ends]
-        send_ends = [offset for offset in offsets if 0 < offset < size]
-        has_several_packets = bool(send_ends) or size > segment
+        sizes_at_send_ends = [offset for offset in offsets if 0 < offset < size]
+        has_several_packets = bool(sizes_at_send_ends) or size > segment_bytes
         if has_several_packets and self._rng.random() < _SHORT_READ_PROBABILITY:
-            segment_ends = range(segment, size, segment)
-            return self._rng.choice([*send_ends, *segment_ends])
+            sizes_at_segment_ends = range(segment_bytes, size, segment_bytes)
+            return self._rng.choice([*sizes_at_send_ends, *sizes_at_segment_ends])
         return size
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
@@ -377,14 +382,14 @@ class TcpTransport(Transport):
         data = self._endpoint.receive_now(read_size, peek)
         if peek:
             # The program has now seen these bytes, so the seed must not shorten the next read.
-            self._bytes_seen = max(self._bytes_seen, self._bytes_read + len(data))
+            self._shown_position = max(self._shown_position, self._bytes_read + len(data))
         else:
             self._bytes_read += len(data)
         # An error is reported only after the data that has arrived before it, and never after a FIN.
         if not data and not self._endpoint.peer_has_finished:
-            code = self.take_error()
-            if code:
-                raise os_error(code)
+            pending_errno = self.take_error()
+            if pending_errno:
+                raise os_error(pending_errno)
         return data, None
 
     def write(self, data: bytes) -> int:
@@ -533,9 +538,9 @@ class UdpTransport(Transport):
         """
         self.process.network_operation()  # a fault can kill the process here
         # If an earlier datagram from this socket found no receiver, Linux reports that before any data.
-        code = self.take_error()
-        if code:
-            raise os_error(code)
+        pending_errno = self.take_error()
+        if pending_errno:
+            raise os_error(pending_errno)
         queue = self._ensure_bound().queue
         data, sender = queue[0] if peek else queue.popleft()
         return data[:size], sender
@@ -550,9 +555,9 @@ class UdpTransport(Transport):
         self.process.network_operation()  # a fault can kill the process here
         if len(data) > _DATAGRAM_BYTES_MAX:
             raise os_error(errno.EMSGSIZE)
-        code = self.take_error()
-        if code:
-            raise os_error(code)
+        pending_errno = self.take_error()
+        if pending_errno:
+            raise os_error(pending_errno)
         target = self._resolve_destination(address)
         self._ensure_bound().send(data, target)
         return len(data)
