@@ -83,30 +83,32 @@ class _Mutex:
 
     def __init__(self) -> None:
         self._holder: object = None  # the thread that holds it; None also stands for a Trio task
-        self._depth = 0  # how often the holder has acquired it; 0 if it is free
+        self._acquisitions = 0  # how often the holder has acquired it; 0 if it is free
         self._released = WaitQueue()  # fires when it becomes free
-        self._deferred: list[Callable[[], object]] = []  # what the holder must call before it frees the lock
+        self._calls_before_release: list[Callable[[], object]] = []  # from ``run_when_free``
 
     def acquire(self) -> None:
         """Take the lock, after waiting for it if another thread holds it."""
         caller = current_kernel().running_thread
-        if self._depth > 0 and self._holder is not caller:
+        is_held_by_other = self._acquisitions > 0 and self._holder is not caller
+        if is_held_by_other:
             call = "a call of an SQLite connection in use"  # for the error if the caller cannot wait
             no_timeout = None
-            block(call, lambda: self._depth == 0, no_timeout, self._released)
+            block(call, lambda: self._acquisitions == 0, no_timeout, self._released)
         self._holder = caller
-        self._depth += 1
+        self._acquisitions += 1
 
     def release(self) -> None:
         """Undo one ``acquire``. Before the lock becomes free, call the functions of ``run_when_free``."""
         try:
-            # The lock is still held during these calls, and they may defer further functions.
-            while self._depth == 1 and self._deferred:
-                function = self._deferred.pop(0)
+            # Only the outermost ``release`` makes these calls. The lock is still held during them, and they
+            # may add further functions.
+            while self._acquisitions == 1 and self._calls_before_release:
+                function = self._calls_before_release.pop(0)
                 function()
         finally:
-            self._depth -= 1
-            if not self._depth:
+            self._acquisitions -= 1
+            if not self._acquisitions:
                 self._holder = None
                 self._released.fire()
 
@@ -115,13 +117,13 @@ class _Mutex:
 
         This never waits, so finalizers can use it.
         """
-        self._deferred.append(function)
-        if self._depth == 0:
+        self._calls_before_release.append(function)
+        if self._acquisitions == 0:
             # The lock is free. Take it and release it again, because ``release`` calls the function. This
             # avoids ``acquire``, which needs a run in progress, whereas a finalizer can run later.
             kernel = Kernel.current
             self._holder = None if kernel is None else kernel.running_thread
-            self._depth = 1
+            self._acquisitions = 1
             self.release()
 
 
@@ -137,7 +139,7 @@ class _SharedCache:
         self.mutex = _Mutex()  # the connections share a real mutex, too
 
 
-class _Creator(NamedTuple):
+class _OpeningThread(NamedTuple):
     """The thread that has opened a connection."""
 
     thread: HostThread | None  # None stands for a Trio task
@@ -159,12 +161,12 @@ class _Session:
         self.cursors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         #: How long ``call_with_busy_retries`` retries while the database is locked. It is 0 with the
         #: simulated VFS, where SQLite itself waits in virtual time.
-        self.busy_seconds = 0.0
+        self.busy_retry_seconds = 0.0
         self._connection = weakref.ref(connection)
         #: With ``check_same_thread``, the only thread that may use the connection. Otherwise None.
-        self._creator: _Creator | None = None
+        self._required_thread: _OpeningThread | None = None
         if checks_thread:
-            self._creator = _Creator(current_kernel().running_thread, threading.get_ident())
+            self._required_thread = _OpeningThread(current_kernel().running_thread, threading.get_ident())
         # When the process ends, ``cut`` closes the connection without I/O.
         self._handle = process.next_handle()
         process.resources[self._handle] = self
@@ -177,11 +179,10 @@ class _Session:
         # then rejects the call itself.
         if process is not self.process and self.process.alive:
             refuse("an SQLite connection of another process", "let each program open its own")
-        # This is the check of ``check_same_thread``. Without that option, ``_creator`` is None.
-        if self._creator is not None and self._creator.thread is not current_kernel().running_thread:
-            raise sqlite3.ProgrammingError(
-                _WRONG_THREAD_MESSAGE.format(self._creator.ident, threading.get_ident())
-            )
+        required = self._required_thread  # None unless the connection has ``check_same_thread``
+        if required is not None and required.thread is not current_kernel().running_thread:
+            message = _WRONG_THREAD_MESSAGE.format(required.ident, threading.get_ident())
+            raise sqlite3.ProgrammingError(message)
 
     def call(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a function of the C module ``_sqlite3`` under the connection's lock, and return its result.
@@ -193,24 +194,24 @@ class _Session:
         """
         self.mutex.acquire()
         # Let the callbacks store an exception. Calls can nest, so the previous value is restored afterward.
-        was_expected = pending.is_expected
-        pending.is_expected = True
+        outer_will_be_raised = pending.will_be_raised
+        pending.will_be_raised = True
         was_alive = self.process.alive
         # As CPython does in C code, hold back the signal handlers.
-        signal_state = _state_if_caller_handles_signals()
-        if signal_state is not None:
-            was_deferring = signal_state.defers_handlers
-            signal_state.defers_handlers = True
+        main_thread_state = _state_if_caller_handles_signals()
+        if main_thread_state is not None:
+            was_deferring = main_thread_state.defers_handlers
+            main_thread_state.defers_handlers = True
         try:
             return function(*args, **options)
         finally:
             # Undo the preparations first, because each of the steps after them can raise.
             callback_error = pending.error
             pending.error = None
-            pending.is_expected = was_expected
+            pending.will_be_raised = outer_will_be_raised
             self.mutex.release()
-            if signal_state is not None:
-                signal_state.defers_handlers = was_deferring
+            if main_thread_state is not None:
+                main_thread_state.defers_handlers = was_deferring
 
             if callback_error is not None:
                 raise callback_error from None
@@ -218,15 +219,15 @@ class _Session:
             # SQLite, as with ``create_function``. So raise it again.
             if was_alive and not self.process.alive:
                 raise ProcessDied(self.process.host.name) from None
-            if signal_state is not None:
-                signal_state.run_signal_handlers()
+            if main_thread_state is not None:
+                main_thread_state.run_signal_handlers()
 
     def call_with_busy_retries(self, function: Callable[..., Any], /, *args: Any) -> Any:
-        """Like ``call``, but retry for ``busy_seconds`` of virtual time while the database is locked.
+        """Like ``call``, but retry for ``busy_retry_seconds`` of virtual time while the database is locked.
 
         Connections that use real files need this, because SQLite's own wait would take real time.
         """
-        retries = int(self.busy_seconds / _BUSY_POLL_SECONDS)
+        retries = int(self.busy_retry_seconds / _BUSY_POLL_SECONDS)
         for _ in range(retries):
             try:
                 return self.call(function, *args)
@@ -240,7 +241,7 @@ class _Session:
     @property
     def retries_when_locked(self) -> bool:
         """Whether the session waits for a locked database in SQLite's place, as it does with a real file."""
-        return bool(self.busy_seconds)
+        return bool(self.busy_retry_seconds)
 
     def unregister(self) -> None:
         """Unregister from the process, whose end need not close a connection that the program has closed."""
@@ -257,7 +258,7 @@ class _Session:
         ``reset`` and ``silent`` are unused. The process passes them because it ends its sockets by the same
         method.
         """
-        self._creator = None  # turns off the check of the calling thread
+        self._required_thread = None  # turns off the check of the calling thread
         self.mutex.run_when_free(self._close_without_io)
 
     def _close_without_io(self) -> None:
@@ -279,8 +280,8 @@ class _Session:
             # drops the cursor's statement even on a closed connection, so call that too.
             with suppress(sqlite3.Error):
                 _RealCursor.__init__(cursor, cursor.connection)
-        # The reference is weak, so the connection may have been collected already.
-        if (connection := self._connection()) is not None:
+        connection = self._connection()  # the reference is weak, so this is None once it has been collected
+        if connection is not None:
             with suppress(sqlite3.Error):
                 _RealConnection.close(connection)
 
@@ -408,7 +409,8 @@ class _CursorMethods:
 
     def __del__(self) -> None:
         """Reset the statement under the simulated lock. The C module would wait for the real mutex."""
-        if (session := self._tercet_session) is not None:
+        session = self._tercet_session
+        if session is not None:
             session.mutex.run_when_free(partial(_close_cursor, self))
 
 
@@ -466,14 +468,22 @@ def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[
         is_uri: The program has passed ``uri=True`` to ``connect``.
         library: The SQLite library, or None if this build of Python does not let ``ctypes`` call it.
     """
-    if name.startswith(b"file:"):
-        # A library that is compiled with USE_URI accepts URIs even without ``uri=True``.
-        if is_uri or (library is not None and library.sqlite3_compileoption_used(b"USE_URI")):
-            uri = os.fsdecode(name).removeprefix("file:")
-            without_fragment, _, _ = uri.partition("#")
-            path, _, query = without_fragment.partition("?")
-            return path, query
-    return quote(name, safe=""), ""
+    if not _is_treated_as_uri(name, is_uri, library):
+        return quote(name, safe=""), ""
+    uri = os.fsdecode(name).removeprefix("file:")
+    without_fragment, _, _ = uri.partition("#")
+    path, _, query = without_fragment.partition("?")
+    return path, query
+
+
+def _is_treated_as_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> bool:
+    """Return whether SQLite parses a database's name as a URI. ``is_uri`` is the program's ``uri``."""
+    if not name.startswith(b"file:"):
+        return False
+    if is_uri:
+        return True
+    # A library that is compiled with USE_URI accepts URIs even without ``uri=True``.
+    return library is not None and bool(library.sqlite3_compileoption_used(b"USE_URI"))
 
 
 def _uri_and_mutex(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
@@ -495,6 +505,7 @@ def _uri_and_mutex(database: Any, is_uri: bool, process: Process) -> tuple[str, 
     parameters = dict(parse_qsl(query))
     if parameters.get("vfs", "unix") != "unix":
         refuse(f"SQLite's VFS {parameters['vfs']!r}", "only the default VFS is simulated")
+    # An empty path requests a private temporary database, which has no file name either.
     is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
 
     is_shared_by_name = path != "" and parameters.get("cache") == "shared"
@@ -522,7 +533,8 @@ def _are_arguments_malformed(args: tuple[Any, ...], options: dict[str, Any]) -> 
     """Return whether ``connect`` has too many arguments, or has one both by position and by name."""
     if len(args) > len(_CONNECT_PARAMETERS):
         return True
-    return any(name in options for name in _CONNECT_PARAMETERS[: len(args)])
+    passed_by_position = _CONNECT_PARAMETERS[: len(args)]
+    return any(name in options for name in passed_by_position)
 
 
 def _disable_syncs_and_attach(connection: Any) -> None:
@@ -597,7 +609,7 @@ class _ConnectionMethods:
             # The test's summary then tells the user that SQLite was not simulated.
             current_kernel().untested_assumptions.add("SQLite")
             # SQLite would wait for a locked database in real time. The session waits instead.
-            session.busy_seconds = options.get("timeout", _DEFAULT_BUSY_SECONDS)
+            session.busy_retry_seconds = options.get("timeout", _DEFAULT_BUSY_SECONDS)
             options["timeout"] = 0
 
         open_database = partial(session.call, _RealConnection.__init__, self, uri, **options)
@@ -643,7 +655,8 @@ class _ConnectionMethods:
         target_session = _session_of(target) if isinstance(target, _ConnectionMethods) else None
         process = system_call()
         session.check_caller(process)
-        if target_session is None and isinstance(target, _RealConnection):
+        is_unsimulated_target = target_session is None and isinstance(target, _RealConnection)
+        if is_unsimulated_target:
             refuse("a backup to an SQLite connection from before the run", "it could change a real file")
 
         # While a database is locked, the real method sleeps in real time between its steps. Turn that off,
@@ -722,8 +735,8 @@ def simulated_subclasses() -> Iterator[None]:
     original_bases: dict[type, tuple[type, ...]] = {}
     for real_class, mixin in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
         for subclass in real_class.__subclasses__():
-            # Skip the classes that have the mixin, and those written in C, whose bases cannot be changed.
-            if issubclass(subclass, mixin) or subclass.__flags__ & _IMMUTABLE_TYPE_FLAG:
+            is_written_in_c = subclass.__flags__ & _IMMUTABLE_TYPE_FLAG  # its bases cannot be changed
+            if issubclass(subclass, mixin) or is_written_in_c:
                 continue
             original_bases[subclass] = subclass.__bases__
             bases = list(subclass.__bases__)

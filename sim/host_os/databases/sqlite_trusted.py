@@ -78,7 +78,8 @@ def authorize(action: int, name: str | None, value: str | None, *_: object) -> i
         value: The pragma's new value, or None if the statement only reads it.
     """
     # SQLite performs ``VACUUM INTO`` by attaching its target. Temporary and in-memory databases are allowed.
-    if action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:"):
+    attaches_file = action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:")
+    if attaches_file:
         return sqlite3.SQLITE_DENY
     sets_pragma = action == sqlite3.SQLITE_PRAGMA and value is not None
     if sets_pragma and str(name).lower() in ("busy_timeout", "synchronous"):

@@ -101,7 +101,7 @@ class _PendingError(threading.local):
     #: What a callback of this thread could not raise. While it is set, the thread's callbacks do no I/O.
     error: BaseException | None = None
     #: Whether this thread is in a call that will raise ``error``. A finalizer of the C module is not.
-    is_expected = False
+    will_be_raised = False
 
 
 pending: Final = _PendingError()
@@ -153,8 +153,9 @@ def _open_descriptor(path: str, flags: int, is_temporary: bool) -> tuple[int, in
     try:
         descriptor = files.open_descriptor(path, os_flags, _FILE_MODE)
     except OSError as error:
-        # A retry for reading cannot help if that was the request already, or if the path is a directory.
-        if error.errno == errno.EISDIR or not flags & _OPEN_READWRITE:
+        is_directory = error.errno == errno.EISDIR
+        was_read_only = not flags & _OPEN_READWRITE
+        if is_directory or was_read_only:  # a retry for reading cannot help
             raise
         # The file may be write-protected, so retry for reading only.
         flags &= ~(_OPEN_READWRITE | _OPEN_CREATE)
@@ -174,7 +175,8 @@ def _set_io_methods(file_address: int, methods_address: int | None) -> None:
 
 def _is_opened_for_rollback(flags: int) -> bool:
     """Return whether SQLite opens an existing journal for writing, which it does to roll that back."""
-    return bool(flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_READWRITE and not flags & _OPEN_CREATE)
+    writes_existing_file = flags & _OPEN_READWRITE and not flags & _OPEN_CREATE
+    return bool(flags & _OPEN_MAIN_JOURNAL and writes_existing_file)
 
 
 class _SharedFileState:
@@ -186,7 +188,10 @@ class _SharedFileState:
 
 
 class _File:
-    """An ``sqlite3_file``. Its public methods are the ``sqlite3_io_methods``; None means SQLITE_OK."""
+    """An ``sqlite3_file``. SQLite calls its public methods, which are the ``sqlite3_io_methods``.
+
+    A method without a result reports SQLITE_OK by returning, and an error by raising ``OSError``.
+    """
 
     def __init__(self, vfs: _Vfs, address: int, descriptor: int, path: str, flags: int) -> None:
         """Represent a file that ``_Vfs.open`` has just opened with the SQLITE_OPEN_* bits in ``flags``."""
@@ -204,9 +209,9 @@ class _File:
         self._must_sync_parent = bool(is_journal and may_be_new)
         #: Whether deleting this file would commit a transaction. That holds for a new rollback journal, until
         #: ``read`` sees that SQLite uses it for a rollback.
-        self._removal_commits = bool(is_rollback_journal and may_be_new)
+        self._is_commit_journal = bool(is_rollback_journal and may_be_new)
         self._lock_level = _LOCK_NONE  # on the database; see ``lock``
-        self._shm_locks: dict[int, int] = {}  # the flags of this connection's locks on the WAL index, by slot
+        self._shm_lock_flags: dict[int, int] = {}  # of this connection's locks on the WAL index, by slot
         self._has_mapped_index = False  # the WAL index, with ``shm_map``
         self._shared = vfs.shared_state_of(self.node)  # common to all connections to this file
         self._shared.files.append(self)
@@ -222,19 +227,19 @@ class _File:
         self._vfs.discard_if_unused(self.node, self._shared)
         # SQLite commits by closing its journal and then deleting it. Remember the journal, so that
         # ``_Vfs.delete`` can recognize that commit.
-        if self._removal_commits:
-            self._vfs.closed_journals[self.process.host.name, self._path] = self.node
+        if self._is_commit_journal:
+            self._vfs.closed_commit_journals[self.process.host.name, self._path] = self.node
         self._vfs.kernel.close(self._descriptor)
 
-    def read(self, buffer: int, size: int, offset: int) -> int | None:
+    def read(self, buffer: int, size: int, offset: int) -> int:
         """Read ``size`` bytes at ``offset`` into the C buffer at the address ``buffer``.
 
-        Return None for success, or else an SQLite result code.
+        Return an SQLite result code.
         """
         # SQLite commits a transaction by deleting its rollback journal, but it also deletes the journal after
         # a rollback. Only a rollback reads the journal's start, so the deletion that follows is no commit.
         if offset == 0:
-            self._removal_commits = False
+            self._is_commit_journal = False
         try:
             data = files.begin_file_call(self._descriptor).read_at(size, offset)
         except OSError as error:
@@ -244,12 +249,12 @@ class _File:
                 return _IOERR_CORRUPTFS
             raise
         ctypes.memmove(buffer, data.ljust(size, b"\0"), size)  # SQLite requires zeros after a short read
-        return _IOERR_SHORT_READ if len(data) < size else None
+        return _IOERR_SHORT_READ if len(data) < size else _OK
 
-    def write(self, buffer: int, size: int, offset: int) -> int | None:
+    def write(self, buffer: int, size: int, offset: int) -> int:
         """Write ``size`` bytes from the C buffer at the address ``buffer``. Continue after a short write.
 
-        Return None for success, or else an SQLite result code.
+        Return an SQLite result code.
         """
         data = ctypes.string_at(buffer, size)
         written = 0
@@ -259,7 +264,7 @@ class _File:
                 written += file.write_at(data[written:], offset + written)
         except OSError as error:
             return _FULL if error.errno == errno.ENOSPC else _IOERR_WRITE
-        return None
+        return _OK
 
     def truncate(self, size: int) -> None:
         files.begin_file_call(self._descriptor).truncate(size)
@@ -276,29 +281,30 @@ class _File:
         """Store the file's size in ``result[0]``."""
         result[0] = files.status(self._descriptor).st_size
 
-    def lock(self, level: int) -> int | None:
+    def lock(self, level: int) -> int:
         """Raise this connection's lock to ``level``. Return SQLITE_BUSY if another one's is in the way.
 
         The levels are, in increasing order: NONE, SHARED (reading), RESERVED (intending to write), PENDING
         (waiting for readers to finish) and EXCLUSIVE (writing). See https://sqlite.org/lockingv3.html.
         """
         if level <= self._lock_level:
-            return None
-        highest_other = max((file._lock_level for file in self._other_connections()), default=_LOCK_NONE)
+            return _OK
+        levels_of_others = (file._lock_level for file in self._other_connections())
+        highest_other_level = max(levels_of_others, default=_LOCK_NONE)
         if level == _LOCK_SHARED:
             conflicting_level = _LOCK_PENDING  # a reader can join a writer until that is about to commit
         else:
             conflicting_level = _LOCK_RESERVED  # there is only one writer at a time
-        if highest_other >= conflicting_level:
+        if highest_other_level >= conflicting_level:
             return _BUSY
-        if level == _LOCK_EXCLUSIVE and highest_other != _LOCK_NONE:  # readers remain
+        if level == _LOCK_EXCLUSIVE and highest_other_level != _LOCK_NONE:  # readers remain
             # The request fails, and SQLite will repeat it. Meanwhile, a writer gets PENDING, which keeps new
             # readers out, so that they cannot delay it forever.
             if self._lock_level == _LOCK_RESERVED:
                 self._lock_level = _LOCK_PENDING
             return _BUSY
         self._lock_level = level
-        return None
+        return _OK
 
     def unlock(self, level: int) -> None:
         """Lower this connection's lock on the database to ``level``."""
@@ -308,7 +314,7 @@ class _File:
         """Store in ``result[0]`` whether any connection is writing to the database, or intends to."""
         result[0] = any(file._lock_level >= _LOCK_RESERVED for file in self._shared.files)
 
-    def file_control(self, operation: int, argument: int) -> int | None:
+    def file_control(self, operation: int, argument: int) -> int:
         """Handle one of SQLite's special requests. Only SQLITE_FCNTL_HAS_MOVED is supported.
 
         That request asks whether the file has been renamed or removed since it was opened. The result is
@@ -323,7 +329,7 @@ class _File:
         except OSError:
             has_moved = True
         c_int.from_address(argument).value = has_moved
-        return None
+        return _OK
 
     def sector_size(self) -> int:
         return _SECTOR_SIZE
@@ -347,7 +353,8 @@ class _File:
             self._extend_index_file((region + 1) * size)
             while len(index_regions) <= region:
                 index_regions.append(ctypes.create_string_buffer(size))
-        result[0] = ctypes.addressof(index_regions[region]) if region < len(index_regions) else None
+        region_exists = region < len(index_regions)
+        result[0] = ctypes.addressof(index_regions[region]) if region_exists else None
 
     def _extend_index_file(self, size: int) -> None:
         """Make the file of the WAL index at least ``size`` bytes long, and create it if necessary.
@@ -361,21 +368,21 @@ class _File:
         finally:
             current_kernel().close(descriptor)
 
-    def shm_lock(self, first_slot: int, slot_count: int, flags: int) -> int | None:
+    def shm_lock(self, first_slot: int, slot_count: int, flags: int) -> int:
         """Lock or unlock a range of the WAL index's slots, which are numbered reader-writer locks.
 
         Args:
             flags: Whether to unlock, to take a shared lock, or to take an exclusive one.
 
         Returns:
-            None for success, SQLITE_BUSY if a lock of another connection conflicts, or SQLITE_IOERR if the
+            SQLITE_OK, SQLITE_BUSY if a lock of another connection conflicts, or SQLITE_IOERR if the
             caller may not take locks.
         """
         slots = range(first_slot, first_slot + slot_count)
         if flags & _SHM_UNLOCK:
             for slot in slots:
-                self._shm_locks.pop(slot, None)
-            return None
+                self._shm_lock_flags.pop(slot, None)
+            return _OK
         # SQLite also gets here when a killed process unwinds, or when the garbage collector closes the
         # connection from another process. Such a caller may release locks, as above, but must not take new
         # ones.
@@ -383,14 +390,15 @@ class _File:
             return _IOERR
         if self._has_shm_conflict(slots, wants_exclusive=bool(flags & _SHM_EXCLUSIVE)):
             return _BUSY
-        self._shm_locks.update(dict.fromkeys(slots, flags))
-        return None
+        self._shm_lock_flags.update(dict.fromkeys(slots, flags))
+        return _OK
 
     def _has_shm_conflict(self, slots: range, wants_exclusive: bool) -> bool:
         """Return whether another connection's lock on the WAL index prevents locking these slots."""
         for other in self._other_connections():
-            for slot, held_flags in other._shm_locks.items():
-                if slot in slots and (wants_exclusive or held_flags & _SHM_EXCLUSIVE):
+            for slot, held_flags in other._shm_lock_flags.items():
+                is_either_exclusive = wants_exclusive or held_flags & _SHM_EXCLUSIVE
+                if slot in slots and is_either_exclusive:
                     return True
         return False
 
@@ -401,7 +409,7 @@ class _File:
         """Stop using the WAL index. Its last user frees it and, if ``deletes`` is set, removes its file."""
         was_mapped = self._has_mapped_index
         self._has_mapped_index = False
-        self._shm_locks.clear()
+        self._shm_lock_flags.clear()
         was_last_user = was_mapped and not any(file._has_mapped_index for file in self._shared.files)
         if was_last_user:
             self._shared.index_regions.clear()
@@ -413,7 +421,11 @@ class _File:
 
 
 class _Vfs:
-    """The ``sqlite3_vfs`` of one run. In the methods that SQLite calls, None means SQLITE_OK."""
+    """The ``sqlite3_vfs`` of one run.
+
+    When SQLite calls a method without a result, that reports SQLITE_OK by returning, and an error by raising
+    ``OSError``.
+    """
 
     current: _Vfs | None = None
 
@@ -425,7 +437,7 @@ class _Vfs:
         self._shared_by_node: dict[Node, _SharedFileState] = {}
         #: SQLite commits by closing its rollback journal and then deleting it. This holds each journal
         #: between those two steps, by host and path, so that ``delete`` can recognize a commit.
-        self.closed_journals: dict[tuple[str, str], Node] = {}
+        self.closed_commit_journals: dict[tuple[str, str], Node] = {}
         #: The journals whose removal was a commit, but was not synced. A power cut can restore them.
         self._unsynced_commit_journals: set[Node] = set()
         self._temporary_file_numbers = count(1)
@@ -500,8 +512,8 @@ class _Vfs:
         if on_loss is not None:
             on_loss(_UNDONE_COMMIT_MESSAGE.format(path))
 
-    def delete(self, name: bytes, syncs_parent: int) -> int | None:
-        """Remove a file, and sync its directory if ``syncs_parent`` is set. Return None or an error code.
+    def delete(self, name: bytes, syncs_parent: int) -> int:
+        """Remove a file, and sync its directory if ``syncs_parent`` is set. Return a result code.
 
         SQLite commits a transaction by deleting its rollback journal. Unless the directory is synced, a power
         cut can restore the journal, and SQLite then undoes the commit. So this method remembers such
@@ -509,7 +521,7 @@ class _Vfs:
         """
         path = os.fsdecode(name)
         # This is None unless the file is a journal whose removal commits a transaction.
-        journal = self.closed_journals.pop((self.process.host.name, path), None)
+        commit_journal = self.closed_commit_journals.pop((self.process.host.name, path), None)
         try:
             files.remove(path)
         except FileNotFoundError:
@@ -520,9 +532,9 @@ class _Vfs:
                 _sync_parent_directory(path)
             except OSError:
                 return _IOERR_DIR_FSYNC
-        elif journal is not None:
-            self._unsynced_commit_journals.add(journal)
-        return None
+        elif commit_journal is not None:
+            self._unsynced_commit_journals.add(commit_journal)
+        return _OK
 
     def access(self, name: bytes, kind: int, result: Any) -> None:
         """Check whether a file exists, is readable, or is readable and writable, depending on ``kind``.
@@ -539,13 +551,13 @@ class _Vfs:
         else:
             result[0] = metadata.access(name, os.R_OK)
 
-    def full_pathname(self, name: bytes, size: int, buffer: int) -> int | None:
+    def full_pathname(self, name: bytes, size: int, buffer: int) -> int:
         """Store the absolute path of a file in the C buffer at the address ``buffer``, of ``size`` bytes."""
         path = os.path.realpath(name) + b"\0"
         if len(path) > size:
             return _CANTOPEN
         ctypes.memmove(buffer, path, len(path))
-        return None
+        return _OK
 
     def sleep(self, microseconds: int) -> int:
         threads.sleep(microseconds / 1e6)
@@ -604,7 +616,8 @@ def _c_callback(
         try:
             if method is _Vfs.open:
                 # Until ``open`` succeeds, the new file must have no methods, or SQLite would close it.
-                _set_io_methods(file_address=args[1], methods_address=None)
+                _name, file_address, _flags, _flags_out = args
+                _set_io_methods(file_address, methods_address=None)
             instance = _open_files.get(address) or _Vfs.current  # the address is that of a file or of the VFS
             if instance is not None and (always_runs or _may_act_for(instance.process)):
                 result = method(instance, *args)
@@ -615,7 +628,7 @@ def _c_callback(
         except BaseException as error:  # such as ``ProcessDied``, when a fault kills the caller
             # Store the first exception, which ``_Session.call`` raises once SQLite has returned. A finalizer
             # of the C module does not go through that method, so there the exception is dropped.
-            if pending.is_expected and pending.error is None:
+            if pending.will_be_raised and pending.error is None:
                 pending.error = error
         return result_of_failure
 
