@@ -132,10 +132,14 @@ def _require_removable(
     # entry. Files of the real machine are exempt from permission checks.
     is_sticky = location.directory.attributes.mode & stat.S_ISVTX
     allowed_users = (ROOT_UID, location.directory.attributes.uid, node.attributes.uid)
-    if is_sticky and node.real_path is None and file_system.uid not in allowed_users:
+    is_real_file = node.real_path is not None
+    if is_sticky and not is_real_file and file_system.uid not in allowed_users:
         raise os_error(errno.EPERM)
-    if isinstance(node, Directory) != as_directory:
-        raise os_error(errno.ENOTDIR if as_directory else errno.EISDIR)
+    is_directory = isinstance(node, Directory)
+    if as_directory and not is_directory:
+        raise os_error(errno.ENOTDIR)
+    if is_directory and not as_directory:
+        raise os_error(errno.EISDIR)
 
 
 def _reject_real_directory_or_device(node: Node) -> None:
@@ -165,7 +169,7 @@ def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         location = _locate_new_entry(file_system, decoded_path, dir_fd, for_directory=True)
         report_io("write", "mkdir", location.path)
     permissions = mode & _MKDIR_MODE_BITS & ~current_kernel().state().umask
-    node = file_system.create(location.directory, stat.S_IFDIR | permissions)
+    node = file_system.create_unnamed(location.directory, stat.S_IFDIR | permissions)
     file_system.set_entries(EntryEdit(location.directory, location.name, node))
 
 
@@ -184,7 +188,7 @@ def _create_empty_node(file_system: FileSystem, path: str, mode: int, dir_fd: in
     """Create an empty node within a system call that has begun. ``mode`` includes the file type."""
     location = _locate_new_entry(file_system, path, dir_fd)
     report_io("write", "mknod", location.path)
-    node = file_system.create(location.directory, mode & ~current_kernel().state().umask)
+    node = file_system.create_unnamed(location.directory, mode & ~current_kernel().state().umask)
     file_system.set_entries(EntryEdit(location.directory, location.name, node))
     return node
 
@@ -233,7 +237,7 @@ def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: in
             raise os_error(errno.ENAMETOOLONG)
         location = _locate_new_entry(file_system, link_path, dir_fd)
         report_io("write", "symlink", location.path)
-    node = file_system.create(location.directory, stat.S_IFLNK | 0o777)
+    node = file_system.create_unnamed(location.directory, stat.S_IFLNK | 0o777)
     # The contents of a link's node are its target.
     node.set_initial_contents(target)
     file_system.set_entries(EntryEdit(location.directory, location.name, node))
@@ -251,7 +255,8 @@ def link(
     old_path = decode_path(src)
     new_path = decode_path(dst)
     # Without descriptors, older versions of Python call link(2), which never follows a symbolic link.
-    if sys.version_info < (3, 14) and src_dir_fd is None and dst_dir_fd is None:
+    has_dir_fd = src_dir_fd is not None or dst_dir_fd is not None
+    if sys.version_info < (3, 14) and not has_dir_fd:
         follow_symlinks = False
     with filename_in_errors(src, dst):
         file_system = begin_disk_call()
@@ -288,7 +293,7 @@ def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
     with filename_in_errors(path):
         file_system = begin_disk_call()
         location = PathResolver(file_system).locate(decoded_path, dir_fd)
-        if not location.has_ordinary_name:
+        if not location.has_ordinary_name:  # it is the root, "." or "..", each with its own errno
             raise os_error(_RMDIR_ERRORS[location.name])
         node = _existing_node(location)
         _require_removable(file_system, location, node, as_directory=True)
@@ -310,7 +315,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
             raise os_error(errno.EBUSY)
         node = _existing_node(old)
         replaced_node = new.find_node()
-        _require_valid_move(old, new, node, replaced_node)
+        _require_compatible_paths(old, new, node, replaced_node)
         if replaced_node is node:  # both paths are names of one file, so there is nothing to do
             return
         _require_permitted_move(file_system, old, new, node, replaced_node)
@@ -322,7 +327,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
     )
 
 
-def _require_valid_move(old: Location, new: Location, node: Node, replaced: Node | None) -> None:
+def _require_compatible_paths(old: Location, new: Location, node: Node, replaced: Node | None) -> None:
     """Raise ``OSError`` if the paths do not allow ``node`` to move from ``old`` to ``new``.
 
     ``replaced`` is the node that is at ``new`` so far, or None.
@@ -367,8 +372,8 @@ def readlink(path: Any, *, dir_fd: int | None = None) -> Any:
     return os.fsencode(node.target) if isinstance(os.fspath(path), bytes) else node.target
 
 
-def _accessible_directory(path: Any, wanted: int) -> Directory:
-    """Return the directory at a path or descriptor, if the caller has the ``wanted`` permissions for it.
+def _accessible_directory(path: Any, permissions: int) -> Directory:
+    """Return the directory at a path or descriptor, if the caller has these ``permissions`` for it.
 
     ``look_up`` begins the system call, so the caller can be preempted or killed here.
     """
@@ -376,7 +381,7 @@ def _accessible_directory(path: Any, wanted: int) -> Directory:
         node = look_up(path)
         if not isinstance(node, Directory):
             raise os_error(errno.ENOTDIR)
-        require_permission(current_file_system(), node, wanted)
+        require_permission(current_file_system(), node, permissions)
     return node
 
 
@@ -396,12 +401,12 @@ def getcwd() -> str:
 def _read_directory(path: Any) -> tuple[Directory, list[Any]]:
     """Read the directory at a path or descriptor. Return it and its names, which are bytes if ``path`` is."""
     if isinstance(path, int):
-        wanted = os.F_OK  # no permission, because it was checked when the descriptor was opened
+        permissions = os.F_OK  # no permission, because it was checked when the descriptor was opened
     else:
-        wanted = os.R_OK
-    directory = _accessible_directory(path, wanted)
+        permissions = os.R_OK
+    directory = _accessible_directory(path, permissions)
     file_system = current_file_system()
-    file_system.note_access(directory)
+    file_system.update_access_time(directory)
     with filename_in_errors(path):  # listing a directory of the real machine can fail
         names = file_system.listing(directory)
     if isinstance(path, bytes):
@@ -455,10 +460,11 @@ class _DirEntry:
 
     def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
         """Return the entry's metadata. It is cached, separately for a symbolic link and for its target."""
-        of_target = bool(follow_symlinks) and self.is_symlink()
-        if of_target not in self._cached_stats:
-            self._cached_stats[of_target] = status(self.path, dir_fd=self._dir_fd, follow_symlinks=of_target)
-        return self._cached_stats[of_target]
+        follows_link = bool(follow_symlinks) and self.is_symlink()
+        if follows_link not in self._cached_stats:
+            result = status(self.path, dir_fd=self._dir_fd, follow_symlinks=follows_link)
+            self._cached_stats[follows_link] = result
+        return self._cached_stats[follows_link]
 
     def inode(self) -> int:
         return self._node.number

@@ -107,6 +107,8 @@ def _only_if_simulated(method: Any) -> Any:
     inherited = getattr(_RealFileIO, method.__name__)
     # If the inherited member is a property, then its getter is the function to call.
     real_method = inherited if callable(inherited) else inherited.__get__
+    does_io = method.__name__ in _IO_METHODS
+    is_logged = method.__name__ in _LOGGED_METHODS
 
     @wraps(method)
     def choose(self: FileIO, *args: Any, **options: Any) -> Any:
@@ -115,10 +117,10 @@ def _only_if_simulated(method: Any) -> Any:
         if state is None:  # the file is real
             return real_method(self, *args, **options)
         is_call_from_outside = state.kernel is Kernel.current and not is_guarded_thread()
-        if is_call_from_outside and method.__name__ in _IO_METHODS and is_native_thread():
+        if is_call_from_outside and does_io and is_native_thread():
             return _call_in_native_thread(self._state_if_open(), method.__name__, *args)
         log = state.kernel.call_log  # None, except in the run that a report shows
-        if log is not None and method.__name__ in _LOGGED_METHODS and state.is_in_own_run():
+        if log is not None and is_logged and state.is_in_own_run():
             perform = partial(method, self, *args, **options)
             # The log calls ``perform``, records the call, and returns its result.
             return log.file_call(method.__name__, (state.descriptor, *args), perform)
@@ -130,26 +132,40 @@ def _only_if_simulated(method: Any) -> Any:
 def _call_in_native_thread(state: _FileState, method: str, *args: Any) -> Any:
     """Perform one of ``_IO_METHODS`` for a thread that C code has started, or fail the run.
 
-    Arrow reads a Python file object in its own threads while the program waits, and a callback may print.
-    Neither can wake a simulated thread or reach the disk, so both are safe outside the simulation.
+    Such a thread is outside the simulation, so it may do only what can neither wake a simulated thread nor
+    change the disk. That is to print to a command's output, as a callback may, and to read a simulated file,
+    as Arrow does in its own threads while the program waits.
     """
     file = state.description
     if method == "write" and file.is_command_output:
-        context = Context()  # identifies the process of this output for the timeline
-        context.run(CURRENT_PROCESS.set, state.process)
-        return context.run(file.write, bytes(args[0]))
+        return _print_in_native_thread(state, data=args[0])
     if not isinstance(file, OpenFile) or method in ("write", "truncate"):
         reason = "it can only read simulated files, so give it an io.BytesIO to write to"
         state.kernel.native_threads.refuse(f"FileIO.{method}", reason)
     if method == "seek":
         return file.seek(*args)
     if method == "readinto":
-        with descriptors.writable_view(args[0]) as view:
-            data = file.read_outside_simulation(len(view))
-            view[: len(data)] = data
-        return len(data)
-    # The method is ``read`` or ``readall``. Without a size, it reads to the end of the file.
-    size = args[0] if args else None
+        return _read_into_in_native_thread(file, buffer=args[0])
+    return _read_in_native_thread(file, size=args[0] if args else None)  # for ``read`` and ``readall``
+
+
+def _print_in_native_thread(state: _FileState, data: Any) -> int:
+    """Write to a command's standard output or error, on behalf of the process that has opened the file."""
+    context = Context()  # identifies the process of this output for the timeline
+    context.run(CURRENT_PROCESS.set, state.process)
+    return context.run(state.description.write, bytes(data))
+
+
+def _read_into_in_native_thread(file: OpenFile, buffer: Any) -> int:
+    """Read into ``buffer``, and return the number of bytes read."""
+    with descriptors.writable_view(buffer) as view:
+        data = file.read_outside_simulation(len(view))
+        view[: len(data)] = data
+    return len(data)
+
+
+def _read_in_native_thread(file: OpenFile, size: int | None) -> bytes:
+    """Read at most ``size`` bytes. If ``size`` is None or negative, read to the end of the file."""
     if size is None or size < 0:
         size = file.node.contents.size
     return file.read_outside_simulation(size)
@@ -195,8 +211,9 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             FileIO.close(self)
 
         flags, binary_mode = _parse_raw_mode(mode)
-        target = _open_target(file, flags, closefd, opener)
-        # A path stands for a real file that is only read. A low descriptor is real too, such as stdout.
+        target = _descriptor_or_real_path(file, flags, closefd, opener)
+        # The target is real if it is the path of a real file that is only read, or a descriptor of the real
+        # process, such as that of stdout. Otherwise it is a simulated descriptor.
         if isinstance(target, str) or target < FIRST_DESCRIPTOR:
             self._simulated = None
             with harness():  # allows access to real files
@@ -405,7 +422,8 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         # garbage collection. That must not fail the run as a use of another process's file.
         state.description.is_finalizing = True
         # Warn only if the program is at fault: not if its process was killed or its run is over.
-        if state.descriptor >= 0 and state.process.alive and state.is_in_own_run():
+        is_open = state.descriptor >= 0
+        if is_open and state.process.alive and state.is_in_own_run():
             level = _stack_level_of_program()
             warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=level, source=source)
 
@@ -435,7 +453,8 @@ def _init_simulated_file(raw: FileIO, file: Any, descriptor: int, binary_mode: s
     # of the name raise, and the object must stay closed in that case.
     raw.name = file
     raw._simulated = _FileState(descriptor, binary_mode, bool(closefd), file_status.st_blksize)
-    if "a" in binary_mode and raw._simulated.seekable:
+    appends = "a" in binary_mode
+    if appends and raw._simulated.seekable:  # as in CPython, ``tell`` then returns the size of the file
         begin_file_call(descriptor).seek(0, os.SEEK_END)
 
 
@@ -451,7 +470,8 @@ def _parse_raw_mode(mode: Any) -> tuple[int, str]:
     """
     if not isinstance(mode, str):
         raise TypeError(f"FileIO() argument 'mode' must be str, not {type(mode).__name__}")
-    if set(mode) - set("rwaxb+"):
+    unknown_letters = set(mode) - set("rwaxb+")
+    if unknown_letters:
         raise ValueError(f"invalid mode: {mode}")
     letters = [letter for letter in mode if letter in _MODE_FLAGS]
     if len(letters) != 1 or mode.count("+") > 1:
@@ -463,7 +483,7 @@ def _parse_raw_mode(mode: Any) -> tuple[int, str]:
     return _MODE_FLAGS[letter] | access, f"{letter}b"
 
 
-def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str:
+def _descriptor_or_real_path(file: Any, flags: int, closefd: bool, opener: Any) -> int | str:
     """Open the file that the arguments of ``FileIO`` name, with the ``flags`` of ``os.open``.
 
     Return its descriptor, which is usually a simulated one. If the program only reads a file of the real
@@ -477,7 +497,7 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
         if not closefd:
             raise ValueError("Cannot use closefd=False with file name")
         if opener is None:
-            return _open_path(file, flags)
+            return _open_unless_real(file, flags)
         descriptor = _call_opener(opener, file, flags)
     # The program has supplied this descriptor, so it may be a real one, which is below all simulated ones. Of
     # those, the program may write only to standard output and error.
@@ -498,7 +518,7 @@ def _checked_descriptor(file: Any) -> int:
     return descriptor
 
 
-def _open_path(path: Any, flags: int) -> int | str:
+def _open_unless_real(path: Any, flags: int) -> int | str:
     """Return a new simulated descriptor for a path, or the real path of a real file that is only read."""
     # A library often reads a real file once and caches the contents, so only the first run in an interpreter
     # makes that read. If it counted as a simulated disk operation, that run would differ from its replays. So
@@ -583,9 +603,10 @@ def open_file(
             if not is_binary:
                 raise ValueError("can't have unbuffered text I/O")
             return raw
-        # Only a number above 1 is a size. A negative one and line buffering get the default size.
-        size = buffering if buffering > 1 else _default_buffer_size(raw._blksize)
-        return add_layers(raw, mode, size, line_buffering=buffering == _LINE_BUFFERED, **text_options)
+        is_line_buffered = buffering == _LINE_BUFFERED
+        uses_default_size = is_line_buffered or buffering < 0
+        size = _default_buffer_size(raw._blksize) if uses_default_size else buffering
+        return add_layers(raw, mode, size, line_buffering=is_line_buffered, **text_options)
     except BaseException:
         raw.close()
         raise
@@ -606,7 +627,8 @@ def _check_text_options(mode: str, options: dict[str, Any]) -> None:
 def _check_mode_letters(mode: str) -> None:
     """Raise ``ValueError`` if the mode of ``open`` has unknown, repeated or contradictory letters."""
     letters = set(mode)
-    if not letters.issubset("rwaxbt+") or len(letters) < len(mode):
+    has_repeated_letter = len(letters) < len(mode)
+    if not letters.issubset("rwaxbt+") or has_repeated_letter:
         raise ValueError(f"invalid mode: {mode!r}")
     if "b" in mode and "t" in mode:
         raise ValueError("can't have text and binary mode at once")

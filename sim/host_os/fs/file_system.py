@@ -171,7 +171,7 @@ class FileSystem:
         ns_into_tick = (exact_ns - latest_process_start_ns) % self._tick_ns
         return exact_ns - ns_into_tick
 
-    def note_access(self, node: Node) -> None:
+    def update_access_time(self, node: Node) -> None:
         """Update the access time of a node that is being read, as the mount option ``relatime`` does."""
         now = self.now()
         has_changed_since_access = node.accessed <= max(node.modified, node.changed)
@@ -181,12 +181,15 @@ class FileSystem:
 
     def listing(self, directory: Directory) -> list[str]:
         """Return the names in a directory: by a hash as on ext4, or by age as on XFS and tmpfs."""
-        names = directory.names()
+        names = directory.names()  # oldest first
         if self._listing_order == "hash":
-            names.sort(
-                key=lambda name: blake2b(self._listing_salt + os.fsencode(name), digest_size=8).digest()
-            )
-        return names[::-1] if self._listing_order == "newest" else names  # ``names()`` has the oldest first
+            return sorted(names, key=self._hash_of_name)
+        if self._listing_order == "newest":
+            return names[::-1]
+        return names
+
+    def _hash_of_name(self, name: str) -> bytes:
+        return blake2b(self._listing_salt + os.fsencode(name), digest_size=8).digest()
 
     def used(self) -> int:
         """Return the total size of the host's own files in bytes. A removed file counts while it is open."""
@@ -195,7 +198,7 @@ class FileSystem:
 
     # -- changes ----------------------------------------------------------------------------------
 
-    def create(self, directory: Directory, mode: int) -> Node:
+    def create_unnamed(self, directory: Directory, mode: int) -> Node:
         """Return a node without a name, for ``directory``. ``mode`` includes the file type.
 
         The caller gives it a name with ``set_entries``, unless it is an ``O_TMPFILE`` file.
@@ -220,24 +223,13 @@ class FileSystem:
         first the removal of the old name, and then the new name.
         """
         now = self.now()
-        # Changes that share one of these keys become durable in order. The keys depend on the old parents of
-        # the nodes, so compute them first.
-        ordering_keys = _ordering_keys(edits)
-        newly_named_node = edits[-1].node
+        # These two depend on the entries as they are before the edits, so compute them first.
+        ordering_keys = _ordering_keys(edits)  # changes that share a key become durable in order
+        deleted_directory = _directory_deleted_by(edits)
         changed_nodes: list[Node] = []
-        deleted_directory = None
-        for directory, name, new_node in edits:
-            directory.modified = now
-            changed_nodes.append(directory)
-            old_node = self._remove_entry(directory, name)
-            if old_node is not None:
-                changed_nodes.append(old_node)
-                is_renamed = old_node is newly_named_node
-                if isinstance(old_node, Directory) and not is_renamed:
-                    deleted_directory = old_node
-            if new_node is not None:
-                changed_nodes.append(new_node)
-                self._add_entry(directory, name, new_node)
+        for edit in edits:
+            edit.directory.modified = now
+            changed_nodes += self._apply_edit(edit)
 
         sequence = self.journal.record(
             partial(_persist_edits, edits),
@@ -249,19 +241,21 @@ class FileSystem:
             node.changed = now
             node.last_change = sequence  # tells an fsync of the node how much of the journal it must persist
 
-    def _remove_entry(self, directory: Directory, name: str) -> Node | None:
-        """Remove a name from a directory, and return the node that had it, or None."""
-        node = directory.entries.pop(name, None)
-        if node is not None:
-            self._update_link_counts(directory, node, step=-1)
-        return node
-
-    def _add_entry(self, directory: Directory, name: str, node: Node) -> None:
-        """Give a node an unused name in a directory."""
-        directory.entries[name] = node
-        node.parent = directory
-        node.name = name
-        self._update_link_counts(directory, node, step=1)
+    def _apply_edit(self, edit: EntryEdit) -> list[Node]:
+        """Change one entry of a directory. Return the directory, and the nodes that lose or gain the name."""
+        directory, name, new_node = edit
+        changed_nodes: list[Node] = [directory]
+        old_node = directory.entries.pop(name, None)
+        if old_node is not None:
+            self._update_link_counts(directory, old_node, step=-1)
+            changed_nodes.append(old_node)
+        if new_node is not None:
+            directory.entries[name] = new_node
+            new_node.parent = directory
+            new_node.name = name
+            self._update_link_counts(directory, new_node, step=1)
+            changed_nodes.append(new_node)
+        return changed_nodes
 
     def _update_link_counts(self, directory: Directory, node: Node, step: int) -> None:
         """Update the link counts and the used space after ``node`` has gained or lost a name.
@@ -299,7 +293,7 @@ class FileSystem:
         """Write to the page cache. The data is not durable yet."""
         old_size = node.contents.size
         node.contents.write(offset, data, self.journal.next_sequence())
-        self._note_modification(node, old_size)
+        self._update_metadata_after_write(node, old_size)
 
     def resize(self, node: Node, new_size: int) -> None:
         """Truncate or extend a file. Like a write, the change is not durable yet."""
@@ -308,7 +302,8 @@ class FileSystem:
         # ``sequence`` is the position of this change in the order of all changes on the disk. A journal that
         # persists changes in order, as in ext4, also records a truncation, because that frees blocks. Any
         # other resize only gets a sequence number, and is not durable until the file is synced.
-        if new_size < old_size and self.journal.is_ordered:
+        is_truncation = new_size < old_size
+        if is_truncation and self.journal.is_ordered:
             sequence = self._journal_next_truncation(node)
         else:
             sequence = self.journal.next_sequence()
@@ -316,12 +311,10 @@ class FileSystem:
             contents.resize(new_size, sequence)
             # If an fsync fails later, it may discard writes, but only those after this resize.
             node.write_count_at_resize = contents.written
-        self._note_modification(node, old_size)
+        self._update_metadata_after_write(node, old_size)
 
     def _journal_next_truncation(self, node: Node) -> int:
-        """Record in the journal that a file is about to be truncated.
-
-        Return the record's sequence number.
+        """Record in the journal that a file is about to be truncated, and return the sequence number.
 
         Shrinking a file frees blocks, which a journal like that of ext4 records. So the truncation becomes
         durable with any later change in the journal, even if the file itself is never synced.
@@ -330,8 +323,8 @@ class FileSystem:
         count_with_truncation = node.contents.written + 1
         return self.journal.record(partial(node.contents.commit, count_with_truncation))
 
-    def _note_modification(self, node: Node, old_size: int) -> None:
-        """Update the timestamps and the used space after a change of a file's contents."""
+    def _update_metadata_after_write(self, node: Node, old_size: int) -> None:
+        """Update the timestamps and the used space after a write to a file, or a change of its size."""
         node.modified = node.changed = self.now()
         if node.contents.size != old_size:
             # The size is metadata. Record the journal's current position, up to which an fsync of this file
@@ -401,9 +394,9 @@ class FileSystem:
             mode: How much of those changes survives: nothing ("lose"), everything ("keep"), or a random part
                 ("prefix", "scatter" or "tear"); see ``SimDisk.power_cut``.
         """
-        before = self._snapshot()
+        states_before_cut = self._snapshot()
         # First decide which changes of names and attributes survive.
-        first_lost = self.journal.power_cut(mode, self.rng)
+        first_lost_sequence = self.journal.power_cut(mode, self.rng)
         # /dev/shm is in memory, so even its synced files are lost.
         self._shared_memory.durable_entries.clear()
         nodes = self._restore_durable_entries()
@@ -413,9 +406,9 @@ class FileSystem:
             node.attributes = node.durable_attributes
             if node.real_path is None:  # a file of the real machine has no writes, and takes no space here
                 if node.kind == stat.S_IFREG:
-                    self._lose_unsynced_writes(node, mode, first_lost)
+                    self._lose_unsynced_writes(node, mode, first_lost_sequence)
                 self._used_bytes += node.contents.size
-        return list(_describe_losses(before, self._snapshot()))
+        return list(_describe_losses(before=states_before_cut, after=self._snapshot()))
 
     def _restore_durable_entries(self) -> list[Node]:
         """Reset all directories to their durable entries, recount the links, and return the nodes in them."""
@@ -441,20 +434,20 @@ class FileSystem:
             visited[node] = None
         return list(visited)
 
-    def _lose_unsynced_writes(self, node: Node, mode: str, first_lost: int | None) -> None:
+    def _lose_unsynced_writes(self, node: Node, mode: str, first_lost_sequence: int | None) -> None:
         """Apply a power cut to a file's contents, which loses some or all of its unsynced writes.
 
         Args:
             mode: How much survives, as for ``power_cut``.
-            first_lost: The sequence number of the first change of names or attributes that the power cut has
+            first_lost_sequence: The number of the first change of names or attributes that the power cut has
                 lost, or None if it has lost none. Writes have numbers from the same sequence.
         """
-        # An ordered journal, like that of ext4, has lost every change from ``first_lost`` on. If that
-        # includes this file's last change of size, name or attributes, roll its data back to the same point.
-        if self.journal.is_ordered and first_lost is not None:
-            has_lost_metadata = node.last_change >= first_lost
+        # An ordered journal, like that of ext4, has also lost every later change. If those include this
+        # file's last change of size, name or attributes, roll its data back to the same point.
+        if self.journal.is_ordered and first_lost_sequence is not None:
+            has_lost_metadata = node.last_change >= first_lost_sequence
             if has_lost_metadata:
-                node.contents.roll_back_after(first_lost - 1)
+                node.contents.roll_back_after(first_lost_sequence - 1)
         # Linux flushes each file at a different time, so it may not have begun with this one. A mode that
         # keeps a random part of the writes therefore sometimes becomes "lose" for this file.
         file_mode = node.contents.own_cut_mode(mode, self.rng)
@@ -491,6 +484,16 @@ def _ordering_keys(edits: Sequence[EntryEdit]) -> list[object]:
     return keys
 
 
+def _directory_deleted_by(edits: Sequence[EntryEdit]) -> Directory | None:
+    """Return the directory that these edits remove or replace, or None. Call this before making them."""
+    renamed_node = edits[-1].node  # it loses its old name, but the last edit gives it a new one
+    for directory, name, _ in reversed(edits):
+        old_node = directory.entries.get(name)
+        if isinstance(old_node, Directory) and old_node is not renamed_node:
+            return old_node
+    return None
+
+
 def _persist_edits(edits: Iterable[EntryEdit]) -> None:
     """Make the edits of ``set_entries`` durable."""
     for directory, name, node in edits:
@@ -505,38 +508,42 @@ def _describe_losses(before: dict[str, _NodeState], after: dict[str, _NodeState]
     Args:
         before, after: The state of each file and directory, by path, before and after the power cut.
     """
-    # For each node, its path before and after the power cut. If a file has several names, any one of them
-    # serves.
-    old_paths = {state.node: path for path, state in before.items()}
-    new_paths = {state.node: path for path, state in after.items()}
+    # If a file has several names, any one of them serves as its path.
+    old_path_by_node = {state.node: path for path, state in before.items()}
+    new_path_by_node = {state.node: path for path, state in after.items()}
 
     for path in sorted(before.keys() | after.keys()):
         old = before.get(path)
         new = after.get(path)
 
-        # First describe what has happened to the name. Skip that if the parent directory was lost or restored
-        # as a whole, because the line about the parent covers it.
-        parent, _, _ = path.rpartition("/")
-        is_in_root = not parent
-        parent_is_unaffected = is_in_root or (parent in before and parent in after)
-        if parent_is_unaffected:
+        # First describe what has happened to the name.
+        if not _is_parent_lost_or_restored(path, before, after):  # or the line about the parent covers it
             if new is None:
                 assert old is not None
-                yield _describe_lost_name(path, old.node, new_paths.get(old.node), before)
+                yield _describe_lost_name(path, old.node, new_path_by_node.get(old.node), before)
             elif old is None:
                 # The name is back. If the node had been renamed, the line about its lost new name says so.
-                is_undone_rename = new.node in old_paths and old_paths[new.node] not in after
+                renamed_to = old_path_by_node.get(new.node)
+                is_undone_rename = renamed_to is not None and renamed_to not in after
                 if not is_undone_rename:
                     yield f"has {path} again: its removal or renaming was not synced"
             elif old.node is not new.node:
                 yield f"has an older {path} again: its directory entry was not synced"
 
-        if new is None or new.node not in old_paths:
-            continue
-        # The node exists both before and after. Describe its own losses, under only one of its names.
-        if new_paths[new.node] == path:
-            same_node_before = before[old_paths[new.node]]
+        # If the node exists both before and after, describe its own losses, under only one of its names.
+        if new is not None and new.node in old_path_by_node and new_path_by_node[new.node] == path:
+            same_node_before = before[old_path_by_node[new.node]]
             yield from _describe_node_losses(path, same_node_before, new)
+
+
+def _is_parent_lost_or_restored(
+    path: str, before: dict[str, _NodeState], after: dict[str, _NodeState]
+) -> bool:
+    """Return whether the directory of ``path`` exists only before a power cut, or only after it."""
+    parent, _, _ = path.rpartition("/")
+    if not parent:  # it is the root, which always exists
+        return False
+    return parent not in before or parent not in after
 
 
 def _describe_lost_name(

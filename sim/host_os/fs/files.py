@@ -124,7 +124,8 @@ class OpenFile(NodeDescription):
     def _contents_for(self, access: Literal["reading", "writing"]) -> Inode:
         """Return the file's contents. Raise ``OSError`` unless it is a file that is open for ``access``."""
         forbidden_mode = os.O_WRONLY if access == "reading" else os.O_RDONLY
-        if self.flags & _ACCESS_MODE == forbidden_mode or self.flags & _O_PATH:
+        access_mode = self.flags & _ACCESS_MODE
+        if access_mode == forbidden_mode or self.flags & _O_PATH:  # O_PATH gives no access to the contents
             raise os_error(errno.EBADF)
         if self.inode is None:
             raise os_error(errno.EISDIR)
@@ -144,7 +145,7 @@ class OpenFile(NodeDescription):
             current_kernel().durations.add_file_call()
         data = inode.read(offset, size)
         if size and not self.flags & _O_NOATIME:
-            self.file_system.note_access(self.node)
+            self.file_system.update_access_time(self.node)
         if disk.misreads and data:  # a fault corrupts reads
             return disk.misread(data)
         return data
@@ -226,12 +227,13 @@ class OpenFile(NodeDescription):
         fitting_bytes = file_size + free_bytes - offset
         # If only a part fits, a real write may store all of that part, store less, or fail. Programs must
         # handle each outcome, so the seed chooses one.
-        if 0 < fitting_bytes < len(data) and file_system.rng.random() < _PARTIAL_WRITE_PROBABILITY:
+        fits_partly = 0 < fitting_bytes < len(data)
+        if fits_partly and file_system.rng.random() < _PARTIAL_WRITE_PROBABILITY:
             fewer_bytes = file_system.rng.randint(1, fitting_bytes)
             count = file_system.rng.choice((fitting_bytes, fewer_bytes))
             data = data[:count]
         # This raises if the data, shortened or not, still does not fit.
-        _require_space(file_system, offset + len(data) - file_size)
+        _require_space(file_system, growth=offset + len(data) - file_size)
         return data
 
     def _inject_write_faults(self, data: bytes) -> bytes:
@@ -306,9 +308,11 @@ class OpenFile(NodeDescription):
         if self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         # SEEK_DATA and SEEK_HOLE look for the next data or hole from an offset within the file.
-        if whence in (_SEEK_DATA, _SEEK_HOLE) and not 0 <= offset < size:
+        is_within_file = 0 <= offset < size
+        if whence in (_SEEK_DATA, _SEEK_HOLE) and not is_within_file:
             raise os_error(errno.ENXIO)
-        if not os.SEEK_SET <= whence <= _SEEK_HOLE:
+        is_known_whence = os.SEEK_SET <= whence <= _SEEK_HOLE
+        if not is_known_whence:
             raise os_error(errno.EINVAL)
         if whence == os.SEEK_CUR:
             position = self.offset + offset
@@ -408,7 +412,8 @@ def _sync(file_system: FileSystem, node: Node | None, injected_error: OSError | 
 
     # The sync covers only the changes so far, and not those that are made during the wait.
     make_durable = file_system.begin_sync(node)
-    _sleep_unless_trio_task(disk.start_sync())
+    duration_ns = disk.start_sync()
+    _sleep_unless_trio_task(duration_ns)
     # A crash can also be scheduled for the end of the wait, when nothing is durable yet.
     file_system.machine.reached("sync")
     process.check()  # raises if the process has died
@@ -454,7 +459,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
         if streams:
             stream_number = _STANDARD_STREAMS.index(decoded_path)
             return descriptors.dup(streams[stream_number])
-    if flags & _O_PATH:  # Linux then ignores the other flags
+    if flags & _O_PATH:  # Linux then ignores all flags except these
         flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
     with filename_in_errors(path):
         file_system = begin_disk_call()
@@ -471,9 +476,9 @@ def _find_or_create_node(
 
     ``permissions`` are those of a new file.
     """
-    if flags & os.O_CREAT and flags & _O_DIRECTORY:
-        raise os_error(errno.EINVAL)
-    if flags & _O_TMPFILE and flags & _ACCESS_MODE == os.O_RDONLY:
+    creates_directory = flags & os.O_CREAT and flags & _O_DIRECTORY
+    is_read_only_temporary_file = flags & _O_TMPFILE and flags & _ACCESS_MODE == os.O_RDONLY
+    if creates_directory or is_read_only_temporary_file:
         raise os_error(errno.EINVAL)
     resolver = PathResolver(file_system)
     location = resolver.locate(path, dir_fd)
@@ -508,7 +513,7 @@ def _create_file(file_system: FileSystem, location: Location, permissions: int) 
     """Create an empty regular file under a name that is not in use."""
     require_creatable(file_system, location)
     report_io("write", "create", location.path)
-    node = file_system.create(location.directory, stat.S_IFREG | permissions)
+    node = file_system.create_unnamed(location.directory, stat.S_IFREG | permissions)
     file_system.set_entries(EntryEdit(location.directory, location.name, node))
     return node
 
@@ -523,14 +528,14 @@ def _open_existing(file_system: FileSystem, node: Node, flags: int, permissions:
         raise os_error(errno.ENOTDIR)
     if flags & _O_TMPFILE and isinstance(node, Directory):
         require_permission(file_system, node, os.W_OK | os.X_OK)
-        return file_system.create(node, stat.S_IFREG | permissions)
+        return file_system.create_unnamed(node, stat.S_IFREG | permissions)
     if flags & _O_PATH:  # it gives no access to the contents, so it needs no permission
         return node
 
-    wanted = _PERMISSIONS_BY_ACCESS_MODE[flags & _ACCESS_MODE]
+    needed_access = _PERMISSIONS_BY_ACCESS_MODE[flags & _ACCESS_MODE]
     if flags & os.O_TRUNC:
-        wanted |= os.W_OK
-    _prepare_to_open(file_system, node, wanted)
+        needed_access |= os.W_OK
+    _check_access_and_load(file_system, node, needed_access)
     if flags & os.O_TRUNC and node.kind == stat.S_IFREG:
         report_io("write", "truncate", node.path)
         clear_set_id_bits(file_system, node)
@@ -544,30 +549,31 @@ def _follow_links_for_create(resolver: PathResolver, location: Location, flags: 
     That is ``location`` itself, unless a symbolic link is there. Linux then follows the link, even if its
     target does not exist yet.
     """
+    # With O_EXCL or O_NOFOLLOW, a link is not followed, and ``open`` then fails on the link itself.
+    may_follow = not flags & (os.O_EXCL | _O_NOFOLLOW)
     while location.has_ordinary_name:  # "/", "." and ".." are never links
         if location.has_trailing_slash:  # a trailing slash demands a directory, which ``open`` cannot create
             raise os_error(errno.EISDIR)
         node = location.find_node()
-        # With O_EXCL or O_NOFOLLOW, a link is not followed, and ``open`` then fails on the link itself.
-        if node is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | _O_NOFOLLOW):
+        if node is None or node.kind != stat.S_IFLNK or not may_follow:
             break
         location = resolver.follow_link(location, node)
     return location
 
 
-def _prepare_to_open(file_system: FileSystem, node: Node, wanted: int) -> None:
-    """Check that an existing node can be opened with the ``wanted`` permissions, such as ``os.W_OK``.
+def _check_access_and_load(file_system: FileSystem, node: Node, needed_access: int) -> None:
+    """Check that an existing node can be opened for ``needed_access``, such as ``os.W_OK``.
 
     If the node shows a file of the real machine, also read that file's contents into it.
     """
     # Path resolution stops at a link only with O_NOFOLLOW, for which Linux reports ELOOP.
     if node.kind == stat.S_IFLNK:
         raise os_error(errno.ELOOP)
-    if node.kind == stat.S_IFDIR and wanted & os.W_OK:
+    if node.kind == stat.S_IFDIR and needed_access & os.W_OK:
         raise os_error(errno.EISDIR)
-    require_permission(file_system, node, wanted)
+    require_permission(file_system, node, needed_access)
     if node.kind == stat.S_IFREG:
-        if wanted & os.W_OK:
+        if needed_access & os.W_OK:
             # The host gets its own copy of a real file, so that writes never reach the original.
             file_system.make_own_copy(node)
         else:
@@ -604,7 +610,7 @@ def truncate(path: Any, length: int) -> None:
             raise os_error(errno.EINVAL)
         file_system = current_file_system()
         node = find_node(path)
-        _prepare_to_open(file_system, node, os.W_OK)
+        _check_access_and_load(file_system, node, os.W_OK)
         # /dev/null can be opened for writing, but only a regular file has a size to set.
         if node is file_system.null:
             raise os_error(errno.EINVAL)

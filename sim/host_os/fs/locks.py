@@ -82,7 +82,8 @@ class _LockTable:
                 continue
             for lock in locks:
                 overlaps = lock.start < wanted.end and wanted.start < lock.end
-                if overlaps and _F_WRLCK in (lock.kind, wanted.kind):
+                is_either_exclusive = _F_WRLCK in (lock.kind, wanted.kind)
+                if overlaps and is_either_exclusive:
                     return lock
         return None
 
@@ -92,21 +93,21 @@ class _LockTable:
         ``new`` gives the owner and the range. If its kind is ``_F_UNLCK``, the range is left unlocked. The
         caller has checked for conflicts with other owners.
         """
-        kept = []
+        resulting_locks = []
         for old in self.held.get(new.owner, ()):
             overlaps_or_adjoins = old.start <= new.end and new.start <= old.end
             if overlaps_or_adjoins and old.kind == new.kind:
-                # The new lock grows to cover the old one, which is not kept.
+                # The new lock grows to cover the old one, and replaces it.
                 new = new._replace(start=min(old.start, new.start), end=max(old.end, new.end))
                 continue
             # Keep the parts of the old lock that lie outside the new range. Either part may be empty.
-            before = old._replace(end=min(old.end, new.start))
-            after = old._replace(start=max(old.start, new.end))
-            kept += [part for part in (before, after) if part.start < part.end]
+            left_part = old._replace(end=min(old.end, new.start))
+            right_part = old._replace(start=max(old.start, new.end))
+            resulting_locks += [part for part in (left_part, right_part) if part.start < part.end]
         if new.kind != _F_UNLCK:
-            kept.append(new)
-        if kept:
-            self.held[new.owner] = sorted(kept, key=lambda lock: lock.start)
+            resulting_locks.append(new)
+        if resulting_locks:
+            self.held[new.owner] = sorted(resulting_locks, key=lambda lock: lock.start)
         else:
             self.held.pop(new.owner, None)
         self.changed.fire()
@@ -153,14 +154,15 @@ class _LockManager:
         Raises:
             OSError: There is a conflict (EAGAIN), or waiting would be a deadlock (EDEADLK). No lock changes.
         """
-        if wanted.kind != _F_UNLCK:
-            # After one conflicting lock has gone, there may be another.
-            while (blocker := table.first_conflict(wanted)) is not None:
-                if not waits:
-                    raise os_error(errno.EAGAIN)
-                if self._would_deadlock(wanted.owner, blocker.owner):
-                    raise os_error(errno.EDEADLK)
-                self._wait_for_release(call, table, wanted, blocker)
+        is_unlock = wanted.kind == _F_UNLCK
+        blocker = None if is_unlock else table.first_conflict(wanted)
+        while blocker is not None:
+            if not waits:
+                raise os_error(errno.EAGAIN)
+            if self._would_deadlock(wanted.owner, blocker.owner):
+                raise os_error(errno.EDEADLK)
+            self._wait_for_release(call, table, wanted, blocker)
+            blocker = table.first_conflict(wanted)  # after one conflicting lock has gone, there may be more
         _release_when_process_ends(table, wanted.owner)
         table.set_range(wanted)
 
@@ -234,7 +236,8 @@ def flock(descriptor: Any, operation: int, /) -> None:
     if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:  # CPython converts it to a C int first
         raise OverflowError("Python int too large to convert to C int")
     file = descriptors.find(descriptor)
-    kind = _KIND_OF_OPERATION.get(index(operation) & ~_LOCK_NB)
+    operation_without_flag = index(operation) & ~_LOCK_NB  # that flag only says not to wait
+    kind = _KIND_OF_OPERATION.get(operation_without_flag)
     if kind is None:
         raise os_error(errno.EINVAL)
     table = _lock_manager().table(file, is_flock=True)
@@ -252,14 +255,14 @@ def flock(descriptor: Any, operation: int, /) -> None:
 def lockf(descriptor: Any, command: int, length: int = 0, start: int = 0, whence: int = 0, /) -> None:
     """Stand in for ``fcntl.lockf``."""
     file = descriptors.find(descriptor)
-    if command != _LOCK_UN and not command & (_LOCK_SH | _LOCK_EX):
-        raise ValueError("unrecognized lockf argument")
     if command == _LOCK_UN:
         kind = _F_UNLCK
     elif command & _LOCK_SH:
         kind = _F_RDLCK
-    else:
+    elif command & _LOCK_EX:
         kind = _F_WRLCK
+    else:
+        raise ValueError("unrecognized lockf argument")
     wanted = _requested_lock(file, current_process(), kind, whence, index(start), index(length))
     _set_record_lock("fcntl.lockf", file, wanted, waits=not command & _LOCK_NB)
 
@@ -276,7 +279,7 @@ def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
     if posix_command not in (_F_GETLK, _F_SETLK, _F_SETLKW):
         return descriptors.control(descriptor, command, argument)
     file = descriptors.find(descriptor)
-    buffer = _as_buffer(argument)
+    buffer = _argument_bytes(argument)
     fields = _unpack_flock(buffer)
     if is_ofd and fields.pid != 0:  # Linux reserves this field in an OFD request
         raise os_error(errno.EINVAL)
@@ -287,7 +290,7 @@ def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
     wanted = _requested_lock(file, owner, fields.kind, fields.whence, fields.start, fields.length)
 
     if posix_command == _F_GETLK:
-        result = _report_conflict(file, wanted, fields)
+        result = _pack_first_conflict(file, wanted, fields)
         # The result overwrites the start of the caller's buffer, whose length stays the same.
         return result[: len(buffer)] + buffer[len(result) :]
     _set_record_lock("fcntl.fcntl", file, wanted, waits=posix_command == _F_SETLKW)
@@ -300,7 +303,7 @@ def _unpack_flock(buffer: bytes) -> _FlockFields:
     return _FlockFields(*_FLOCK_STRUCT.unpack_from(padded))
 
 
-def _report_conflict(file: Description, wanted: _Lock, request: _FlockFields) -> bytes:
+def _pack_first_conflict(file: Description, wanted: _Lock, request: _FlockFields) -> bytes:
     """Return the result of F_GETLK: a ``struct flock`` with the first lock that prevents ``wanted``.
 
     If there is none, the result is the program's ``request`` with the type F_UNLCK.
@@ -311,7 +314,7 @@ def _report_conflict(file: Description, wanted: _Lock, request: _FlockFields) ->
     return _pack_lock(blocker)
 
 
-def _as_buffer(argument: Any) -> bytes:
+def _argument_bytes(argument: Any) -> bytes:
     """Return the bytes of the argument that a program has passed to ``fcntl`` with a lock command."""
     if isinstance(argument, int):  # Linux would take it as the address of the structure
         raise os_error(errno.EFAULT)

@@ -69,7 +69,7 @@ class _MappedSpan(NamedTuple):
 
     offset: int
     length: int
-    is_shared: bool  # stores into the map reach the file
+    writes_to_file: bool  # the map is shared and writable, so its stores reach the file
 
 
 def _round_up(size: int, unit: int) -> int:
@@ -122,11 +122,12 @@ class _Mirror:
     def changed(self, offset: int, data: bytes) -> None:
         """Repeat a write to the simulated file in the real file behind the maps, so that they show it."""
         # Skip a write that this mirror has made itself, to copy a change from a map to the simulated file.
-        if not self._is_copying_stores:
-            self.real_file_size = max(self.real_file_size, offset + len(data))
-            self.real_file.seek(offset)
-            self.real_file.write(data)
-            self._mark_maps_beyond_file()  # the file may have grown to cover more of a map
+        if self._is_copying_stores:
+            return
+        self.real_file_size = max(self.real_file_size, offset + len(data))
+        self.real_file.seek(offset)
+        self.real_file.write(data)
+        self._mark_maps_beyond_file()  # the file may have grown to cover more of a map
 
     def resized(self, size: int) -> None:
         """Apply a change of the simulated file's size to the real file. The inode calls this.
@@ -160,7 +161,7 @@ class _Mirror:
         self._is_copying_stores = True
         try:
             for span in list(self.spans.values()):
-                if not span.is_shared:  # the stores into a private map never reach the file
+                if not span.writes_to_file:
                     continue
                 if self._copy_stores_in_span(span, start, end):
                     has_changed = True
@@ -241,10 +242,10 @@ class _Mirror:
             self.real_file.close()
 
 
-def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
+def _mirror_of(file: OpenFile, inode: Inode, writes_to_file: bool) -> _Mirror:
     """Return the calling process's mirror of an inode for a new map, and create it if necessary.
 
-    ``is_shared`` tells whether stores into the new map reach the simulated file.
+    ``writes_to_file`` tells whether stores into the new map reach the simulated file.
     """
     process = current_process()
     mirrors: tuple[Any, ...] = inode.mirrors
@@ -252,7 +253,7 @@ def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
     for mirror in mirrors:
         if mirror.process is process:
             own_mirror = mirror
-        elif is_shared or any(span.is_shared for span in mirror.spans.values()):
+        elif writes_to_file or any(span.writes_to_file for span in mirror.spans.values()):
             # Each process has its own mirror, so one would not see the other's stores at once.
             refuse("mmap.mmap", "processes cannot share memory; another one has mapped this file")
     return _Mirror(file, inode) if own_mirror is None else own_mirror
@@ -271,7 +272,8 @@ def _map_real_descriptor(
     # Create the map even if it is refused below, so that invalid arguments get their usual error.
     with harness():  # allows access to real files
         real_map = _RealMap.__new__(map_class, fileno, length, *args, **options)
-    if fileno >= 0 and _is_shared_and_writable(_arguments_by_name(args, options)):
+    is_anonymous = fileno < 0
+    if not is_anonymous and _is_shared_and_writable(_arguments_by_name(args, options)):
         real_map.close()
         refuse_real("mmap.mmap", fileno)
     return real_map
@@ -302,11 +304,11 @@ def _length_of_map(length: int, offset: int, file_size: int) -> int:
     return file_size - offset if maps_to_end else length
 
 
-def _require_access(file: OpenFile, is_shared: bool) -> None:
+def _require_access(file: OpenFile, writes_to_file: bool) -> None:
     """Raise EACCES unless the file is open for reading, and also for writing if stores will reach it."""
-    if file.flags & _ACCESS_MODE == os.O_WRONLY:
-        raise os_error(errno.EACCES)
-    if is_shared and not file.flags & os.O_RDWR:
+    is_write_only = file.flags & _ACCESS_MODE == os.O_WRONLY
+    is_read_write = file.flags & os.O_RDWR
+    if is_write_only or (writes_to_file and not is_read_write):
         raise os_error(errno.EACCES)
 
 
@@ -323,19 +325,16 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     """Stands in for ``mmap.mmap``. Anonymous maps and those of real files have no mirror."""
 
     _mirror: _Mirror | None = None
-    _is_shared = False  # stores reach the file
+    _writes_to_file = False  # it is shared and writable, so its stores reach the file
     _extends_past_file = False  # the file ends before the last page
     _file: OpenFile  # the mapped file, if there is a mirror
     _offset: int  # at which the map starts in that file
 
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
-        """Create a map.
-
-        Linux cannot map a simulated file. So this maps its mirror.
-        """
+        """Create a map. Linux cannot map a simulated file, so for such a file this maps its mirror."""
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
         arguments = _arguments_by_name(args, options)
-        is_shared = _is_shared_and_writable(arguments)
+        writes_to_file = _is_shared_and_writable(arguments)
         if not is_in_simulation:
             return _RealMap.__new__(cls, fileno, length, *args, **options)
 
@@ -349,15 +348,15 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
             raise os_error(errno.ENODEV if length else errno.EINVAL)
         offset = arguments.get("offset", 0)
         length = _length_of_map(length, offset, file.inode.size)
-        _require_access(file, is_shared)
-        mirror = _mirror_of(file, file.inode, is_shared)
+        _require_access(file, writes_to_file)
+        mirror = _mirror_of(file, file.inode, writes_to_file)
         with harness():  # allows access to real files
             self = _RealMap.__new__(cls, mirror.real_file.fileno(), length, *args, **options)
         self._mirror = mirror
         self._file = file
         self._offset = offset
-        self._is_shared = is_shared
-        mirror.spans[id(self)] = _MappedSpan(offset, length, is_shared)
+        self._writes_to_file = writes_to_file
+        mirror.spans[id(self)] = _MappedSpan(offset, length, writes_to_file)
         mirror.maps[id(self)] = self
         return self
 
@@ -378,7 +377,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def __exit__(self, *_: object) -> None:
         MemoryMap.close(self)
 
-    def _begin_call(self) -> _Mirror | None:
+    def _begin_call_if_simulated(self) -> _Mirror | None:
         """Begin a system call on a map of a simulated file, and return the map's mirror.
 
         Return None if the call does not concern the simulation, and the real method is enough.
@@ -408,12 +407,13 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
             _RealMap.flush(self, offset)
         else:
             _RealMap.flush(self, offset, size)
-        mirror = self._begin_call()
-        if mirror is None or not self._is_shared:  # the map cannot change any simulated file
+        mirror = self._begin_call_if_simulated()
+        if mirror is None or not self._writes_to_file:  # the map cannot change a simulated file
             return
         if size is None:
             size = len(self)
-        covers_file = self._offset + offset == 0 and size >= mirror.inode.size
+        offset_in_file = self._offset + offset
+        covers_file = offset_in_file == 0 and size >= mirror.inode.size
         if not covers_file:
             # A real power cut could still lose the rest, so this run may miss a bug. Report that.
             mirror.kernel.untested_assumptions.add("mmap.flush of a part of a file, which synced all of it")
@@ -421,7 +421,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
     def resize(self, newsize: int, /) -> None:
         """Change the length of the map and the size of its file. An error leaves the map's old length."""
-        mirror = self._begin_call()
+        mirror = self._begin_call_if_simulated()
         if mirror is None:  # the map has no simulated file
             _RealMap.resize(self, newsize)
             return
@@ -447,7 +447,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         finally:
             # Record the length that the map has now. ``reload`` then restores the real file to
             # ``real_file_size`` bytes, which must cover the whole map.
-            mirror.spans[id(self)] = _MappedSpan(self._offset, len(self), self._is_shared)
+            mirror.spans[id(self)] = _MappedSpan(self._offset, len(self), self._writes_to_file)
             mirror.real_file_size = max(mirror.real_file_size, self._offset + len(self))
             mirror.reload()
 
@@ -477,8 +477,8 @@ def _range_of_subscript(index_or_slice: Any, length: int) -> tuple[int, int]:
         return positions, positions + 1
     if not positions:  # an empty slice has no positions to include, so an arbitrary short range will do
         return -1, 1
-    ends = (positions[0], positions[-1])  # a slice can run backward
-    return min(ends), max(ends) + 1
+    first_and_last = (positions[0], positions[-1])  # the first is the greater one if the slice runs backward
+    return min(first_and_last), max(first_and_last) + 1
 
 
 def _wrap_accessor(name: str) -> Any:
@@ -493,8 +493,8 @@ def _wrap_accessor(name: str) -> Any:
     def method(self: MemoryMap, *args: Any) -> Any:
         """Call the inherited method, and copy what it stores in a shared map to the simulated file."""
         mirror = None
-        if is_store and self._is_shared:
-            mirror = self._begin_call()
+        if is_store and self._writes_to_file:
+            mirror = self._begin_call_if_simulated()
         # If the file has been truncated below the map, a real access could kill the process with SIGBUS. That
         # is not simulated, so fail the test. A closed map is left to the real method, which raises
         # ``ValueError``.

@@ -106,7 +106,9 @@ def _stat_result(node: Node) -> os.stat_result:
     mode, uid, gid, _ = node.attributes
     # As on ext4, a directory takes one block, and a symbolic link none, because it is stored in its inode.
     size = _BLOCK_BYTES if node.kind == stat.S_IFDIR else node.contents.size
-    blocks = 0 if node.kind == stat.S_IFLNK else (size + _BLOCK_BYTES - 1) // _BLOCK_BYTES
+    blocks = (size + _BLOCK_BYTES - 1) // _BLOCK_BYTES  # rounded up
+    if node.kind == stat.S_IFLNK:
+        blocks = 0
     times_ns = {"st_atime": node.accessed, "st_mtime": node.modified, "st_ctime": node.changed}
 
     # A ``stat_result`` is a tuple of ten fields, in which the times are whole seconds.
@@ -141,7 +143,8 @@ def access(
     except OSError:
         return False
     # Linux rejects unknown bits with EINVAL, and ``os.access`` turns every error into False.
-    if mode & ~(os.R_OK | os.W_OK | os.X_OK):
+    unknown_bits = mode & ~(os.R_OK | os.W_OK | os.X_OK)
+    if unknown_bits:
         return False
     return is_permitted(current_file_system(), node, mode)
 
@@ -255,7 +258,8 @@ def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_sy
         if sets_an_id and file_system.uid != ROOT_UID:
             # An ordinary user can only give one of their own files to one of their own groups.
             is_own_group = new_gid == old_gid or new_gid in file_system.groups
-            if not _has_owner_rights(file_system, node) or new_uid != old_uid or not is_own_group:
+            keeps_own_file = _has_owner_rights(file_system, node) and new_uid == old_uid
+            if not (keeps_own_file and is_own_group):
                 raise os_error(errno.EPERM)
     # Linux clears a file's set-user-ID and set-group-ID bits in ``chown``, even for root.
     if node.kind != stat.S_IFDIR:
@@ -344,10 +348,10 @@ def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> byte
         name = decode_path(attribute)
         file_system, node = _begin_call_on_node(path, dir_fd=None, follow=follow_symlinks)
         _require_xattr_access(file_system, node, name, os.R_OK)
-        values = dict(node.attributes.extended)
-        if name not in values:
+        xattrs = dict(node.attributes.extended)
+        if name not in xattrs:
             raise os_error(_NO_ATTRIBUTE)
-    return values[name]
+    return xattrs[name]
 
 
 def setxattr(path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
@@ -374,11 +378,11 @@ def removexattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> N
         name = decode_path(attribute)
         file_system, node = _begin_call_on_node(path, dir_fd=None, follow=follow_symlinks)
         _require_xattr_access(file_system, node, name, os.W_OK)
-        values = dict(node.attributes.extended)
-        if name not in values:
+        xattrs = dict(node.attributes.extended)
+        if name not in xattrs:
             raise os_error(_NO_ATTRIBUTE)
-    del values[name]
-    _change_attributes(file_system, node, "removexattr", extended=tuple(values.items()))
+    del xattrs[name]
+    _change_attributes(file_system, node, "removexattr", extended=tuple(xattrs.items()))
 
 
 def listxattr(path: Any = None, *, follow_symlinks: bool = True) -> list[str]:

@@ -113,7 +113,8 @@ def is_permitted(file_system: FileSystem, node: Node, wanted: int) -> bool:
     # Root has every permission. So does any user for a file of the real machine, because a host changes only
     # its own copy of that. In both cases, executing a file still requires one of its execute bits.
     if file_system.uid == ROOT_UID or node.real_path is not None:
-        if wanted & os.X_OK and node.kind != stat.S_IFDIR:
+        executes_file = wanted & os.X_OK and node.kind != stat.S_IFDIR
+        if executes_file:
             return bool(mode & _EXECUTE_BITS)
         return True
     # Exactly one class applies: owner, group or others. The shift aligns its three bits with ``wanted``.
@@ -186,7 +187,8 @@ class PathResolver:
             raise os_error(errno.ENOENT)
         if _has_more_bytes_than(path, PATH_MAX - 1):  # the limit includes the final NUL
             raise os_error(errno.ENAMETOOLONG)
-        if dir_fd is None or path[0] == "/":
+        is_absolute = path[0] == "/"
+        if dir_fd is None or is_absolute:  # Linux does not even check ``dir_fd`` for an absolute path
             return self._locate_from(working_directory(), path)
         opened = current_kernel().find(operator.index(dir_fd))
         if not (isinstance(opened, NodeDescription) and isinstance(opened.node, Directory)):
@@ -223,7 +225,8 @@ class PathResolver:
         """Return the node at a location. ``follow`` tells whether to follow a symbolic link there."""
         node = location.find_node()
         # A trailing slash makes Linux follow the link even for a call such as ``lstat``.
-        while node is not None and node.kind == stat.S_IFLNK and (follow or location.has_trailing_slash):
+        follows_links = follow or location.has_trailing_slash
+        while follows_links and node is not None and node.kind == stat.S_IFLNK:
             location = self.follow_link(location, node)
             node = location.find_node()
         if node is None:

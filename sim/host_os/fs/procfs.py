@@ -78,14 +78,14 @@ class ProcDirectory(Directory):
     def _generate_entries(self) -> Mapping[str, _Content]:
         """Generate the entries of this directory, as the calling process sees them."""
         caller = current_process()
-        processes = {str(process.pid): process for process in (*caller.host.children, caller)}
+        process_by_pid = {str(process.pid): process for process in (*caller.host.children, caller)}
         if self.path == "/proc":
             # Each process has a directory. An empty mapping is enough here, because ``get`` turns it into
             # another ``ProcDirectory``, which generates its own entries below.
-            directories: dict[str, _Content] = {pid: {} for pid in processes}
+            directories: dict[str, _Content] = {pid: {} for pid in process_by_pid}
             return {**_files_of_host(caller), "self": _Link(str(caller.pid)), **directories}
-        if self.name in processes:
-            return _files_of_process(processes[self.name])
+        if self.name in process_by_pid:  # this is the directory of a process, whose name is its PID
+            return _files_of_process(process_by_pid[self.name])
         return {}  # the process has ended
 
 
