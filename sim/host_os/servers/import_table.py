@@ -31,7 +31,7 @@ _RELOCATION_TABLES: Final = ((_DT_JMPREL, _DT_PLTRELSZ), (_DT_RELA, _DT_RELASZ))
 _IMPORT_RELOCATIONS: Final = (6, 7, 1025, 1026)
 _SYMBOL_BYTES: Final = 24  # the size of Elf64_Sym
 _DYNAMIC_ENTRY: Final = struct.Struct("qQ")  # Elf64_Dyn: tag and value
-_RELOCATION: Final = struct.Struct("QIIq")  # Elf64_Rela: offset, type, symbol index and addend
+_RELOCATION: Final = struct.Struct("QIIq")  # see ``_Relocation``
 
 
 class _LinkMap(ctypes.Structure):
@@ -49,6 +49,15 @@ class Library(NamedTuple):
     path: bytes
     base: int  # the address at which it is loaded
     dynamic: int  # the address of its dynamic section
+
+
+class _Relocation(NamedTuple):
+    """The fields of an Elf64_Rela, which tells the dynamic linker where to store the address of a symbol."""
+
+    offset: int  # of the pointer, from the library's base address
+    kind: int
+    symbol_index: int
+    addend: int
 
 
 @cache
@@ -88,9 +97,10 @@ def import_pointers(library: Library) -> dict[str, int]:
     """
     section = _DynamicSection(library)
     pointers: dict[str, int] = {}
-    for offset, kind, symbol_index, _addend in section.relocations():
-        if kind in _IMPORT_RELOCATIONS:
-            pointers[section.symbol_name(symbol_index)] = library.base + offset
+    for relocation in section.relocations():
+        if relocation.kind in _IMPORT_RELOCATIONS:
+            name = section.symbol_name(relocation.symbol_index)
+            pointers[name] = library.base + relocation.offset
     return pointers
 
 
@@ -101,21 +111,22 @@ class _DynamicSection:
         """Read the pairs from the memory of the loaded library."""
         self._base = library.base
         #: The value of each tag, which is mostly the address or the size of a table.
-        self._values: dict[int, int] = {}
+        self._value_by_tag: dict[int, int] = {}
         address = library.dynamic
         while True:
             tag, value = _DYNAMIC_ENTRY.unpack(ctypes.string_at(address, _DYNAMIC_ENTRY.size))
             if tag == _DT_NULL:  # the end of the array
                 break
-            self._values[tag] = value
+            self._value_by_tag[tag] = value
             address += _DYNAMIC_ENTRY.size
 
-    def relocations(self) -> Iterator[tuple[int, ...]]:
-        """Yield the offset, type, symbol index and addend of each of the library's relocations."""
+    def relocations(self) -> Iterator[_Relocation]:
+        """Yield the entries of all relocation tables that the library has."""
         for address_tag, size_tag in _RELOCATION_TABLES:
-            if address_tag in self._values:
-                table = ctypes.string_at(self._table_address(address_tag), self._values[size_tag])
-                yield from _RELOCATION.iter_unpack(table)
+            if address_tag in self._value_by_tag:
+                table = ctypes.string_at(self._table_address(address_tag), self._value_by_tag[size_tag])
+                for fields in _RELOCATION.iter_unpack(table):
+                    yield _Relocation(*fields)
 
     def symbol_name(self, symbol_index: int) -> str:
         """Return the name of an entry in the symbol table."""
@@ -126,7 +137,7 @@ class _DynamicSection:
 
     def _table_address(self, tag: int) -> int:
         """Return the absolute address of the table with this tag."""
-        value = self._values[tag]
+        value = self._value_by_tag[tag]
         # On most architectures, glibc has already added the library's base address to the value.
         return value if value >= self._base else value + self._base
 
@@ -139,9 +150,10 @@ def replace_pointer(address: int, value: int) -> int:
     Raises:
         OSError: The memory cannot be made writable.
     """
-    # The linker may have made the table read-only after filling it in. ``mprotect`` returns 0 on success.
+    # The linker may have made the table read-only after filling it in.
     page = ctypes.c_void_p(address - address % mmap.PAGESIZE)
-    if _libc().mprotect(page, ctypes.c_size_t(mmap.PAGESIZE), mmap.PROT_READ | mmap.PROT_WRITE):
+    status = _libc().mprotect(page, ctypes.c_size_t(mmap.PAGESIZE), mmap.PROT_READ | mmap.PROT_WRITE)
+    if status != 0:
         raise OSError(ctypes.get_errno(), "cannot change the import table of a library")
     pointer = ctypes.c_size_t.from_address(address)
     previous = pointer.value

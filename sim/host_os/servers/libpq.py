@@ -47,6 +47,7 @@ __all__ = ["enable", "in_python", "redirecting"]
 _TERMINATE_MESSAGE: Final = b"X\0\0\0\4"
 #: Kerberos would read the real machine's credentials.
 _DEFAULT_VARIABLES: Final = {"PGGSSENCMODE": "disable"}
+_NULL: Final = 0
 _F_GETFL: Final = 3
 _F_SETFL: Final = 4
 _POLL_REQUEST: Final = struct.Struct("ihh")  # ``struct pollfd``: descriptor, wanted and returned events
@@ -170,15 +171,16 @@ def in_python(function: str) -> Callable[..., Any]:
 
 def _redirect_libraries(kernel: Kernel) -> None:
     """Redirect every loaded copy of libpq and of psycopg2's extension module."""
-    state = kernel.singleton(_Redirection)
+    redirection = kernel.singleton(_Redirection)
     for library in loaded_libraries():
         # A wheel bundles its copy under a name such as "libpq-1a2b3c4d.so.5".
-        if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
-            state.redirect(kernel, library, tuple(_LIBPQ_FUNCTIONS))
+        is_libpq = os.path.basename(library.path).startswith((b"libpq.", b"libpq-"))
+        if is_libpq:
+            redirection.redirect(kernel, library, tuple(_LIBPQ_FUNCTIONS))
         elif defines_symbol(library, "PyInit__psycopg"):
             # This is psycopg2's extension module. A program that runs as a command line loads its own copy
             # under another file name, so the module is recognized by its entry point.
-            state.redirect(kernel, library, tuple(_PSYCOPG2_FUNCTIONS))
+            redirection.redirect(kernel, library, tuple(_PSYCOPG2_FUNCTIONS))
 
 
 # -- the stand-ins for the C library --------------------------------------------------------------
@@ -349,13 +351,13 @@ def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: 
 
 
 def _getenv(name: bytes) -> int:
-    """Stand in for ``getenv``. Return the address of the value, or 0 for NULL."""
+    """Stand in for ``getenv``. Return the address of the value, or NULL if the variable is not set."""
     key = os.fsdecode(name)
     # The simulated process's variables are only in ``os.environ``. The defaults turn off Kerberos, which
     # would read the real machine's credentials.
     value = os.environ.get(key, _DEFAULT_VARIABLES.get(key))
     if value is None:
-        return 0
+        return _NULL
     strings = _current_redirection().getenv_results  # keeps the memory valid until the run ends
     if value not in strings:
         strings[value] = ctypes.create_string_buffer(os.fsencode(value))
@@ -475,6 +477,7 @@ def _c_callback(name: str) -> Any:
     inside it.
     """
     stand_in = _REDIRECTED_FUNCTIONS[name].stand_in
+    result_of_failure = _NULL if stand_in is _getenv else -1
 
     def callback(*args: Any) -> Any:
         """Call the stand-in. If it raises, report a failure as C does: set errno, and return -1 or NULL."""
@@ -492,7 +495,7 @@ def _c_callback(name: str) -> Any:
             # The exception cannot pass through C code, so let the engine fail the run with it.
             Kernel.current.sim.engine.fail(error)
             ctypes.set_errno(errno.EIO)
-        return 0 if stand_in is _getenv else -1  # ``getenv`` fails with NULL
+        return result_of_failure
 
     return _prototype(name)(callback)
 
@@ -508,8 +511,12 @@ def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
         args: The arguments of that call.
     """
     if stand_in is _poll:  # its first argument points to a structure that starts with the descriptor
-        return c_int.from_address(args[0]).value < FIRST_DESCRIPTOR
-    return stand_in in _STAND_INS_WITH_DESCRIPTOR and args[0] < FIRST_DESCRIPTOR
+        descriptor = c_int.from_address(args[0]).value
+    elif stand_in in _STAND_INS_WITH_DESCRIPTOR:
+        descriptor = args[0]
+    else:
+        return False
+    return descriptor < FIRST_DESCRIPTOR
 
 
 def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:

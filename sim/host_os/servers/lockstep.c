@@ -59,7 +59,8 @@ struct option_change {
 
 struct shared {
     union { sem_t semaphore; char padding[64]; } idle;
-    int64_t wall, monotonic, entropy, simulator_pid, next_pid, is_stopping, slots, running, earliest;
+    int64_t wall_ns, monotonic_ns, entropy, simulator_pid, next_pid, is_stopping;
+    int64_t used_slots, running_slot, earliest_slot;
     int64_t address, port, accepted_count, option_change_count;
     struct process processes[PROCESSES_MAX];
     struct option_change option_changes[OPTION_CHANGES_MAX];
@@ -110,25 +111,26 @@ static int is_alive(const struct process *process) {
 
 /* Give the turn to a runnable process, which the seed chooses, or else to the simulator. */
 static void pass_turn(void) {
-    int64_t first = next_random() % shared->slots;
-    shared->earliest = 0;
-    for (int64_t step = 0; step < shared->slots; step++) {
-        int64_t slot = (first + step) % shared->slots;
+    int64_t first = next_random() % shared->used_slots;
+    shared->earliest_slot = 0;
+    for (int64_t step = 0; step < shared->used_slots; step++) {
+        int64_t slot = (first + step) % shared->used_slots;
         struct process *process = &shared->processes[slot];
         if (!is_alive(process)) continue;
-        if (process->state == RUNNABLE || process->deadline <= shared->monotonic) {
-            shared->running = slot;
+        if (process->state == RUNNABLE || process->deadline <= shared->monotonic_ns) {
+            shared->running_slot = slot;
             sem_post(&process->turn.semaphore);
             return;
         }
-        if (process->deadline < shared->processes[shared->earliest].deadline) shared->earliest = slot;
+        if (process->deadline < shared->processes[shared->earliest_slot].deadline)
+            shared->earliest_slot = slot;
     }
     sem_post(&shared->idle.semaphore);
 }
 
 /* The first process reaps the others, because PID 1 of a container may not. */
 static void stop_all(void) {
-    for (int64_t slot = 1; slot < shared->slots; slot++)
+    for (int64_t slot = 1; slot < shared->used_slots; slot++)
         if (shared->processes[slot].state != FREE) syscall(SYS_kill, shared->processes[slot].real_pid, SIGKILL);
     while (syscall(SYS_wait4, -1, NULL, 0, NULL) > 0) continue;
     syscall(SYS_exit_group, 0);
@@ -140,7 +142,7 @@ static void wait_for_turn(void) {
     if (shared->is_stopping) stop_all();
     self->state = WAITING;
     /* A child passes the turn just before it exits. Its sockets must be closed, and SIGCHLD pending. */
-    for (int64_t slot = 1; self == shared->processes && slot < shared->slots; slot++) {
+    for (int64_t slot = 1; self == shared->processes && slot < shared->used_slots; slot++) {
         siginfo_t status;
         if (shared->processes[slot].state == EXITED)
             waitid(P_PID, shared->processes[slot].real_pid, &status, WEXITED | WNOWAIT);
@@ -191,7 +193,7 @@ static int wait_until(int64_t deadline) {
     self->deadline = deadline < alarm_deadline ? deadline : alarm_deadline;
     pass_turn();
     wait_for_turn();
-    if (alarm_deadline <= shared->monotonic) {
+    if (alarm_deadline <= shared->monotonic_ns) {
         alarm_deadline = NEVER;
         syscall(SYS_tgkill, self->real_pid, self->real_pid, SIGALRM);
     }
@@ -210,10 +212,10 @@ static int64_t to_nanoseconds(const struct timeval *time) { return time->tv_sec 
 
 int epoll_wait(int epoll, struct epoll_event *events, int size, int milliseconds) {
     if (!is_main_thread) return epoll_pwait(epoll, events, size, milliseconds, NULL);
-    int64_t deadline = milliseconds < 0 ? NEVER : shared->monotonic + milliseconds * MILLISECOND;
+    int64_t deadline = milliseconds < 0 ? NEVER : shared->monotonic_ns + milliseconds * MILLISECOND;
     for (;;) {
         int count = epoll_pwait(epoll, events, size, 0, NULL);
-        if (count || deadline <= shared->monotonic) return count;
+        if (count || deadline <= shared->monotonic_ns) return count;
         if (wait_until(deadline)) return -1;
     }
 }
@@ -221,14 +223,14 @@ int epoll_wait(int epoll, struct epoll_event *events, int size, int milliseconds
 int select(int size, fd_set *readers, fd_set *writers, fd_set *others, struct timeval *timeout) {
     if (!is_main_thread) return REAL(select)(size, readers, writers, others, timeout);
     const struct timespec zero = {0};
-    int64_t deadline = timeout ? shared->monotonic + to_nanoseconds(timeout) : NEVER;
+    int64_t deadline = timeout ? shared->monotonic_ns + to_nanoseconds(timeout) : NEVER;
     fd_set *sets[] = {readers, writers, others};
     fd_set wanted[3];
     for (int index = 0; index < 3; index++)
         if (sets[index]) wanted[index] = *sets[index];
     for (;;) {
         int count = pselect(size, readers, writers, others, &zero, NULL);
-        if (count || deadline <= shared->monotonic) return count;
+        if (count || deadline <= shared->monotonic_ns) return count;
         for (int index = 0; index < 3; index++)
             if (sets[index]) *sets[index] = wanted[index];
         if (wait_until(deadline)) return -1;
@@ -237,11 +239,11 @@ int select(int size, fd_set *readers, fd_set *writers, fd_set *others, struct ti
 
 int nanosleep(const struct timespec *duration, struct timespec *left) {
     if (!is_main_thread) return syscall(SYS_nanosleep, duration, left);
-    int64_t deadline = shared->monotonic + duration->tv_sec * SECOND + duration->tv_nsec;
-    while (shared->monotonic < deadline) {
-        if (!wait_until(deadline) || deadline <= shared->monotonic) continue;
-        if (left) left->tv_sec = (deadline - shared->monotonic) / SECOND;
-        if (left) left->tv_nsec = (deadline - shared->monotonic) % SECOND;
+    int64_t deadline = shared->monotonic_ns + duration->tv_sec * SECOND + duration->tv_nsec;
+    while (shared->monotonic_ns < deadline) {
+        if (!wait_until(deadline) || deadline <= shared->monotonic_ns) continue;
+        if (left) left->tv_sec = (deadline - shared->monotonic_ns) / SECOND;
+        if (left) left->tv_nsec = (deadline - shared->monotonic_ns) % SECOND;
         return -1;
     }
     return 0;
@@ -251,7 +253,7 @@ int nanosleep(const struct timespec *duration, struct timespec *left) {
 int sem_wait(sem_t *semaphore) {
     if (!is_main_thread) return REAL(sem_wait)(semaphore);
     while (sem_trywait(semaphore))
-        if (wait_until(shared->monotonic + MILLISECOND)) return -1;
+        if (wait_until(shared->monotonic_ns + MILLISECOND)) return -1;
     return 0;
 }
 
@@ -353,7 +355,8 @@ int getsockopt(int descriptor, int level, int option, void *value, socklen_t *si
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     if (!is_main_thread) return syscall(SYS_clock_gettime, clock, time);
-    int64_t now = clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE ? shared->wall : shared->monotonic;
+    int is_wall_clock = clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE;
+    int64_t now = is_wall_clock ? shared->wall_ns : shared->monotonic_ns;
     time->tv_sec = now / SECOND;
     time->tv_nsec = now % SECOND;
     return 0;
@@ -379,7 +382,7 @@ time_t time(time_t *result) {
 int setitimer(__itimer_which_t which, const struct itimerval *timer, struct itimerval *previous) {
     if (!is_main_thread) return syscall(SYS_setitimer, which, timer, previous);
     int64_t delay = to_nanoseconds(&timer->it_value);
-    alarm_deadline = delay ? shared->monotonic + delay : NEVER;
+    alarm_deadline = delay ? shared->monotonic_ns + delay : NEVER;
     return 0;
 }
 
@@ -419,7 +422,7 @@ pid_t getpid(void) { return self ? self->pid : syscall(SYS_getpid); }
 pid_t fork(void) {
     if (!is_main_thread) return REAL(fork)();
     int64_t slot = 1;
-    while (slot < shared->slots && shared->processes[slot].state != FREE) slot++;
+    while (slot < shared->used_slots && shared->processes[slot].state != FREE) slot++;
     if (slot == PROCESSES_MAX) {
         errno = EAGAIN;
         return -1;
@@ -439,14 +442,14 @@ pid_t fork(void) {
         child->real_pid = result;
         child->state = RUNNABLE;
         result = child->pid = shared->next_pid++;
-        if (slot == shared->slots) shared->slots++;
+        if (slot == shared->used_slots) shared->used_slots++;
     }
     sigprocmask(SIG_SETMASK, &previous, NULL);
     return result;
 }
 
 static struct process *find_process(pid_t pid) {
-    for (int64_t slot = 0; slot < shared->slots; slot++)
+    for (int64_t slot = 0; slot < shared->used_slots; slot++)
         if (shared->processes[slot].state != FREE && shared->processes[slot].pid == pid)
             return &shared->processes[slot];
     return NULL;
@@ -469,7 +472,7 @@ pid_t waitpid(pid_t pid, int *status, int options) {
     if (!is_main_thread) return syscall(SYS_wait4, pid, status, options, NULL);
     for (;;) {
         int has_children = 0;
-        for (int64_t slot = 1; self == shared->processes && slot < shared->slots; slot++) {
+        for (int64_t slot = 1; self == shared->processes && slot < shared->used_slots; slot++) {
             struct process *child = &shared->processes[slot];
             if (child->state == FREE || (pid > 0 && child->pid != pid)) continue;
             has_children = 1;
@@ -520,6 +523,6 @@ __attribute__((constructor)) static void join(void) {
     self->real_pid = syscall(SYS_getpid);
     self->pid = shared->next_pid++;
     self->state = WAITING;
-    shared->slots = 1;
+    shared->used_slots = 1;
     is_main_thread = 1;
 }

@@ -75,15 +75,15 @@ class _SharedMemory(ctypes.Structure):
 
     _fields_ = (
         ("idle", ctypes.c_int64 * 8),  # a semaphore, which returns the turn to the simulator
-        ("wall", ctypes.c_int64),  # in ns
-        ("monotonic", ctypes.c_int64),  # in ns
+        ("wall_ns", ctypes.c_int64),
+        ("monotonic_ns", ctypes.c_int64),
         ("entropy", ctypes.c_int64),  # the state of the random generator
         ("simulator_pid", ctypes.c_int64),
         ("next_pid", ctypes.c_int64),
         ("is_stopping", ctypes.c_int64),  # the first process must kill the others and exit
-        ("slots", ctypes.c_int64),  # how many of ``processes`` have been used
-        ("running", ctypes.c_int64),  # the slot that has the turn
-        ("earliest", ctypes.c_int64),  # while the server is idle, the slot with the next deadline
+        ("used_slots", ctypes.c_int64),  # how many of ``processes`` have been used
+        ("running_slot", ctypes.c_int64),  # the slot that has the turn
+        ("earliest_slot", ctypes.c_int64),  # while the server is idle, the slot with the next deadline
         ("address", ctypes.c_int64),  # the IPv4 address that the server sees as its own
         ("port", ctypes.c_int64),
         ("accepted_count", ctypes.c_int64),  # how many connections the server has accepted
@@ -137,8 +137,8 @@ def _initialize_shared_memory(shared: _SharedMemory, seed: int, wall_ns: int) ->
     """Prepare the shared memory of a server that is about to start, for a run that begins at ``wall_ns``."""
     # Redis seeds its random generators with the wall time at its start. To make them depend on the run's
     # seed, the server's wall clock starts early by a fraction of a second that the seed determines.
-    shared.wall = wall_ns - seed % SECOND
-    shared.monotonic = SECOND  # the same in every run
+    shared.wall_ns = wall_ns - seed % SECOND
+    shared.monotonic_ns = SECOND  # the same in every run
     shared.entropy = seed
     shared.simulator_pid = os.getpid()
     shared.next_pid = _FIRST_PID
@@ -230,7 +230,7 @@ class RealServer:
             if self.kind.is_ready(self._data.path):
                 # Starting has advanced the server's monotonic clock, but not the host's. This offset keeps
                 # ``set_clocks`` from turning the server's clock back.
-                self._monotonic_offset_ns = self._shared.monotonic
+                self._monotonic_offset_ns = self._shared.monotonic_ns
                 return
             self._skip_to_next_timer()
         raise self._error_with_log("does not finish starting")
@@ -331,7 +331,7 @@ class RealServer:
     def _find_worker(self, child_pid: int) -> Worker:
         """Return the server's process with this PID, or its first process if the server has not forked."""
         processes = self._shared.processes
-        for slot in range(self._shared.slots):
+        for slot in range(self._shared.used_slots):
             if processes[slot].pid == child_pid:
                 return Worker(slot, child_pid)
         return Worker(_MAIN_SLOT, processes[_MAIN_SLOT].pid)
@@ -354,32 +354,32 @@ class RealServer:
         """Set the clocks to those of the host, and let the server handle the timers that are due."""
         self._finish_starting()
         shared = self._shared
-        shared.wall = wall_ns
+        shared.wall_ns = wall_ns
         # The server's monotonic clock is ahead of the host's by the time that the server took to start.
-        shared.monotonic = monotonic_ns + self._monotonic_offset_ns
-        # ``earliest`` is the index of the server's process with the next deadline. Waking that process is
-        # enough: when it waits again, it wakes the next process that is due.
-        if shared.processes[shared.earliest].deadline <= shared.monotonic:
-            self._give_turn(shared.earliest)
+        shared.monotonic_ns = monotonic_ns + self._monotonic_offset_ns
+        # Waking the process with the earliest deadline is enough: when it waits again, it wakes the next
+        # process that is due.
+        if shared.processes[shared.earliest_slot].deadline <= shared.monotonic_ns:
+            self._give_turn(shared.earliest_slot)
             self._require_alive()
 
     def next_timer_ns(self) -> int | None:
         """Return the time from the latest ``set_clocks`` to the next timer, or None if there is none."""
-        deadline: int = self._shared.processes[self._shared.earliest].deadline
-        return None if deadline == _NEVER else deadline - int(self._shared.monotonic)
+        deadline: int = self._shared.processes[self._shared.earliest_slot].deadline
+        return None if deadline == _NEVER else deadline - int(self._shared.monotonic_ns)
 
     def _skip_to_next_timer(self) -> None:
         """Advance the server's monotonic clock to its next timer, if it has one, and let the server run."""
         delay_ns = self.next_timer_ns()
         if delay_ns is not None:
-            self._shared.monotonic += delay_ns
+            self._shared.monotonic_ns += delay_ns
         # Wake the process with the earliest deadline. It passes the turn on to all others that are due.
-        self._give_turn(self._shared.earliest)
+        self._give_turn(self._shared.earliest_slot)
 
     def _give_turn(self, slot: int) -> None:
         """Let the process in a slot run, and return when all processes of the server wait again."""
         self._is_idle = False
-        self._shared.running = slot
+        self._shared.running_slot = slot
         _libc().sem_post(self._shared.processes[slot].turn)
         self._wait_until_idle()
 
@@ -410,7 +410,7 @@ class RealServer:
             return not self._has_announced_exit()
         # Only the process with the turn can run. If it has ended, its parent cannot have run to reap it, so
         # it is still a zombie.
-        running = self._shared.processes[self._shared.running]
+        running = self._shared.processes[self._shared.running_slot]
         if not _is_zombie(running.real_pid):
             return False
         return running.state in (_WAITING, _RUNNABLE)  # an orderly exit would have set another state
@@ -435,7 +435,8 @@ class RealServer:
         # A server that is still starting cannot exit on request. If it fails to start, it is killed below.
         with suppress(ServerError, ProgramHung):
             self._finish_starting()
-        if self._is_idle and self._main_process.poll() is None:
+        is_idle_and_alive = self._is_idle and self._main_process.poll() is None
+        if is_idle_and_alive:
             self._request_exit()
         # This ends a server that was busy or has not reacted. Linux then kills its children too, because
         # ``lockstep.c`` sets PR_SET_PDEATHSIG in each of them.

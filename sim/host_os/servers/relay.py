@@ -75,7 +75,10 @@ class _Connection:
         self._endpoint.configure(tcp_settings(self._options))
 
     def forward_request(self) -> bool:
-        """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
+        """Pass the client's bytes, or the end of its stream, to the server.
+
+        Return whether anything was passed on.
+        """
         # Take new bytes only when the server has accepted the previous ones, so that a slow server slows down
         # the client.
         if not self._unsent_request:
@@ -179,18 +182,19 @@ class Relay:
         listener = self._listen(waiter)
         self._close_connections_from_before_crash()
 
-        active_at = clock.monotonic_ns()  # when a connection last changed
+        last_activity_ns = clock.monotonic_ns()
         while True:
-            # Without a client, nothing can observe the server, so it need not run. The listener is readable
-            # if a client waits to be accepted.
-            if self._connections or listener.readable:
+            # Without a client, nothing can observe the server, so it need not run.
+            has_connected_or_waiting_client = self._connections or listener.readable
+            if has_connected_or_waiting_client:
                 self._sync_server_clocks()
             self._accept_clients(listener, waiter)
-            if self._forward_all():
-                active_at = clock.monotonic_ns()
+            has_activity = self._forward_all()
+            if has_activity:
+                last_activity_ns = clock.monotonic_ns()
             self._apply_socket_options()
 
-            delay_ns = self._time_until_next_wakeup_ns(idle_ns=clock.monotonic_ns() - active_at)
+            delay_ns = self._time_until_next_wakeup_ns(idle_ns=clock.monotonic_ns() - last_activity_ns)
             await _wait_with_timeout(waiter, clock, delay_ns)
 
     def _listen(self, waiter: Waiter) -> SimListener:
@@ -272,16 +276,16 @@ class Relay:
         """
         if not self._connections:  # no client could notice a late timer
             return None
-        delay = self._server.next_timer_ns()
+        next_timer_ns = self._server.next_timer_ns()
         # Redis has a periodic timer, which fires several times per second even without work. Only such a
         # server's timers may be postponed.
-        if delay is None or not self._server.kind.has_periodic_timer:
-            return delay
+        if next_timer_ns is None or not self._server.kind.has_periodic_timer:
+            return next_timer_ns
         # A client may be waiting for a timeout in the server, as in BLPOP, so the timer must be punctual.
         if any(connection.awaits_response for connection in self._connections):
-            return delay
+            return next_timer_ns
         # Each timer costs real time, so an idle server is woken less and less often.
-        return max(delay, idle_ns // _IDLE_DIVISOR)
+        return max(next_timer_ns, idle_ns // _IDLE_DIVISOR)
 
 
 async def _wait_with_timeout(waiter: Waiter, clock: HostClock, timeout_ns: int | None) -> None:

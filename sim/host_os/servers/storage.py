@@ -71,7 +71,7 @@ class DataDirectory:
     def restore(self) -> None:
         """Make ``path`` equal to the initial data, which the first call creates. Raises ``ServerError``."""
         if self._initial.exists():
-            _mirror(str(self._initial), str(self.path))
+            _copy_differences(str(self._initial), str(self.path))
         else:
             self._initialize()
             self.save()
@@ -102,7 +102,7 @@ class DataDirectory:
             self._initial.rename(unfinished)
         elif not unfinished.exists():
             _make_server_directory(str(unfinished))
-        _mirror(str(self.path), str(unfinished))
+        _copy_differences(str(self.path), str(unfinished))
         unfinished.rename(self._initial)
 
 
@@ -128,13 +128,13 @@ def _make_server_directory(path: str) -> None:
     _chown_to_server_user(path)
 
 
-def _mirror(source: str, target: str) -> None:
+def _copy_differences(source: str, target: str) -> None:
     """Make the directory ``target`` equal to ``source``. Like rsync, copy only the files that differ."""
     # The entries of the target that we have not yet seen in the source. Those that remain are removed.
-    unmatched = {entry.name: entry for entry in os.scandir(target)}
+    unmatched_in_target = {entry.name: entry for entry in os.scandir(target)}
     for entry in list(os.scandir(source)):
         copy_path = f"{target}/{entry.name}"
-        old_copy = unmatched.pop(entry.name, None)
+        old_copy = unmatched_in_target.pop(entry.name, None)
         can_keep_copy = old_copy is not None and _is_up_to_date(old_copy, entry)
         if old_copy is not None and not can_keep_copy:
             _remove(old_copy)
@@ -143,24 +143,25 @@ def _mirror(source: str, target: str) -> None:
         if entry.is_dir(follow_symlinks=False):
             if not can_keep_copy:
                 _make_server_directory(copy_path)
-            _mirror(entry.path, copy_path)
+            _copy_differences(entry.path, copy_path)
         elif entry.is_file(follow_symlinks=False) and not can_keep_copy:
             shutil.copy2(entry.path, copy_path)  # keeps the timestamp for the next comparison
             _chown_to_server_user(copy_path)
-    for leftover in unmatched.values():
+    for leftover in unmatched_in_target.values():
         _remove(leftover)
 
 
 def _is_up_to_date(copy: os.DirEntry[str], original: os.DirEntry[str]) -> bool:
     """Return whether two entries are both directories, or are files with the same size and timestamp."""
+    is_copy_a_directory = copy.is_dir(follow_symlinks=False)
+    is_original_a_directory = original.is_dir(follow_symlinks=False)
+    if is_copy_a_directory or is_original_a_directory:
+        return is_copy_a_directory and is_original_a_directory
     return _size_and_mtime(copy) == _size_and_mtime(original)
 
 
-def _size_and_mtime(entry: os.DirEntry[str]) -> tuple[int, int] | None:
-    """Return the size and modification time of a file, or None for a directory."""
-    if entry.is_dir(follow_symlinks=False):
-        return None
-    status = entry.stat(follow_symlinks=False)
+def _size_and_mtime(file: os.DirEntry[str]) -> tuple[int, int]:
+    status = file.stat(follow_symlinks=False)
     return status.st_size, status.st_mtime_ns
 
 
