@@ -37,6 +37,7 @@ _real_clock_info = time.get_clock_info
 _real_seed = random.Random.seed
 _real_add_handler = logging.Logger.addHandler
 _UUID_EPOCH: Final = 0x01B21DD213814000  # 1970, in units of 100 ns since 1582 (RFC 9562, section 5.1)
+_UUID_SEQUENCE_MASK: Final = 0x3FFF  # the clock sequence has 14 bits
 _CLOCK_REALTIME: Final = 0
 #: The fields of the real ``os.uname``, which Windows lacks.
 _REAL_UNAME: Final = tuple(getattr(os, "uname", tuple)())
@@ -91,9 +92,9 @@ def wall_ns() -> int:
     clock = _clock_for_reading()
     if clock is None:
         return 0
-    import_time = _time_in_shared_import_ns()
-    if import_time is not None:
-        return WALL_START_NS + import_time
+    import_time_ns = _time_in_shared_import_ns()
+    if import_time_ns is not None:
+        return WALL_START_NS + import_time_ns
     return clock.wall_ns() + _time_spent_in_calls_ns()
 
 
@@ -102,9 +103,9 @@ def monotonic_ns() -> int:
     clock = _clock_for_reading()
     if clock is None:
         return 0
-    import_time = _time_in_shared_import_ns()
-    if import_time is not None:
-        return MONOTONIC_START_NS + import_time
+    import_time_ns = _time_in_shared_import_ns()
+    if import_time_ns is not None:
+        return MONOTONIC_START_NS + import_time_ns
     return MONOTONIC_START_NS + clock.monotonic_ns() + _time_spent_in_calls_ns()
 
 
@@ -115,7 +116,8 @@ def clock_info(name: Any) -> Any:
     spin at the exact time of a timer, because computing takes no virtual time.
     """
     info: Any = _real_clock_info(name)
-    if name != "time":
+    is_wall_clock = name == "time"
+    if not is_wall_clock:
         info.resolution = MONOTONIC_RESOLUTION_SECONDS
     return info
 
@@ -164,7 +166,7 @@ def seed_generator(generator: random.Random, a: Any = None, version: int = 2) ->
 def time_based_uuid(node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
     """Stand in for ``uuid.uuid1``: the host's time, with a random clock sequence and node by default."""
     ticks = wall_ns() // 100 + _UUID_EPOCH  # a UUID counts units of 100 ns since 1582
-    sequence_bytes = os.urandom(2) if clock_seq is None else (clock_seq & 0x3FFF).to_bytes(2)  # 14 bits
+    sequence_bytes = os.urandom(2) if clock_seq is None else (clock_seq & _UUID_SEQUENCE_MASK).to_bytes(2)
     node_bytes = os.urandom(6) if node is None else node.to_bytes(6)
     # ``uuid.UUID`` adds the bits for the version and the variant.
     return uuid.UUID(bytes=_uuid_time_fields(ticks) + sequence_bytes + node_bytes, version=1)
@@ -198,8 +200,9 @@ def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
     """
     # A command has its own copy of ``logging``, whose loggers are not instances of this class.
     is_shared_logger = isinstance(logger, logging.Logger)
+    is_new_shared_handler = is_shared_logger and handler not in logger.handlers
     # A handler that a module adds while it is imported has to stay, because the import is not repeated.
-    if is_shared_logger and handler not in logger.handlers and not is_importing():
+    if is_new_shared_handler and not is_importing():
         process = current_process()
         process.check()  # raises if the process is dead, because it would then never remove the handler
         unique_key = (logger, id(handler))
@@ -269,8 +272,8 @@ def restored_settings() -> Iterator[None]:
     stdin = sys.stdin
     stdout = sys.stdout
     stderr = sys.stderr
-    argv = sys.argv
-    arguments = list(argv)  # a program can both replace the list and change it
+    argv_list = sys.argv
+    argv_items = list(argv_list)  # a program can both replace the list and change it
     exception_hook = sys.excepthook
     thread_exception_hook = threading.excepthook
     try:
@@ -281,8 +284,8 @@ def restored_settings() -> Iterator[None]:
         sys.stdin = stdin
         sys.stdout = stdout
         sys.stderr = stderr
-        sys.argv = argv
-        argv[:] = arguments
+        sys.argv = argv_list
+        argv_list[:] = argv_items
         sys.excepthook = exception_hook
         threading.excepthook = thread_exception_hook
         socket.setdefaulttimeout(socket_timeout)

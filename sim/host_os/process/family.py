@@ -40,6 +40,7 @@ _P_PGID: Final = 2
 _CLD_EXITED: Final = 1
 _CLD_KILLED: Final = 2
 _ANY_CHILD: Final = -1  # as the PID for ``waitpid``
+_OWN_GROUP: Final = 0  # as the PID for ``waitpid``; a PID below -1 is the negated ID of a group
 _EXIT_CODE_SHIFT: Final = 8  # in a wait status, whose low byte has the fatal signal
 
 
@@ -171,14 +172,14 @@ def _wait_and_reap(pid: int, options: int) -> Process | None:
         return not children or any(not child.alive for child in children)
 
     timeout = 0 if options & _WNOHANG else None
-    if not block("os.waitpid", can_stop_waiting, timeout, state.child_ended):
+    if not block("os.waitpid", can_stop_waiting, timeout, state.child_ended):  # only with WNOHANG
         return None
     for child in _select_children(state, pid):
         if not child.alive:
             if not options & _WNOWAIT:
                 state.children.remove(child)
             return child
-    raise os_error(errno.ECHILD)
+    raise os_error(errno.ECHILD)  # the wait has ended because ``pid`` selects no child
 
 
 def _select_children(parent: ProcessState, pid: int) -> list[Process]:
@@ -187,7 +188,7 @@ def _select_children(parent: ProcessState, pid: int) -> list[Process]:
         return list(parent.children)
     if pid > 0:
         return [child for child in parent.children if child.pid == pid]
-    group = parent.group if pid == 0 else -pid
+    group = parent.group if pid == _OWN_GROUP else -pid
     kernel = current_kernel()
     return [child for child in parent.children if kernel.state(child).group == group]
 

@@ -81,7 +81,7 @@ _FRAME_ATTRIBUTES: Final = {
     AsyncGeneratorType: "ag_frame",
 }
 _CACHED_CLASSES_MAX: Final = 10_000
-_PARTS_MAX: Final = 200  # how far ``_parts_of`` searches
+_REACHABLE_MAX: Final = 200  # how far ``_ids_reachable_from`` searches
 #: Set while code runs on behalf of a process that has ended.
 _IS_FINALIZING_DEAD_PROCESS: ContextVar[bool] = ContextVar("after_death", default=False)
 
@@ -342,12 +342,14 @@ def _disable_implicit_close(item: Any) -> None:
     Closing the item now would have the same effect, but it may still be in use: by a task that was started in
     another process's nursery, or by the event loop of a real thread, which would then fail.
 
-    Python finalizes an object only once. No function sets that flag without also calling the finalizer.
+    Python finalizes an object only once, so this sets the flag that marks it as finalized. It has to write
+    to memory, because no function sets that flag without also calling the finalizer.
     """
     if not _HAS_COLLECTOR_FLAGS:
         return
-    flags = ctypes.c_size_t.from_address(id(item) - ctypes.sizeof(ctypes.c_size_t))
-    flags.value |= _FINALIZED_FLAG
+    # The collector keeps its flags in the word that precedes the object in memory.
+    collector_flags = ctypes.c_size_t.from_address(id(item) - ctypes.sizeof(ctypes.c_size_t))
+    collector_flags.value |= _FINALIZED_FLAG
 
 
 class _OwnedObjects:
@@ -573,19 +575,19 @@ class Owners(trio.abc.Instrument):
         if not has_work and not runs_command:  # a command may still have generators to close
             return
         owned = self._objects_of(process)
-        # An exit handler has called these, unless that handler was registered too late or has failed.
+        # The exit handler that ``create_finalizer`` registers has normally called these already, and a second
+        # call does nothing. This covers a handler that was registered too late or has failed.
         for finalizer in reversed(owned.finalizers):
             run_handler(partial(_call_exit_finalizer, finalizer))
         # Flush and close only this process's log handlers. The function takes them as weak references.
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
-        if is_last_thread and runs_command:
-            _close_generators(owned.find("generator"))
         if is_last_thread:
-            items = owned.find("destructor")
-            for item in _containers_first(items) if runs_command else items:
-                # A fault can kill the process during a destructor. The remaining ones must then not run.
-                process.check()
-                _call_finalizer(ctypes.py_object(item))  # calls ``__del__``, and prevents a second call
+            if runs_command:
+                _close_generators(owned.find("generator"))
+                objects_with_destructors = _containers_first(owned.find("destructor"))
+            else:
+                objects_with_destructors = owned.find("destructor")
+            _call_destructors(process, objects_with_destructors)
         _flush_files(owned.find("buffered file"), is_last_thread=is_last_thread)
 
     def disable_finalizers(self, process: Process) -> None:
@@ -611,8 +613,17 @@ class Owners(trio.abc.Instrument):
         for item in owned.find("generator"):  # including coroutines
             # The finalizer of an unstarted coroutine only warns that it was "never awaited". After a kill,
             # the warning would be noise. Without a kill, it points to a bug, so keep it.
-            if was_killed or not _is_unstarted_coroutine(item):
+            keeps_warning = not was_killed and _is_unstarted_coroutine(item)
+            if not keeps_warning:
                 _disable_implicit_close(item)
+
+
+def _call_destructors(process: Process, items: list[Any]) -> None:
+    """Call ``__del__`` of the objects of an exiting process, in the given order."""
+    for item in items:
+        # A fault can kill the process during a destructor. The remaining ones must then not run.
+        process.check()
+        _call_finalizer(ctypes.py_object(item))  # calls ``__del__``, and prevents a second call
 
 
 def _containers_first(items: list[Any]) -> list[Any]:
@@ -620,27 +631,29 @@ def _containers_first(items: list[Any]) -> list[Any]:
     # By the ``id`` of each item, how many of the other items refer to it, directly or indirectly.
     container_counts = dict.fromkeys(map(id, items), 0)
     for item in items:
-        for part in _parts_of(item) & container_counts.keys():
-            container_counts[part] += 1
+        contained_item_ids = _ids_reachable_from(item) & container_counts.keys()
+        for contained_id in contained_item_ids:
+            container_counts[contained_id] += 1
     # If A refers to B, then A and every container of A are containers of B. So, apart from cycles and the
     # limit of the search, B has the higher count, and is sorted after A.
     return sorted(items, key=lambda item: container_counts[id(item)])
 
 
-def _parts_of(item: object) -> set[int]:
-    """Return the IDs of the nearest objects that ``item`` refers to, but not through code or a module.
+def _ids_reachable_from(item: object) -> set[int]:
+    """Return the IDs of the objects that ``item`` leads to, except through a class, module or function.
 
-    The search is breadth-first, includes indirect references, and stops once it has found ``_PARTS_MAX``
-    objects. It does not enter classes, modules and functions.
+    The search is breadth-first, and stops once it has found ``_REACHABLE_MAX`` objects.
     """
-    seen = {id(item)}
+    seen_ids = {id(item)}
     pending = deque([item])
-    while pending and len(seen) < _PARTS_MAX:
-        for part in gc.get_referents(pending.popleft())[:_PARTS_MAX]:
-            if id(part) not in seen and not issubclass(type(part), type | ModuleType | FunctionType):
-                seen.add(id(part))
-                pending.append(part)
-    return seen - {id(item)}
+    while pending and len(seen_ids) < _REACHABLE_MAX:
+        referents = gc.get_referents(pending.popleft())
+        for referent in referents[:_REACHABLE_MAX]:
+            if id(referent) in seen_ids or issubclass(type(referent), type | ModuleType | FunctionType):
+                continue
+            seen_ids.add(id(referent))
+            pending.append(referent)
+    return seen_ids - {id(item)}
 
 
 def _close_generators(items: list[Any]) -> None:
@@ -652,7 +665,10 @@ def _close_generators(items: list[Any]) -> None:
         # only if its code is under test and comes from one of this command's modules.
         namespace = _frame_of(item).f_globals
         name = namespace.get("__name__")
-        if ORIGINS[name] == TESTED and getattr(sys.modules.get(name), "__dict__", None) is namespace:
+        if ORIGINS[name] != TESTED:
+            continue
+        is_from_own_module = getattr(sys.modules.get(name), "__dict__", None) is namespace
+        if is_from_own_module:
             _call_finalizer(ctypes.py_object(item))
 
 
@@ -720,8 +736,9 @@ def create_finalizer(finalizer: Any, item: object, function: Any, /, *args: Any,
     owners = current_owners()
     _real_finalize_init(finalizer, item, _OwnedCallback(function, owners._current_owner), *args, **options)
     finalizers = owners._objects_of(owners._current_owner).finalizers
-    if not finalizers and owners._current_owner is not None:
-        # As in CPython, the first finalizer determines the place of all among the exit handlers.
+    is_first_of_process = not finalizers and owners._current_owner is not None
+    if is_first_of_process:
+        # As in CPython, the first finalizer registers one exit handler, which also calls all later ones.
         handler = ExitHandler(weakref.finalize, call=partial(_call_exit_finalizers, finalizers))
         current_kernel().state(owners._current_owner).exit_handlers.append(handler)
     finalizers.append(finalizer)

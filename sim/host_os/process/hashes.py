@@ -176,7 +176,8 @@ class Task(asyncio.Task[Any]):
         return self._hash
 
     def cancel(self, msg: Any = None) -> bool:
-        # A program cancels its background tasks when it ends. asyncio then forgets that one has failed.
+        # A program often cancels all its background tasks when it ends. For a task that has already failed,
+        # asyncio then no longer logs the exception, which would hide a failed assertion.
         if self.done() and is_guarded_thread():
             thread = current_kernel().running_thread
             if thread is not None:

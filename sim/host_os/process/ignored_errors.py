@@ -58,8 +58,20 @@ class _FailedFutures(dict["futures.Future[Any]", _Unretrieved]):
     """The futures of a run whose exceptions fail the test, unless their programs retrieve them."""
 
 
-class _RetrievedErrors(set[tuple[Process, type, CodeType | None]]):
-    """The ``_kind`` of each exception that a program has retrieved from such a future."""
+class _ErrorSignature(NamedTuple):
+    """What the errors of one batch of futures have in common.
+
+    A program that has retrieved one error need not retrieve the others with the same signature, unless they
+    are failed assertions.
+    """
+
+    process: Process
+    error_type: type
+    raising_function: CodeType | None  # None if the error has no traceback
+
+
+class _RetrievedErrors(set[_ErrorSignature]):
+    """The signature of each exception that a program has retrieved from such a future."""
 
 
 class _WatchedFutures(dict[Process, "WeakKeyDictionary[asyncio.Future[Any], None]"]):
@@ -78,16 +90,11 @@ def _is_failed_assertion(error: BaseException) -> bool:
     return isinstance(error, AssertionError)
 
 
-def _kind(process: Process, error: BaseException) -> tuple[Process, type, CodeType | None]:
-    """Return the process, the type and the raising function of an error.
-
-    Errors that agree in these count as those of one batch of futures. A program that has retrieved one of
-    them need not retrieve the others, unless they are failed assertions.
-    """
-    raising_code = None
-    for frame, _ in walk_tb(error.__traceback__):
-        raising_code = frame.f_code
-    return process, type(error), raising_code
+def _signature_of(process: Process, error: BaseException) -> _ErrorSignature:
+    raising_function = None
+    for frame, _ in walk_tb(error.__traceback__):  # the last frame has raised it
+        raising_function = frame.f_code
+    return _ErrorSignature(process, type(error), raising_function)
 
 
 def _fails_test(process: Process, error: BaseException) -> bool:
@@ -98,7 +105,8 @@ def _fails_test(process: Process, error: BaseException) -> bool:
     """
     kernel = current_kernel()
     leaf = only_leaf(error)
-    if not any(kernel.is_own_frame(frame) for frame, _ in walk_tb(leaf.__traceback__)):
+    passed_through_user_code = any(kernel.is_own_frame(frame) for frame, _ in walk_tb(leaf.__traceback__))
+    if not passed_through_user_code:
         return False
     if _is_failed_assertion(leaf):
         return True
@@ -107,22 +115,23 @@ def _fails_test(process: Process, error: BaseException) -> bool:
     return not kernel.has_had_fault() and not process.was_killed
 
 
-def _report_for(process: Process, source: str, error: BaseException) -> None:
+def _report_if_fails_test(process: Process, source: str, error: BaseException) -> None:
     if _fails_test(process, error):
         current_kernel().on_thread_error(f"{source} on {process.host.name}", error)
 
 
 def report(source: str, error: BaseException | None) -> None:
-    """Fail the test if an ignored exception of the calling process counts. None is no exception.
+    """Fail the test for an ignored exception of the calling process, if ``_fails_test`` says so.
 
     Args:
         source: The origin of the exception, such as "a finalizer".
+        error: The exception. If it is None, nothing happens.
     """
     if error is not None:
         with suppress(ProcessDied):  # the caller belongs to no process
             process = current_process()
             if process.alive:
-                _report_for(process, source, error)
+                _report_if_fails_test(process, source, error)
 
 
 def report_unretrieved() -> None:
@@ -130,20 +139,33 @@ def report_unretrieved() -> None:
 
     asyncio logs such an exception only when the task is freed, which a server may never do.
     """
-    kernel = current_kernel()
-    for process, error in kernel.singleton(_LostAssertions):
-        _report_for(process, _UNAWAITED_TASK, error)
-    for process, watched in list(kernel.singleton(_WatchedFutures).items()):
+    for process, error in current_kernel().singleton(_LostAssertions):
+        _report_if_fails_test(process, _UNAWAITED_TASK, error)
+    _report_unretrieved_of_asyncio()
+    _report_unretrieved_of_concurrent_futures()
+
+
+def _report_unretrieved_of_asyncio() -> None:
+    """Report the unretrieved exceptions of the asyncio tasks and futures that still exist."""
+    for process, watched in list(current_kernel().singleton(_WatchedFutures).items()):
         for future in list(watched):
-            unretrieved = _unretrieved_error(future)
-            if unretrieved is not None:
+            error = _unretrieved_error(future)
+            if error is not None:
                 future._log_traceback = False  # or asyncio would log it after the run
-                _report_for(process, _UNAWAITED_TASK, unretrieved)
+                _report_if_fails_test(process, _UNAWAITED_TASK, error)
+
+
+def _report_unretrieved_of_concurrent_futures() -> None:
+    """Report the unretrieved exceptions of the futures of ``concurrent.futures``.
+
+    ``[future.result() for future in batch]`` raises the first error, and never retrieves the others. So this
+    skips an error if the program has retrieved a similar one, unless it is a failed assertion.
+    """
+    kernel = current_kernel()
     for process, error in kernel.singleton(_FailedFutures).values():
-        # ``[future.result() for future in batch]`` raises the first error, and never retrieves the others.
-        has_retrieved_similar_error = _kind(process, error) in kernel.singleton(_RetrievedErrors)
+        has_retrieved_similar_error = _signature_of(process, error) in kernel.singleton(_RetrievedErrors)
         if not has_retrieved_similar_error or _is_failed_assertion(only_leaf(error)):
-            _report_for(process, "a future whose result was never retrieved", error)
+            _report_if_fails_test(process, "a future whose result was never retrieved", error)
 
 
 def _unretrieved_error(future: asyncio.Future[Any]) -> BaseException | None:
@@ -182,8 +204,8 @@ def keep_failed_assertion(process: Process, future: asyncio.Future[Any]) -> None
 def set_asyncio_exception(future: asyncio.Future[Any], exception: Any) -> None:
     """Stand in for ``set_exception`` of an asyncio future, as from ``gather`` or ``run_in_executor``."""
     asyncio.Future.set_exception(future, exception)
-    # The traceback is checked now. A stream gives one error to several futures, and the program that later
-    # catches it from one of them adds its own frames.
+    # ``_fails_test`` looks for the user's code in the traceback, and must do so now. A stream gives one error
+    # to several futures. If the program later catches it from one of them, that adds the program's frames.
     if isinstance(exception, BaseException):  # it can also be a class
         with suppress(ProcessDied):  # the caller belongs to no process
             process = current_process()
@@ -222,11 +244,11 @@ def set_future_exception(future: futures.Future[Any], exception: BaseException |
             if _fails_test(process, exception):
                 current_kernel().singleton(_FailedFutures)[future] = _Unretrieved(process, exception)
     if _IS_OBSERVED in vars(future):  # the program has already requested the outcome, or has given it up
-        _observe(future)
+        _mark_as_observed(future)
     _real_set_exception(future, exception)
 
 
-def _observe(future: futures.Future[Any]) -> None:
+def _mark_as_observed(future: futures.Future[Any]) -> None:
     """Record that the program has requested the outcome of a future, or has given the future up.
 
     Its exception then no longer fails the test. The mark on the future covers one that is set later.
@@ -235,12 +257,12 @@ def _observe(future: futures.Future[Any]) -> None:
     kernel = current_kernel()
     failure = kernel.singleton(_FailedFutures).pop(future, None)
     if failure is not None:
-        kernel.singleton(_RetrievedErrors).add(_kind(*failure))
+        kernel.singleton(_RetrievedErrors).add(_signature_of(failure.process, failure.error))
 
 
 def future_result(future: futures.Future[Any], timeout: float | None = None) -> Any:
     """Stand in for a future's ``result``. A program that lets it time out has given the future up."""
-    _observe(future)
+    _mark_as_observed(future)
     try:
         return _real_result(future, timeout)
     finally:
@@ -249,7 +271,7 @@ def future_result(future: futures.Future[Any], timeout: float | None = None) -> 
 
 def future_exception(future: futures.Future[Any], timeout: float | None = None) -> BaseException | None:
     """Stand in for a future's ``exception``."""
-    _observe(future)
+    _mark_as_observed(future)
     return _real_exception(future, timeout)
 
 
@@ -259,11 +281,11 @@ def copy_future_state(source: Any, destination: asyncio.Future[Any]) -> None:
     From Python 3.15, it calls neither ``result`` nor ``exception``.
     """
     if isinstance(source, futures.Future):
-        _observe(source)
+        _mark_as_observed(source)
     _real_copy_state(source, destination)
 
 
 def cancel_future(future: futures.Future[Any]) -> bool:
     """Stand in for a future's ``cancel``, with which an executor's ``map`` gives up the others."""
-    _observe(future)
+    _mark_as_observed(future)
     return _real_cancel(future)

@@ -35,13 +35,16 @@ __all__ = [
 #: A program would expect an error or a signal at these limits, which the simulator does not measure.
 _UNENFORCED_LIMITS: Final = ("RLIMIT_AS", "RLIMIT_CPU", "RLIMIT_DATA", "RLIMIT_FSIZE", "RLIMIT_NPROC")
 _UNSIGNED_RANGE: Final = 1 << 64
+_CALLER_PID: Final = 0  # as an argument, this PID means the calling process
+#: Not even root can raise the hard limit of descriptors to this number, or to infinity.
+_UNREACHABLE_DESCRIPTOR_LIMIT: Final = 1 << 30
 _PRIO_PROCESS: Final = 0
 _NICENESS_MIN: Final = -20
 _NICENESS_MAX: Final = 19
 _UNCHANGED_ID: Final = -1
 
 
-def _state_of(pid: int) -> ProcessState:
+def _begin_call_on_process(pid: int) -> ProcessState:
     """Begin a system call, and return the state of a process of this host. The PID 0 means the caller."""
     return current_kernel().state(find_process(system_call(), index(pid)))
 
@@ -76,12 +79,12 @@ def open_files_max() -> int:
 
 def set_limit(kind: int, limits: Iterable[int], /) -> None:
     """Stand in for ``resource.setrlimit``."""
-    _change_limit("resource.setrlimit", _state_of(0), kind, limits)
+    _change_limit("resource.setrlimit", _begin_call_on_process(_CALLER_PID), kind, limits)
 
 
 def process_limit(pid: int, kind: int, limits: Iterable[int] | None = None, /) -> tuple[int, int]:
     """Stand in for ``resource.prlimit``."""
-    state = _state_of(pid)
+    state = _begin_call_on_process(pid)
     previous = _limit_of(state, kind)
     if limits is not None:
         _change_limit("resource.prlimit", state, kind, limits)
@@ -100,12 +103,14 @@ def _change_limit(call: str, state: ProcessState, kind: int, limits: Iterable[in
     soft, hard = values
     if _unsigned(soft) > _unsigned(hard):
         raise ValueError("current limit exceeds maximum limit")
-    # Not even root can have an unlimited number of descriptors.
-    may_raise_hard_limit = _is_root() and (kind != RLIMIT_NOFILE or _unsigned(hard) < 1 << 30)
-    if _unsigned(hard) > _unsigned(old_hard) and not may_raise_hard_limit:
+    has_too_many_descriptors = kind == RLIMIT_NOFILE and _unsigned(hard) >= _UNREACHABLE_DESCRIPTOR_LIMIT
+    may_raise_hard_limit = _is_root() and not has_too_many_descriptors
+    raises_hard_limit = _unsigned(hard) > _unsigned(old_hard)
+    if raises_hard_limit and not may_raise_hard_limit:
         raise ValueError("not allowed to raise maximum limit")
+    lowers_soft_limit = _unsigned(soft) < _unsigned(old_soft)
     for name in _UNENFORCED_LIMITS:
-        if kind == getattr(resource, name) and _unsigned(soft) < _unsigned(old_soft):
+        if kind == getattr(resource, name) and lowers_soft_limit:
             refuse(f"{call}({name})", "the simulator cannot enforce this limit; do not lower it in a test")
     state.limits[kind] = (soft, hard)
 
@@ -115,19 +120,20 @@ def _change_limit(call: str, state: ProcessState, kind: int, limits: Iterable[in
 
 def priority(which: int, who: int) -> int:
     """Stand in for ``os.getpriority``. For a group or a user, it returns the priority of the caller."""
-    return _state_of(who if which == _PRIO_PROCESS else 0).niceness
+    pid = who if which == _PRIO_PROCESS else _CALLER_PID
+    return _begin_call_on_process(pid).niceness
 
 
 def set_priority(which: int, who: int, priority: int) -> None:
     """Stand in for ``os.setpriority``."""
     if which != _PRIO_PROCESS:
         refuse("os.setpriority", "the priority of a group or user is not simulated; use PRIO_PROCESS")
-    _set_niceness(_state_of(who), priority, error_if_denied=errno.EACCES)
+    _set_niceness(_begin_call_on_process(who), priority, error_if_denied=errno.EACCES)
 
 
 def add_niceness(increment: int, /) -> int:
     """Stand in for ``os.nice``."""
-    state = _state_of(0)
+    state = _begin_call_on_process(_CALLER_PID)
     _set_niceness(state, state.niceness + increment, error_if_denied=errno.EPERM)
     return state.niceness
 
@@ -141,7 +147,7 @@ def _set_niceness(state: ProcessState, requested: int, error_if_denied: int) -> 
 
 def affinity(pid: int, /) -> set[int]:
     """Stand in for ``os.sched_getaffinity``."""
-    return set(_state_of(pid).affinity or range(CPU_COUNT))
+    return set(_begin_call_on_process(pid).affinity or range(CPU_COUNT))
 
 
 def set_affinity(pid: int, mask: Iterable[int], /) -> None:
@@ -149,7 +155,7 @@ def set_affinity(pid: int, mask: Iterable[int], /) -> None:
     requested = frozenset(map(index, mask))
     if any(cpu < 0 for cpu in requested):
         raise ValueError("negative CPU number")
-    state = _state_of(pid)
+    state = _begin_call_on_process(pid)
     existing = requested.intersection(range(CPU_COUNT))
     if not existing:
         raise os_error(errno.EINVAL)
@@ -164,7 +170,8 @@ def keeping_identity(call: str) -> Callable[..., None]:
 
     def stand_in(*ids: Any) -> None:
         current = os.getuid() if call.endswith("uid") else os.getgid()
-        if not {current, _UNCHANGED_ID}.issuperset(ids):
+        other_ids = set(ids) - {current, _UNCHANGED_ID}
+        if other_ids:
             refuse(call, "all programs run as the user of the test; remove the option that sets another one")
 
     return stand_in

@@ -34,7 +34,8 @@ def configuration(name: str | int, /) -> Any:
     """Stand in for ``os.sysconf``, with fixed results for the number of CPUs and the free memory."""
     numbers_by_name = getattr(os, "sysconf_names")  # noqa: B009 - not on Windows
     number = numbers_by_name.get(name, name)  # the caller can pass a setting's name or its number
-    if number in (numbers_by_name.get("SC_NPROCESSORS_ONLN"), numbers_by_name.get("SC_NPROCESSORS_CONF")):
+    cpu_settings = (numbers_by_name.get("SC_NPROCESSORS_ONLN"), numbers_by_name.get("SC_NPROCESSORS_CONF"))
+    if number in cpu_settings:
         return CPU_COUNT
     if number == numbers_by_name.get("SC_AVPHYS_PAGES"):
         return _real_sysconf("SC_PHYS_PAGES") // 2  # half of the memory is always free
@@ -116,7 +117,8 @@ def find_shared_library(name: str) -> str | None:
             cache = os.fsdecode(file.read())
     except OSError:
         return None
-    # The cache contains file names and paths, each of which ends with a null byte.
+    # The cache contains file names and paths, each of which ends with a null byte. So match "libNAME.so" and
+    # an optional version, between a null byte or slash and the next null byte.
     file_names = re.findall(rf"[\0/](lib{re.escape(name)}\.so[.\d]*)(?=\0)", cache)
     return max(file_names, key=_version_numbers, default=None)
 

@@ -18,7 +18,7 @@ import trio
 from ...engine.escape_guard import is_importing
 from ...world.host import Process, ProcessDied
 from ..kernel import Kernel, current_kernel, current_process
-from ..process_state import ExitHandler
+from ..process_state import ExitHandler, ProcessState
 from ..waiting import WaitQueue
 from .finalizers import current_owners, register_for_module
 
@@ -80,13 +80,10 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     """
     state = current_kernel().state()
     end_threads(on_lingering)
+    _run_exit_handlers(state)
 
-    handlers = state.exit_handlers
-    state.exit_handlers = []  # as in CPython, a handler that is registered from now on is not called
-    while handlers:
-        _run_reporting_errors(handlers.pop().call)  # the newest first
-
-    # Linux would stop the threads of C code. Here they go on, and could call a callback that has been freed.
+    # Linux would stop the threads that C code has started. The simulator cannot, so it waits for them. They
+    # could otherwise call a callback that the finalizers below have freed.
     current_kernel().native_threads.wait_until_idle()
     if state.runs_command:  # a function has no standard streams of its own
         _flush_standard_streams()
@@ -94,6 +91,14 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     is_last_thread = len(state.threads) == 1  # any other thread is a daemon that is still running
     finalize = partial(current_owners().finalize_at_exit, is_last_thread, run_handler=_run_reporting_errors)
     _run_reporting_errors(finalize)
+
+
+def _run_exit_handlers(state: ProcessState) -> None:
+    """Call the ``atexit`` handlers of a process, the newest first."""
+    handlers = state.exit_handlers
+    state.exit_handlers = []  # as in CPython, a handler that is registered from now on is not called
+    while handlers:
+        _run_reporting_errors(handlers.pop().call)
 
 
 def _flush_standard_streams() -> None:
@@ -179,7 +184,7 @@ async def _disable_finalizers_when_stopped(kernel: Kernel, process: Process) -> 
     # Killed threads still run their ``finally`` blocks. Each leaves this table when it has ended.
     unfinished_threads = kernel.state(process).threads
     while unfinished_threads:
-        oldest_id = id(next(iter(unfinished_threads)))
+        oldest_id = id(next(iter(unfinished_threads)))  # ``kernel.threads`` has each thread under its ``id``
         await _wait_until_fired(kernel.threads[oldest_id].exited)
     current_owners().disable_finalizers(process)
 
@@ -204,7 +209,8 @@ def _join_threads(on_lingering: Callable[[], object]) -> None:
         if not remaining:
             return
         # The workers of executors have been told to stop, so they do not count as left running.
-        if not all(_is_executor_worker(thread) for thread in remaining):
+        are_all_workers = all(_is_executor_worker(thread) for thread in remaining)
+        if not are_all_workers:
             on_lingering()
         remaining[0].join()
 

@@ -55,6 +55,7 @@ _INITIAL_HANDLERS: Final[dict[int, object]] = {
     **dict.fromkeys(_signal_numbers("SIGPIPE SIGXFSZ"), signal.SIG_IGN),
 }
 _INIT_PID: Final = 1
+_ALL_PROCESSES: Final = -1  # as the PID for ``kill``
 
 
 def _validated_number(number: int) -> int:
@@ -101,7 +102,8 @@ def set_handler(signalnum: int, handler: Any) -> object:
     state = _state_requiring_main_thread("signal")
     previous = get_handler(signalnum)
     if not callable(handler):
-        if not isinstance(handler, int) or handler not in (signal.SIG_DFL, signal.SIG_IGN):
+        is_default_or_ignore = isinstance(handler, int) and handler in (signal.SIG_DFL, signal.SIG_IGN)
+        if not is_default_or_ignore:
             raise TypeError("signal handler must be signal.SIG_IGN, signal.SIG_DFL, or a callable object")
         # Convert a plain 0 or 1 to the enum's member, because this module compares handlers by identity.
         handler = signal.Handlers(handler)
@@ -163,7 +165,8 @@ def _queue_handler(state: ProcessState, number: int, handler: Callable[..., obje
 
 def _take_default_action(process: Process, number: int) -> None:
     """End a process that neither handles nor ignores a signal. Raise ``Escape`` if that is not simulated."""
-    name = getattr(_as_enum_member(number), "name", f"signal {number}")  # such as "SIGTERM" or "signal 40"
+    member = _as_enum_member(number)
+    name = member.name if isinstance(member, signal.Signals) else f"signal {number}"
     if number in _STOP_SIGNALS:
         refuse(f"sending {name}", "one process cannot be stopped; use world.pause for its host")
     is_test_function = process is process.host.process  # programs run in children of that process
@@ -171,7 +174,8 @@ def _take_default_action(process: Process, number: int) -> None:
         refuse(f"sending {name}", "it would end the test; run this code as a program on a host")
     kernel = current_kernel()
     state = kernel.state(process)
-    # The running thread is not always the sender: a fault that a call triggers fires in the caller's thread.
+    # ``kill`` records the signals that a process sends to itself. The running thread would not identify the
+    # sender, because a fault that a call triggers also sends its signal from the caller's thread.
     state.has_killed_itself = number in state.signals_to_itself
     kernel.sim.end_process(process, fatal_signal=name)
 
@@ -181,7 +185,7 @@ def kill(pid: int, number: int, /) -> None:
     caller = system_call()
     if not 0 <= index(number) < signal.NSIG:
         raise os_error(errno.EINVAL)
-    if index(pid) == -1:
+    if index(pid) == _ALL_PROCESSES:
         refuse("os.kill(-1)", "signals to all processes are not simulated; use os.killpg")
     if pid == _INIT_PID:  # it exists, and ignores every signal
         return
@@ -193,6 +197,7 @@ def kill(pid: int, number: int, /) -> None:
     if number == 0:  # this only checks that the targets exist, and the lookup above has raised if not
         return
     if caller in targets:
+        # If the signal ends the caller, ``_take_default_action`` then records that it has killed itself.
         current_kernel().state(caller).signals_to_itself.add(number)
     for target in targets:
         # A target may have ended before this call, or together with an earlier target that was its ancestor.

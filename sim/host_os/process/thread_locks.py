@@ -152,10 +152,10 @@ class LockTable:
         #: The file and the line at which each lock was created, if that happened during the run.
         self.creation_sites: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
         #: The lock or thread that each thread awaits without a timeout.
-        self.awaited: dict[HostThread, Any] = {}
+        self._awaited_by_thread: dict[HostThread, Any] = {}
         #: By the ``id`` of a lock or queue, the threads that sleep on it. The inner dictionary maps the
         #: ``WaitQueue`` that wakes one such thread to that thread's process.
-        self._waiters: dict[int, dict[WaitQueue, Process]] = {}
+        self._waiters_by_id: dict[int, dict[WaitQueue, Process]] = {}
         #: For each thread that waits for a lock or queue, a function that returns whether it has been woken.
         self._was_woken_by_thread: dict[HostThread, Callable[[], bool]] = {}
         #: A Trio task cannot block on a lock that a preempted thread holds, so ``_hurry`` lets that thread
@@ -164,15 +164,18 @@ class LockTable:
         kernel.on_thread_killed = self._release_locks_of_dead_processes
         kernel.native_threads.has_lost_wakeup = self._has_lost_wakeup
 
-    def _has_lost_wakeup(self, subject: Any) -> bool:
+    def _has_lost_wakeup(self, lock_or_queue: Any) -> bool:
         """Return whether a thread sleeps on a lock that is free, or on a queue that has an item."""
-        if id(subject) not in self._waiters:
+        if id(lock_or_queue) not in self._waiters_by_id:
             return False
-        is_queue = isinstance(subject, _QUEUE_TYPES)
+        is_queue = isinstance(lock_or_queue, _QUEUE_TYPES)
         if is_queue:
-            return not subject.empty()
+            return not lock_or_queue.empty()
+        lock = lock_or_queue
+        if lock not in self.held:
+            return True
         # A release by a native thread does not update ``held``, so also test the real state of a plain lock.
-        return subject not in self.held or (type(subject) is _Lock and not subject.locked())
+        return type(lock) is _Lock and not lock.locked()
 
     def allow_interruption(self, caller: FrameType, call: str) -> None:
         """Let the simulation interrupt the calling thread at a call of a lock or queue.
@@ -201,7 +204,7 @@ class LockTable:
 
     def wait(
         self,
-        subject: Any,
+        lock_or_queue: Any,
         attempt: Callable[[], bool],
         seconds: float | None,
         *,
@@ -211,7 +214,7 @@ class LockTable:
         """Block until ``attempt`` succeeds, and return True. Return False after a timeout.
 
         Args:
-            subject: The lock or queue. ``attempt`` is repeated whenever it changes.
+            lock_or_queue: ``attempt`` is repeated whenever this object changes.
             attempt: Tries to acquire the lock, or tests whether the queue has an item. It has just failed.
             seconds: The timeout in virtual time, or None for no limit.
             is_with_statement: A ``with`` statement acquires the lock, which matters for deadlock detection.
@@ -221,19 +224,19 @@ class LockTable:
             Escape: The caller is a Trio task, which cannot block.
         """
         clock = machine_of(current_process()).clock
-        is_lock = not isinstance(subject, _QUEUE_TYPES)
+        is_lock = not isinstance(lock_or_queue, _QUEUE_TYPES)
         deadline_ns = None
         if seconds is not None:
             # ``with_slack`` lengthens a very short timeout to Linux's timer slack of 50 µs.
             deadline_ns = clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
 
         while True:
-            has_known_holder = is_lock and subject in self.held
+            has_known_holder = is_lock and lock_or_queue in self.held
             # Two kinds of caller must not wait for a preempted holder: a Trio task, which cannot block, and a
             # thread of another process, which on a real system would have its own copy of the lock. For them,
             # this call runs the holder until it releases the lock. For any other caller, it returns False.
             if has_known_holder:
-                was_acquired = self._acquire_from_preempted_holder(subject, attempt)
+                was_acquired = self._acquire_from_preempted_holder(lock_or_queue, attempt)
                 if was_acquired:
                     return True
             seconds_left = None
@@ -243,39 +246,45 @@ class LockTable:
                     self.kernel.durations.add_wake_up()  # a real wait always outlasts its timeout
                     return False
             self._sleep_until_woken(
-                subject, seconds_left, is_with_statement=is_with_statement, is_interruptible=is_interruptible
+                lock_or_queue,
+                seconds_left,
+                is_with_statement=is_with_statement,
+                is_interruptible=is_interruptible,
             )
             # This fails if another thread was faster, or if a signal or the timeout has ended the sleep.
             if attempt():
                 return True
 
     def _sleep_until_woken(
-        self, subject: Any, seconds: float | None, *, is_with_statement: bool, is_interruptible: bool
+        self, lock_or_queue: Any, seconds: float | None, *, is_with_statement: bool, is_interruptible: bool
     ) -> None:
-        """Block the calling thread until the lock ``subject`` is released, or that queue gets an item.
+        """Block the calling thread until a lock is released, or a queue gets an item.
 
         The sleep also ends after ``seconds`` (None: no limit), and, if ``is_interruptible``, at a signal for
         a main thread. ``is_with_statement`` means that a ``with`` statement acquires the lock.
         """
-        is_lock = not isinstance(subject, _QUEUE_TYPES)
+        is_lock = not isinstance(lock_or_queue, _QUEUE_TYPES)
         thread = self.kernel.running_thread
         if thread is None:  # the caller is a Trio task, so ``block`` raises ``Escape`` and names this call
             method = "acquire" if is_lock else "get"
-            block(f"{type(subject).__name__}.{method}", NEVER_READY, seconds)
+            block(f"{type(lock_or_queue).__name__}.{method}", NEVER_READY, seconds)
             return
 
         # Each sleep has a queue of its own, so that ``wake_one`` can wake a single thread.
-        subject_id = id(subject)
+        object_id = id(lock_or_queue)
         waiter = WaitQueue()
-        was_woken = partial(self._was_woken, subject_id, waiter)
+        was_woken = partial(self._was_woken, object_id, waiter)
         state = thread.state
         handles_signals = is_interruptible and thread.is_main
         try:
             self._was_woken_by_thread[thread] = was_woken
-            self._waiters.setdefault(subject_id, {})[waiter] = thread.process
+            self._waiters_by_id.setdefault(object_id, {})[waiter] = thread.process
             # Only a wait without a timeout, for a lock with a known holder, can be part of a deadlock.
-            if seconds is None and is_lock and subject in self.held:
-                self.record_wait_and_check_deadlock(thread, subject, is_with_statement=is_with_statement)
+            has_known_holder = is_lock and lock_or_queue in self.held
+            if seconds is None and has_known_holder:
+                self.record_wait_and_check_deadlock(
+                    thread, lock_or_queue, is_with_statement=is_with_statement
+                )
             # ``until`` tests its condition whenever one of the given queues fires. The simulator may also end
             # the sleep early ("hurry"), which is harmless, because the caller tries again in a loop.
             if handles_signals:
@@ -287,45 +296,45 @@ class LockTable:
         finally:
             del self._was_woken_by_thread[thread]
             self.forget_wait(thread)
-            self._remove_waiter(subject_id, waiter)
+            self._remove_waiter(object_id, waiter)
         if handles_signals:
             state.run_signal_handlers()
 
-    def _was_woken(self, subject_id: int, waiter: WaitQueue) -> bool:
+    def _was_woken(self, object_id: int, waiter: WaitQueue) -> bool:
         """Return whether ``wake_all`` or ``wake_one`` has removed a waiter of the object with this ``id``."""
-        return waiter not in self._waiters.get(subject_id, ())
+        return waiter not in self._waiters_by_id.get(object_id, ())
 
-    def _remove_waiter(self, subject_id: int, waiter: WaitQueue) -> None:
+    def _remove_waiter(self, object_id: int, waiter: WaitQueue) -> None:
         """Remove a waiter of the lock or queue with this ``id``, if it is still registered."""
-        waiters = self._waiters.get(subject_id, {})
+        waiters = self._waiters_by_id.get(object_id, {})
         was_registered = waiters.pop(waiter, None) is not None
         if was_registered and not waiters:
-            del self._waiters[subject_id]
+            del self._waiters_by_id[object_id]
 
-    def wake_one(self, subject: Any) -> None:
-        """In each process, wake a random one of the threads that wait for the ``SimpleQueue`` ``subject``.
+    def wake_one(self, simple_queue: Any) -> None:
+        """In each process, wake a random one of the threads that wait for a ``SimpleQueue``.
 
         Simulated processes can share a queue, such as one in a module. Waking one thread in total would then
         not be enough, because its process could be paused.
         """
-        subject_id = id(subject)
+        object_id = id(simple_queue)
         waiters_by_process: dict[Process, list[WaitQueue]] = {}
-        for waiter, process in self._waiters.get(subject_id, {}).items():
+        for waiter, process in self._waiters_by_id.get(object_id, {}).items():
             waiters_by_process.setdefault(process, []).append(waiter)
         for candidates in waiters_by_process.values():
             chosen = self.kernel.io_choices.choice(candidates)
-            self._remove_waiter(subject_id, chosen)  # by this, the thread recognizes that it was woken
+            self._remove_waiter(object_id, chosen)  # by this, the thread recognizes that it was woken
             chosen.fire()
 
-    def wake_all(self, subject: Any) -> None:
+    def wake_all(self, lock_or_queue: Any) -> None:
         """Wake all threads that wait for a lock or queue."""
-        for waiter in self._waiters.pop(id(subject), ()):
+        for waiter in self._waiters_by_id.pop(id(lock_or_queue), ()):
             waiter.fire()
 
     def record_release(self, lock: Any) -> None:
         """Record that a lock has become free, and wake its waiters."""
         self.held.pop(lock, None)
-        if self._waiters:  # ``wake_all`` calls ``id``, which is slow because it raises an audit event
+        if self._waiters_by_id:  # ``wake_all`` calls ``id``, which is slow because it raises an audit event
             self.wake_all(lock)
         # A Trio task cannot block on a lock. If a preempted thread holds the lock, the task resumes that
         # thread early with ``_hurry``. The thread has now released the lock, so it stops again and lets the
@@ -448,16 +457,16 @@ class LockTable:
             if hold.thread is None:
                 break
             # If the holder awaits nothing, or joins a thread, ``held`` has no entry, and the chain ends.
-            awaited_lock = self.awaited.get(hold.thread)
+            awaited_lock = self._awaited_by_thread.get(hold.thread)
             hold = self.held.get(awaited_lock)
         return chain
 
     def _blocker_of(self, thread: HostThread) -> HostThread | None:
         """Return the thread that ``thread`` joins, or the holder of the lock that it awaits, or None."""
-        subject = self.awaited.get(thread)
-        if subject is None or isinstance(subject, HostThread):
-            return subject
-        hold = self.held.get(subject)
+        lock_or_thread = self._awaited_by_thread.get(thread)
+        if lock_or_thread is None or isinstance(lock_or_thread, HostThread):
+            return lock_or_thread
+        hold = self.held.get(lock_or_thread)
         return None if hold is None else hold.thread
 
     def _cycle_through(self, first: HostThread) -> list[HostThread]:
@@ -476,17 +485,17 @@ class LockTable:
         return []
 
     def record_wait_and_check_deadlock(
-        self, thread: HostThread, subject: Any, *, is_with_statement: bool = False
+        self, thread: HostThread, lock_or_thread: Any, *, is_with_statement: bool = False
     ) -> None:
         """Record that ``thread`` starts to wait without a timeout, and fail the test if that is a deadlock.
 
         The caller must call ``forget_wait`` when the wait ends.
 
         Args:
-            subject: The lock that it wants, or the ``HostThread`` that it joins.
+            lock_or_thread: The lock that it wants, or the ``HostThread`` that it joins.
             is_with_statement: A ``with`` statement acquires the lock.
         """
-        self.awaited[thread] = subject
+        self._awaited_by_thread[thread] = lock_or_thread
         cycle = self._cycle_through(thread)
         if not cycle:
             return
@@ -497,7 +506,8 @@ class LockTable:
         if waits_for_itself and not is_with_statement:
             return
         # If a thread outside the cycle could still release one of the locks, this is no deadlock yet.
-        if not all(map(self._only_blocker_can_end_wait, cycle)):
+        is_certain = all(map(self._only_blocker_can_end_wait, cycle))
+        if not is_certain:
             return
         lines = ["threads wait for each other:", *map(self._describe_wait, cycle)]
         error = Deadlock("\n  ".join(lines))
@@ -505,7 +515,7 @@ class LockTable:
 
     def forget_wait(self, thread: HostThread) -> None:
         """Record that ``thread`` no longer waits for a lock or for another thread."""
-        self.awaited.pop(thread, None)
+        self._awaited_by_thread.pop(thread, None)
 
     def _only_blocker_can_end_wait(self, thread: HostThread) -> bool:
         """Return whether the wait of ``thread`` can be ended only by the one thread that it waits for.
@@ -513,12 +523,13 @@ class LockTable:
         ``thread`` is part of a cycle of threads that wait for each other, so a lock that it awaits is held by
         another thread of that cycle. If the result is true for all these threads, the cycle is a deadlock.
         """
-        subject = self.awaited[thread]
-        if type(subject) is not _Lock:  # it is a joined thread, or an ``RLock``, which only its holder frees
+        lock_or_thread = self._awaited_by_thread[thread]
+        is_plain_lock = type(lock_or_thread) is _Lock
+        if not is_plain_lock:  # it is a joined thread, or an ``RLock``, which only its holder frees
             return True
         # Any thread may release a plain lock. Assume that no other one will if the holder's own code is going
         # to release it, at the end of a ``with`` statement or in a ``finally`` block.
-        hold = self.held[subject]
+        hold = self.held[lock_or_thread]
         assert hold.thread is not None
         if hold.acquiring_function is None:  # a ``with`` statement has acquired it
             return True
@@ -534,23 +545,27 @@ class LockTable:
 
         These are the possible deadlocks that have not failed the test, because they are not certain.
         """
-        return [
-            self._describe_wait(thread) for thread in self.awaited if len(self._cycle_through(thread)) > 1
-        ]
+        lines = []
+        for thread in self._awaited_by_thread:
+            has_cycle_with_others = len(self._cycle_through(thread)) > 1
+            if has_cycle_with_others:
+                lines.append(self._describe_wait(thread))
+        return lines
 
     def _describe_wait(self, thread: HostThread) -> str:
         """Return a sentence that says where a thread waits, and for which lock or thread."""
-        subject = self.awaited[thread]
+        lock_or_thread = self._awaited_by_thread[thread]
         blocker = self._blocker_of(thread)
         assert blocker is not None
         innermost_frame = next(_frames_of(thread))
         where = locate(tested_frame(innermost_frame))
-        start = f"{thread.process.host.name} {thread.name} waits in {where}"
-        if isinstance(subject, HostThread):
-            return f"{start} for {blocker.name} to end"
-        hold = self.held[subject]
-        acquired = f"{basename(hold.file or '?')}:{hold.line}"
-        return f"{start} for {self.name_of(subject)}, which {blocker.name} acquired at {acquired}"
+        who_waits_where = f"{thread.process.host.name} {thread.name} waits in {where}"
+        if isinstance(lock_or_thread, HostThread):
+            return f"{who_waits_where} for {blocker.name} to end"
+        hold = self.held[lock_or_thread]
+        lock_name = self.name_of(lock_or_thread)
+        acquired_at = f"{basename(hold.file or '?')}:{hold.line}"
+        return f"{who_waits_where} for {lock_name}, which {blocker.name} acquired at {acquired_at}"
 
     def name_of(self, lock: Any) -> str:
         """Return text such as "the lock created at jobs.py:7", or "the lock jobs.MUTEX" for an older one."""
@@ -585,7 +600,8 @@ def _will_release_in_finally(frame: FrameType) -> bool:
         instructions = _exception_handler_at(bytecode, raised_at)
         if instructions is None:  # the exception would leave the function
             return False
-        if any(instruction.argval == "release" for instruction in instructions):  # loads ``lock.release``
+        calls_release = any(instruction.argval == "release" for instruction in instructions)
+        if calls_release:
             return True
         raised_at = instructions[-1].offset  # the handler raises the exception again at its end
     return False
@@ -662,11 +678,11 @@ def _classify_call(caller: FrameType | None) -> _CallKind:
     return _CALL_KIND_BY_ORIGIN[origin]
 
 
-def _note_if_native(subject: Any, method: str) -> None:
+def _report_if_in_native_thread(lock_or_queue: Any, method: str) -> None:
     """Report that a thread of C code has made a lock or queue ready, which wakes no simulated thread."""
     table = _table
     if table is not None and not is_guarded_thread() and is_native_thread():
-        table.kernel.native_threads.note_release(subject, method)
+        table.kernel.native_threads.note_release(lock_or_queue, method)
 
 
 def _simulate_acquire(
@@ -705,7 +721,10 @@ def _acquire_and_record_holder(
     seconds: float | None,
     is_with_statement: bool,
 ) -> bool:
-    """Acquire a lock, waiting in virtual time if necessary, and record its holder. False means a timeout.
+    """Acquire a lock, waiting in virtual time if necessary, and record its holder.
+
+    Return False after a timeout, and otherwise True. In one case, the caller does not hold the lock although
+    the result is True: its process was killed during a ``_CONDITION_REACQUIRE``.
 
     Args:
         caller: The frame that has called the lock.
@@ -855,7 +874,7 @@ def _release_method(cls: type) -> Callable[..., None]:
         table = _table
         if call_kind is _UNSIMULATED_CALL or table is None:
             real_release(self)
-            _note_if_native(self, "release")
+            _report_if_in_native_thread(self, "release")
             return
 
         kernel = table.kernel
@@ -878,7 +897,8 @@ def _release_method(cls: type) -> Callable[..., None]:
         table.record_release(self)
         # A fault or a preemption can happen after a program's release. If none is possible, skip the call,
         # which saves time.
-        if is_call_of_program and thread is not None and (thread.has_preemption_enabled or kernel.due_faults):
+        may_be_interrupted = thread is not None and (thread.has_preemption_enabled or kernel.due_faults)
+        if is_call_of_program and may_be_interrupted:
             table.allow_interruption(caller, "release")
 
     return release
@@ -936,7 +956,7 @@ def _put_method(cls: Any) -> Callable[..., None]:
         table = _table
         if _classify_call(caller) is _UNSIMULATED_CALL or table is None:
             real_put(self, item)
-            _note_if_native(self, "put")
+            _report_if_in_native_thread(self, "put")
             return
         # Allow a preemption before the item is added, and again afterward, so that a consumer can run before
         # ``put`` returns.
@@ -1046,8 +1066,9 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
 def without_coverage_lock() -> Iterator[None]:
     """Keep the tracers that coverage.py creates for new threads from using its lock, in the body.
 
-    They call it from C, so that each call would count as one of the traced function, and could preempt its
-    thread. The run would then differ from one without coverage. Simulated threads take turns anyway.
+    A tracer acquires that lock from C code, so the call seems to come from the traced function, and the
+    simulator could preempt the thread there. The run would then differ from one without coverage. The lock is
+    unnecessary, because only one simulated thread runs at a time.
     """
     collector_class = getattr(sys.modules.get("coverage.collector"), "Collector", None)
     with ExitStack() as stack:

@@ -66,7 +66,8 @@ async def run_in_thread(function: Callable[[], T], thread: threading.Thread) -> 
     host_thread = _start_host_thread(thread, on_exit=results.append, main=main)
     await until(lambda: results, seconds=None, queues=[host_thread.exited])
     if isinstance(results[0], outcome.Error):
-        # The traceback refers to this frame, so an error that stayed in the list would form a cycle.
+        # Remove the error from the list. Its traceback refers to this frame, and thus to the list, so it
+        # would otherwise be part of a reference cycle.
         raise results.pop().error  # type: ignore[attr-defined]
     return results[0].unwrap()
 
@@ -148,11 +149,11 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
 
 def _has_ended(thread: threading.Thread) -> bool:
     """Return whether a thread has ended. That includes a main thread that only waits for the others."""
-    running = current_kernel().threads.get(id(thread))
-    if running is None:
+    host_thread = current_kernel().threads.get(id(thread))
+    if host_thread is None:
         return True
-    is_main_thread = thread is running.main_thread
-    return is_main_thread and running.state.main_has_ended
+    is_main_thread = thread is host_thread.main_thread
+    return is_main_thread and host_thread.state.main_has_ended
 
 
 def is_alive(thread: threading.Thread) -> bool:
