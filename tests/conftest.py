@@ -6,7 +6,6 @@ continuous integration and use new random examples elsewhere.
 
 from __future__ import annotations
 
-import copyreg
 import gc
 import os
 import signal
@@ -86,17 +85,6 @@ def _freeze_earlier_objects() -> None:
     """Keep the garbage collector from traversing all modules, items and reports again and again."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _restore_pickling_of_exceptions() -> None:
-    """Undo what the import of Dask has registered for the whole process.
-
-    A simulated command imports its own copy of tblib, and could then not pickle any exception.
-    """
-    for kind, reducer in list(copyreg.dispatch_table.items()):
-        if getattr(reducer, "__module__", "").startswith("tblib"):
-            del copyreg.dispatch_table[kind]
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio.events
 import concurrent.futures
+import copyreg
 import operator
 import os
 import socket
@@ -37,7 +38,7 @@ from ...world.host import CURRENT_PROCESS, Process
 from ..host_thread import HostThread
 from ..waiting import WaitQueue
 from .bindings import Registries, RegistryEntry
-from .sharing import MISSING, Attribute, Setting, SharedNames, SharedNamespaces
+from .sharing import MISSING, Attribute, Setting, SharedNames, SharedNamespaces, contents_of
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -71,6 +72,8 @@ _PER_PROCESS_NAMES: Final = tuple(attribute.name for attribute in _PER_PROCESS_A
 #: Python ignores these warnings by default.
 _IGNORED_WARNINGS: Final = (DeprecationWarning, PendingDeprecationWarning, ImportWarning, ResourceWarning)
 _UTC: Final = "UTC"
+#: The functions that ``copyreg.pickle`` has registered, by the class whose instances they reduce.
+_PICKLE_REDUCERS: Final = contents_of(copyreg.dispatch_table)
 
 _real_missing_attribute = vars(concurrent.futures).get("__getattr__")
 _real_putenv = os.putenv
@@ -156,6 +159,7 @@ class Switcher(trio.abc.Instrument):
         # The backport ``importlib_metadata`` deletes this method, and adds a finder to its own process only.
         find_distributions = staticmethod(MetadataPathFinder.find_distributions)
         interpreter.overrides[Attribute(PathFinder, "find_distributions")] = find_distributions
+        interpreter.overrides[_PICKLE_REDUCERS] = self._select_shared_reducers(copyreg.dispatch_table)
         self._interpreters[process] = interpreter
         self.activate(interpreter)
 
@@ -189,6 +193,18 @@ class Switcher(trio.abc.Instrument):
         for name, module in self._select_and_watch_shared(self.test.modules).items():
             if name.partition(".")[0] not in self.active.shadowed_names:
                 sys.modules.setdefault(name, module)
+        # Those modules were imported with the state of the test, so their reducers are in the test's table.
+        reducers_of_test = self.active.overrides[_PICKLE_REDUCERS]
+        for cls, reducer in self._select_shared_reducers(reducers_of_test).items():
+            copyreg.dispatch_table.setdefault(cls, reducer)
+
+    def _select_shared_reducers(self, reducers: Mapping[type, Any]) -> dict[type, Any]:
+        """Return the entries of the test's ``copyreg.dispatch_table`` that a command can use.
+
+        A reducer from any other module returns functions of the test's copy of that module. ``pickle`` would
+        look for them in the command's copy, and fail. For example, tblib has a reducer for all exceptions.
+        """
+        return {cls: reducer for cls, reducer in reducers.items() if self.shared.has_code_of(reducer)}
 
     def _select_and_watch_shared(self, modules: Mapping[str, Any]) -> dict[str, Any]:
         """Return those of ``modules`` that a simulated Python process shares with the test.

@@ -28,7 +28,7 @@ from ...engine.escape_guard import refuse
 from ...world.host import ProcessDied
 from ..kernel import current_kernel
 from .interpreter import Switcher
-from .sharing import Attribute, Setting
+from .sharing import Attribute, Setting, contents_of
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -61,21 +61,11 @@ def _get_stack_size() -> int:
     return size
 
 
-def _contents_of(table: dict[Any, Any]) -> Setting:
-    """Return the setting for the items of a dictionary that C code refers to."""
-
-    def replace_items(items: dict[Any, Any]) -> None:
-        table.clear()
-        table.update(items)
-
-    return Setting(table.copy, replace_items)
-
-
 _RECURSION_LIMIT: Final = Setting(sys.getrecursionlimit, _set_real_recursion_limit)
 _LOCALE: Final = Setting(partial(_real_set_locale, locale.LC_ALL), partial(_real_set_locale, locale.LC_ALL))
 _RANDOM_STATE: Final = Setting(random.getstate, random.setstate)
-_ADAPTERS: Final = _contents_of(sqlite3.adapters)
-_CONVERTERS: Final = _contents_of(sqlite3.converters)
+_ADAPTERS: Final = contents_of(sqlite3.adapters)
+_CONVERTERS: Final = contents_of(sqlite3.converters)
 #: The functions that work as they are, once the setting that they change is private.
 _SETTING_BY_FUNCTION: Final = {
     Attribute(sys, "set_int_max_str_digits"): Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits),

@@ -10,10 +10,11 @@ import builtins
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 
-__all__ = ["MISSING", "Attribute", "Setting", "SharedNames", "SharedNamespaces"]
+__all__ = ["MISSING", "Attribute", "Setting", "SharedNames", "SharedNamespaces", "contents_of"]
 
 #: The value of an attribute that does not exist.
 MISSING: Final[Any] = object()
@@ -56,6 +57,14 @@ class SharedNames:
         package, _, _ = module.partition(".")
         return package in self._packages
 
+    def has_code_of(self, function: Callable[..., object]) -> bool:
+        """Return whether a shared module defines ``function``, which may be a partial or a bound method."""
+        if type(function) is partial:
+            return self.has_code_of(function.func)
+        if type(function) is MethodType:
+            return self.has_code_of(function.__func__)
+        return _defining_module(function) in self
+
 
 class Attribute(NamedTuple):
     """An attribute of a module, a class or another object with a ``__dict__``."""
@@ -82,6 +91,16 @@ class Setting(NamedTuple):
 
     get: Callable[[], Any]
     set: Callable[[Any], object]
+
+
+def contents_of(table: dict[Any, Any]) -> Setting:
+    """Return the setting for the items of a dictionary that C code refers to."""
+
+    def replace_items(items: dict[Any, Any]) -> None:
+        table.clear()
+        table.update(items)
+
+    return Setting(table.copy, replace_items)
 
 
 class _Snapshot(NamedTuple):

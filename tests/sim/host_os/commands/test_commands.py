@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 import json
 import logging
 import os
@@ -10,6 +11,7 @@ import sys
 import threading
 import time
 import zipapp
+from functools import partial
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -123,6 +125,55 @@ def test_each_process_has_its_own_state(tmp_path: Path) -> None:
     assert (sys.path, os.environ, time.tzname, logging.root.handlers, object.__hash__) == before
     assert not hasattr(threading, "mark")
     assert not hasattr(sys.modules.get("click"), "mark")
+
+
+def reduce_to_text(error: BaseException) -> tuple[type[str], tuple[str]]:
+    return str, (repr(error),)
+
+
+def test_command_does_not_use_the_pickle_reducers_of_the_test(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Importing Dask registers tblib's reducers for all exceptions. A command has another copy of tblib."""
+    monkeypatch.setitem(copyreg.dispatch_table, ValueError, reduce_to_text)
+    monkeypatch.setitem(copyreg.dispatch_table, KeyError, partial(reduce_to_text))
+    source = """
+        import pickle, re
+        print(pickle.loads(pickle.dumps([ValueError(1), KeyError(2), re.compile("a")])))
+    """
+    write(tmp_path, app=source)
+    assert run_side_by_side(tmp_path, "python app.py") == ["[ValueError(1), KeyError(2), re.compile('a')]"]
+    assert copyreg.dispatch_table[ValueError] is reduce_to_text
+
+
+def test_pickle_reducer_of_a_command_reaches_no_other_process(tmp_path: Path) -> None:
+    source = """
+        import copy, copyreg, sys, time
+        copyreg.pickle(ValueError, lambda error: (str, (name,)))
+        name = sys.argv[1]
+        time.sleep(1)
+        print(copy.copy(ValueError()))
+    """
+    write(tmp_path, app=source)
+    before = dict(copyreg.dispatch_table)
+    assert run_side_by_side(tmp_path, "python app.py one", "python app.py other") == ["one", "other"]
+    assert copyreg.dispatch_table == before
+
+
+def test_commands_get_the_pickle_reducer_of_a_shared_package_that_they_import_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = """
+        import copyreg
+        class Handle: ...
+        copyreg.pickle(Handle, lambda handle: (str, ("reduced",)))
+    """
+    write(tmp_path, shared_handles=source)
+    monkeypatch.syspath_prepend(tmp_path)
+    line = "python -c 'import copy, shared_handles; print(copy.copy(shared_handles.Handle()))'"
+    outputs = run_side_by_side(tmp_path, line, line, shared_packages=["shared_handles"])
+    del copyreg.dispatch_table[sys.modules.pop("shared_handles").Handle]
+    assert outputs == ["reduced", "reduced"]
 
 
 def test_environment_of_the_test_is_not_inherited(tmp_path: Path) -> None:
