@@ -44,14 +44,16 @@ class Registries:
     """Removes and restores the registries at each switch of processes."""
 
     def __init__(self) -> None:
-        #: The length of each of ``_NAMESPACES`` when the running process got its turn, if it had no registry.
-        self._plain_lengths: list[int] | None = None
+        #: The length of each of ``_NAMESPACES`` when the running process got its turn. None if it had a
+        #: registry at that time.
+        self._lengths_without_registry: list[int] | None = None
 
     def remove(self) -> list[RegistryEntry]:
         """Remove the registries of the running process from the interpreter, and return them."""
-        # A shortcut that saves most searches: a process that had no registry when it got its turn is taken to
-        # have none now, unless a dictionary has changed its length.
-        if list(map(len, _NAMESPACES)) == self._plain_lengths:
+        # This shortcut saves most searches. A process that had no registry when it got its turn is assumed to
+        # have none now, unless it has changed the length of a dictionary.
+        still_has_no_registry = list(map(len, _NAMESPACES)) == self._lengths_without_registry
+        if still_has_no_registry:
             return []
         entries = []
         for namespace in _NAMESPACES:
@@ -66,4 +68,4 @@ class Registries:
         """Put back what ``remove`` has returned."""
         for namespace, key, value in entries:
             namespace[key] = value
-        self._plain_lengths = None if entries else list(map(len, _NAMESPACES))
+        self._lengths_without_registry = None if entries else list(map(len, _NAMESPACES))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from functools import partial
 from typing import Final, NoReturn
 
@@ -73,7 +74,7 @@ def start_child(
     _require_open(inherited)
 
     is_stderr_redirected = child_streams[_STDERR] != parent_streams[_STDERR]
-    child = _Child(command, target, child_streams, manager, is_stderr_redirected)
+    child = _Child(command, target, child_streams, manager, is_stderr_redirected=is_stderr_redirected)
     process = _create_process(parent, child, name)
     family.adopt(process, inherited)
     # The host now runs several processes, so later runs may inject a fault that kills only one of them.
@@ -116,6 +117,12 @@ def _fill_inherited_streams(streams: Sequence[int], replacements: Sequence[int])
     ]
 
 
+class _NoStatus(Enum):
+    """The reason why the main module of a command has ended without an exit status."""
+
+    KEYBOARD_INTERRUPT = auto()
+
+
 class _Child:
     """The main thread of a child process."""
 
@@ -125,6 +132,7 @@ class _Child:
         target: Target,
         streams: list[int],
         manager: ServiceManager,
+        *,
         is_stderr_redirected: bool,
     ) -> None:
         """Store what the child's ``command`` needs. Nothing runs yet."""
@@ -176,17 +184,17 @@ class _Child:
         process.check()  # raises if it has been killed, in which case it gets no exit status
         state = current_kernel().state(process)
         state.exit_code = status & 0xFF  # as on Linux, the parent sees only the lowest byte
-        if state.exit_code:
+        if state.exit_code != 0:
             self._manager.log(f"{process.name} exits with status {state.exit_code}")
         current_kernel().sim.end_process(process)
 
     def _main(self) -> int:
         """Run the command and Python's shutdown, and return the exit status."""
         current_kernel().state().exit_process = self._exit
-        status = self._run_command()  # None after an unhandled ``KeyboardInterrupt``
+        status = self._run_command()
         # Join the threads, and run the exit handlers. A thread that is still running needs no extra action.
         shutdown.shut_down(on_lingering=lambda: None)
-        if status is None:
+        if status is _NoStatus.KEYBOARD_INTERRUPT:
             # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then
             # dead, so the returned status is never used.
             current_kernel().sim.end_process(current_process(), "SIGINT")
@@ -195,12 +203,8 @@ class _Child:
             return _LOST_OUTPUT_STATUS
         return status
 
-    def _run_command(self) -> int | None:
-        """Run the command, and handle an uncaught exception as the ``python`` program does.
-
-        Returns:
-            The exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal.
-        """
+    def _run_command(self) -> int | _NoStatus:
+        """Run the command, and return its exit status. Handle an uncaught exception as ``python`` does."""
         try:
             # An uncaught exception also fails the test. But a parent that has redirected standard error is
             # taken to expect failures of its child, so then only a failed assertion does.
@@ -213,7 +217,7 @@ class _Child:
             current_process().check()  # a killed process prints no traceback
             print_uncaught_error(error)
             if isinstance(error, KeyboardInterrupt):
-                return None
+                return _NoStatus.KEYBOARD_INTERRUPT
             return 1
         return 0
 

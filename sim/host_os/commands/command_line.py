@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from ...engine.escape_guard import harness
-from .host_files import own_file, read_own_file
+from .host_files import file_of_host, read_file_of_host
 from .options import Options, parse_options
 
 __all__ = [
@@ -43,6 +43,7 @@ _PYTHON_PROGRAM_NAME: Final = re.compile(r"python(3(\.\d+)?)?")
 _LAUNCHERS: Final = ("uv", "poetry", "pipenv", "pdm", "hatch")
 _TEST_ENVIRONMENT_BIN: Final = sysconfig.get_path("scripts")
 _VERSION_CODE: Final = "import platform; print('Python', platform.python_version())"
+_EXECUTE_PERMISSIONS: Final = 0o111  # of the owner, the group and others
 _HEADER_BYTES: Final = 512  # pip writes a header of three lines if the interpreter's path is long
 
 
@@ -208,10 +209,7 @@ def find_target(command: Command) -> Target:
     if program == sys.executable or _PYTHON_PROGRAM_NAME.fullmatch(os.path.basename(program)):
         return _parse_python_arguments(arguments, command.environment)
     path = _find_program(program, command)
-    header = read_own_file(os.path.normpath(path))
-    if header is None:  # the host has not written this file itself
-        with harness(), open(path, "rb") as file:  # programs are installed on the real disk
-            header = file.read(_HEADER_BYTES)
+    header = _read_header(path)
     if not _is_python_script(header):
         raise NotPython(f"{program} is not a Python program, and only those are simulated")
     # This becomes ``sys.argv[0]``: a path as the command has it, or else the result of the search in PATH.
@@ -219,12 +217,21 @@ def find_target(command: Command) -> Target:
     return _parse_python_arguments([*_options_in_shebang(header), script, *arguments], command.environment)
 
 
+def _read_header(path: str) -> bytes:
+    """Return at least the first lines of a program, from the host's disk or else from the real one."""
+    contents = read_file_of_host(os.path.normpath(path))
+    if contents is not None:
+        return contents
+    with harness(), open(path, "rb") as file:
+        return file.read(_HEADER_BYTES)
+
+
 def is_executable(command: Command) -> bool:
     """Return whether the file of a command's program has a permission to execute. Raise if it is missing."""
     path = _find_program(command.arguments[0], command)
-    node = own_file(os.path.normpath(path))
+    node = file_of_host(os.path.normpath(path))
     if node is not None:
-        return bool(node.attributes.mode & 0o111)
+        return bool(node.attributes.mode & _EXECUTE_PERMISSIONS)
     with harness():
         return os.access(path, os.X_OK)
 
@@ -256,7 +263,7 @@ def _find_program(program: str, command: Command) -> str:
     for directory in directories:
         # A relative path starts at the working directory. ``join`` drops that before an absolute one.
         path = os.path.join(command.directory, directory, program)
-        if own_file(os.path.normpath(path)) is not None:
+        if file_of_host(os.path.normpath(path)) is not None:
             return path
         with harness():  # look at the real disk
             if os.path.isfile(path):

@@ -69,23 +69,35 @@ def read_link_info(path: str) -> LinkInfo:
         strings = _read(file, sections[dynamic.link])
 
     def texts(wanted_tag: int) -> list[str]:
+        """Return the string of each entry with this tag. An entry's value is an offset into ``strings``."""
         offsets = [value for tag, value in entries if tag == wanted_tag]
-        return [os.fsdecode(strings[offset : strings.index(0, offset)]) for offset in offsets]
+        return [_string_at(strings, offset) for offset in offsets]
 
-    # The linker ignores RPATH if there is a RUNPATH. $ORIGIN stands for the library's own directory.
-    search_path = []
-    for entry in ":".join(texts(_DT_RUNPATH) or texts(_DT_RPATH)).split(":"):
-        origin = _ORIGIN.match(entry)
-        if origin is not None:
-            search_path.append(os.path.normpath(os.path.dirname(path) + entry[origin.end() :]))
+    search_path = ":".join(texts(_DT_RUNPATH) or texts(_DT_RPATH))  # a RUNPATH overrides an RPATH
     # A library without thread-local variables of its own needs no space for them, even if it has the flag.
     has_tls = any(section.flags & _SHF_TLS for section in sections)
+    has_static_tls_flag = bool(dict(entries).get(_DT_FLAGS, 0) & _DF_STATIC_TLS)
     return LinkInfo(
         soname=next(iter(texts(_DT_SONAME)), None),
         needed=tuple(texts(_DT_NEEDED)),
-        relative_search_path=tuple(search_path),
-        has_static_tls=has_tls and bool(dict(entries).get(_DT_FLAGS, 0) & _DF_STATIC_TLS),
+        relative_search_path=_resolve_relative_entries(search_path, origin=os.path.dirname(path)),
+        has_static_tls=has_tls and has_static_tls_flag,
     )
+
+
+def _string_at(string_table: bytes, offset: int) -> str:
+    end = string_table.index(b"\0", offset)
+    return os.fsdecode(string_table[offset:end])
+
+
+def _resolve_relative_entries(search_path: str, origin: str) -> tuple[str, ...]:
+    """Return the entries of a search path that start with $ORIGIN, with ``origin`` in place of that."""
+    directories = []
+    for entry in search_path.split(":"):
+        variable = _ORIGIN.match(entry)
+        if variable is not None:
+            directories.append(os.path.normpath(origin + entry[variable.end() :]))
+    return tuple(directories)
 
 
 def make_independent(file: BinaryIO, new_names: Mapping[str, str]) -> None:
@@ -96,6 +108,12 @@ def make_independent(file: BinaryIO, new_names: Mapping[str, str]) -> None:
             as many bytes as the old name.
     """
     sections = _read_sections(file)
+    _rename_libraries(file, sections, new_names)
+    _make_unique_symbols_global(file, sections)
+
+
+def _rename_libraries(file: BinaryIO, sections: list[_Section], new_names: Mapping[str, str]) -> None:
+    """Replace names of libraries in the string table of the dynamic section."""
     for dynamic in _of_type(sections, _SHT_DYNAMIC):
         string_section = sections[dynamic.link]
         strings = _read(file, string_section)
@@ -103,8 +121,14 @@ def make_independent(file: BinaryIO, new_names: Mapping[str, str]) -> None:
         for old_name, new_name in new_names.items():
             strings = strings.replace(os.fsencode(old_name) + b"\0", os.fsencode(new_name) + b"\0")
         _write(file, string_section, strings)
-    # GCC marks the static variables of C++ templates and inline functions as unique. The linker would give
-    # all copies the variable of the first one.
+
+
+def _make_unique_symbols_global(file: BinaryIO, sections: list[_Section]) -> None:
+    """Change the binding of each symbol from STB_GNU_UNIQUE to STB_GLOBAL.
+
+    GCC marks the static variables of C++ templates and inline functions as unique. The linker would give all
+    copies the variable of the first one.
+    """
     for symbol_section in _of_type(sections, _SHT_DYNSYM):
         symbols = bytearray(_read(file, symbol_section))
         info_bytes = slice(_SYMBOL_INFO_OFFSET, None, _SYMBOL_BYTES)

@@ -13,10 +13,10 @@ from ..fs.file_system import FileSystem
 from ..kernel import current_process, machine_of
 from ..nodes import Directory, Node
 
-__all__ = ["is_own_directory", "own_file", "read_own_file"]
+__all__ = ["file_of_host", "is_directory_of_host", "read_file_of_host"]
 
 
-def _own_node(path: str) -> Node | None:
+def _node_of_host(path: str) -> Node | None:
     """Return the node at an absolute, normalized path, unless it is missing or only shows a real file."""
     try:
         file_system = machine_of(current_process()).disk.mounted
@@ -30,21 +30,23 @@ def _own_node(path: str) -> Node | None:
             return None
         # Unlike ``Directory.get``, this does not look for a real file.
         node = node.entries.get(name)
-    return node if node is not None and node.real_path is None else None
+    if node is None or node.real_path is not None:
+        return None
+    return node
 
 
-def is_own_directory(path: str) -> bool:
+def is_directory_of_host(path: str) -> bool:
     """Return whether the caller's host has created a directory at an absolute path."""
-    return isinstance(_own_node(path), Directory)
+    return isinstance(_node_of_host(path), Directory)
 
 
-def own_file(path: str) -> Node | None:
+def file_of_host(path: str) -> Node | None:
     """Return the regular file that the caller's host has created or changed at an absolute path, or None."""
-    node = _own_node(path)
+    node = _node_of_host(path)
     return node if node is not None and node.kind == stat.S_IFREG else None
 
 
-def read_own_file(path: str) -> bytes | None:
-    """Return the contents of ``own_file(path)``, or None if there is no such file."""
-    node = own_file(path)
+def read_file_of_host(path: str) -> bytes | None:
+    """Return the contents of ``file_of_host(path)``, or None if there is no such file."""
+    node = file_of_host(path)
     return None if node is None else node.contents.read(0, node.contents.size)

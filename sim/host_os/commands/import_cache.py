@@ -188,12 +188,7 @@ class ImportCache:
         self._locations |= warm_up.locations
         self._metadata |= warm_up.metadata
         self._derived_keys |= warm_up.derived_keys
-        for file, name in warm_up.sources.items():
-            with suppress(OSError, SyntaxError):  # the file was changed or removed after the run
-                # A fixture writes its files again for each run, and their contents may differ.
-                is_older_than_runs = os.stat(file).st_ctime < first_run_at
-                if is_older_than_runs:
-                    self.get_code(SourceFileLoader(name, file), name)
+        self._compile_unchanged_sources(warm_up.sources, first_run_at)
         for pattern, flags in warm_up.patterns:
             self.compile_pattern(pattern, flags)
         # These are the modules that all commands share, such as those of the standard library.
@@ -205,6 +200,15 @@ class ImportCache:
                 self.libraries.load(copy)
         # The calls above have recorded their results as new. The next run must report only its own.
         self.added = _empty_warm_up()
+
+    def _compile_unchanged_sources(self, modules_by_file: dict[str, str], first_run_at: float) -> None:
+        """Cache the code of those source files that have not changed since the Unix time ``first_run_at``."""
+        for file, name in modules_by_file.items():
+            with suppress(OSError, SyntaxError):  # the file was changed or removed after the run
+                # A fixture writes its files again for each run, and their contents may differ.
+                is_older_than_runs = os.stat(file).st_ctime < first_run_at
+                if is_older_than_runs:
+                    self.get_code(SourceFileLoader(name, file), name)
 
 
 def _location_of(spec: ModuleSpec) -> _Location:

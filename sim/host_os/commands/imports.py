@@ -33,7 +33,7 @@ from ...engine.origins import part_of_importlib
 from ..fs.paths import working_directory
 from ..host_thread import HostThread
 from ..kernel import block, current_kernel
-from .host_files import is_own_directory, own_file, read_own_file
+from .host_files import file_of_host, is_directory_of_host, read_file_of_host
 from .import_cache import ImportCache
 from .interpreter import Interpreter, Switcher
 from .libraries import CopyFailed, LibraryCopy, ProcessLibraries
@@ -89,7 +89,7 @@ class Importer:
         @part_of_importlib
         def get_data(loader: SourceFileLoader, path: str) -> bytes:
             if self._is_file_of_host(path):
-                return read_own_file(_absolute_path(path)) or b""
+                return read_file_of_host(_absolute_path(path)) or b""
             return _real_get_data(loader, self._real_path(path))
 
         @part_of_importlib
@@ -228,12 +228,14 @@ class Importer:
             path = sys.path
         directories = [_absolute_path(entry) for entry in path if isinstance(entry, str)]
         for position, directory in enumerate(directories):
-            own_spec = _find_own_source(name, directory)
-            if own_spec is not None:
+            spec_on_host = _find_source_on_host(name, directory)
+            if spec_on_host is not None:
                 # A real module in an earlier directory takes precedence, but a namespace package does not.
                 earlier_spec = self._find_real_spec(name, directories[:position])
-                return earlier_spec if earlier_spec is not None and earlier_spec.has_location else own_spec
-        return self._find_real_spec(name, directories) or _find_own_namespace(name, directories)
+                if earlier_spec is not None and earlier_spec.has_location:
+                    return earlier_spec
+                return spec_on_host
+        return self._find_real_spec(name, directories) or _find_namespace_on_host(name, directories)
 
     def _find_real_spec(self, name: str, directories: list[str]) -> ModuleSpec | None:
         """Search these absolute directories of the real disk for a module."""
@@ -247,7 +249,7 @@ class Importer:
 
     def _is_file_of_host(self, path: str) -> bool:
         """Return whether the caller is a command, and its host has written the file at ``path``."""
-        return self._switcher.is_in_command and own_file(_absolute_path(os.fspath(path))) is not None
+        return self._switcher.is_in_command and file_of_host(_absolute_path(os.fspath(path))) is not None
 
     def _real_path(self, path: str) -> str:
         """Return the path under which the real disk has a file of the caller."""
@@ -293,7 +295,7 @@ class Importer:
         try:
             with self._choosing_libraries() as libraries:
                 library_copy = libraries.copy_of_extension(path)
-            spec_of_copy.origin = self._load(library_copy, f"import {spec.name}", package)
+            spec_of_copy.origin = self._load_copy(library_copy, f"import {spec.name}", package)
         except OSError as error:
             raise ImportError(str(error), name=spec.name, path=spec.origin) from None
         with _advising_to_share_on_error(spec.name):
@@ -323,7 +325,7 @@ class Importer:
             library_copy = libraries.copy_of_library(path_or_name)
             package = libraries.package_of(path_or_name)
         if library_copy is not None:  # otherwise all processes share the original
-            path_or_name = self._load(library_copy, f"ctypes.CDLL({path_or_name!r})", package)
+            path_or_name = self._load_copy(library_copy, f"ctypes.CDLL({path_or_name!r})", package)
         return _real_dlopen(path_or_name, mode)
 
     @contextmanager
@@ -343,7 +345,7 @@ class Importer:
         assumptions = current_kernel().untested_assumptions
         assumptions.update(f"that commands can share {name}" for name in libraries.uncopied)
 
-    def _load(self, library: LibraryCopy, call: str, package: str | None) -> str:
+    def _load_copy(self, library: LibraryCopy, call: str, package: str | None) -> str:
         """Return the path of a loaded copy. Fail the run if only the original can be loaded.
 
         Args:
@@ -368,30 +370,32 @@ def _record_variable(name: Any, value: Any = None, /) -> None:
 def _finder_for(directory: Any) -> Any:
     """Stand in for a command's ``pkgutil.get_importer``, with which ``iter_modules`` lists a directory."""
     path = os.fsdecode(directory)
-    return FileFinder(path) if is_own_directory(_absolute_path(path)) else _real_get_importer(directory)
+    return FileFinder(path) if is_directory_of_host(_absolute_path(path)) else _real_get_importer(directory)
 
 
-def _find_own_source(name: str, directory: str) -> ModuleSpec | None:
+def _find_source_on_host(name: str, directory: str) -> ModuleSpec | None:
     """Return the spec of a module or package whose source the caller's host has written to a directory."""
-    stem = f"{directory}/{name.rpartition('.')[2]}"
+    _, _, last_name = name.rpartition(".")
+    stem = f"{directory}/{last_name}"
     for file in (f"{stem}/__init__.py", f"{stem}.py"):
-        if own_file(file) is not None:
+        if file_of_host(file) is not None:
             return spec_from_file_location(name, file, loader=SourceFileLoader(name, file))
     return None
 
 
-def _find_own_namespace(name: str, directories: list[str]) -> ModuleSpec | None:
+def _find_namespace_on_host(name: str, directories: list[str]) -> ModuleSpec | None:
     """Return the spec of a namespace package whose directories the caller's host has created, or None.
 
     Raises:
         Escape: One of the entries of the path is an archive that the host has written.
     """
+    _, _, last_name = name.rpartition(".")
     portions = []
     for directory in directories:
-        if own_file(directory) is not None:
+        if file_of_host(directory) is not None:
             refuse(f"import of {name!r}", f"{directory} is an archive on a simulated disk; extract it first")
-        portion = f"{directory}/{name.rpartition('.')[2]}"
-        if is_own_directory(portion):
+        portion = f"{directory}/{last_name}"
+        if is_directory_of_host(portion):
             portions.append(portion)
     if not portions:
         return None
@@ -432,8 +436,8 @@ def _holding_import_lock(interpreter: Interpreter, name: str) -> Iterator[None]:
     kernel = current_kernel()
     interpreter.importer_by_module[name] = kernel.running_thread
     try:
-        # A run traces only a limited amount of code to find places for preemptions, and an import would use
-        # that up. So during the import, preempt the thread only at system calls.
+        # A run has a budget of profile events for finding preemption sites, and an import would use it up. So
+        # during the import, preempt the thread only at system calls.
         with kernel.preemptor.preempting_only_at_calls(kernel.running_thread):
             yield
     finally:

@@ -153,6 +153,12 @@ class Switcher(trio.abc.Instrument):
         modules = self._select_and_watch_shared(sys.modules)
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
+        self._add_initial_overrides(interpreter)
+        self._interpreters[process] = interpreter
+        self.activate(interpreter)
+
+    def _add_initial_overrides(self, interpreter: Interpreter) -> None:
+        """Give a new command its own values for the parts of the standard library that it cannot share."""
         _hide_shared_process_pool(interpreter)
         # A fresh Python lacks this attribute. As an override, it stays private if the command sets it.
         interpreter.overrides[Attribute(sys, "tracebacklimit")] = MISSING
@@ -160,8 +166,6 @@ class Switcher(trio.abc.Instrument):
         find_distributions = staticmethod(MetadataPathFinder.find_distributions)
         interpreter.overrides[Attribute(PathFinder, "find_distributions")] = find_distributions
         interpreter.overrides[_PICKLE_REDUCERS] = self._select_shared_reducers(copyreg.dispatch_table)
-        self._interpreters[process] = interpreter
-        self.activate(interpreter)
 
     def only_in_commands(self, stand_in: Callable[..., Any], original: Callable[..., Any]) -> Any:
         """Return a function that calls ``stand_in`` in a command, and ``original`` elsewhere."""
@@ -180,7 +184,8 @@ class Switcher(trio.abc.Instrument):
     def shadow(self, names: frozenset[str]) -> None:
         """Make the active command search its path for these top-level names of the standard library."""
         self.active.shadowed_names = names
-        for name in [name for name in sys.modules if name.partition(".")[0] in names]:
+        shadowed_modules = [name for name in sys.modules if name.partition(".")[0] in names]
+        for name in shadowed_modules:
             del sys.modules[name]
 
     def make_private(self, setting: Setting) -> None:
@@ -255,7 +260,7 @@ class Switcher(trio.abc.Instrument):
         interpreter.attribute_values = list(map(dict.get, _PER_PROCESS_NAMESPACES, _PER_PROCESS_NAMES))
         interpreter.socket_timeout = socket.getdefaulttimeout()
         # Put the shared values back in place of the interpreter's patches of the standard library.
-        _swap_values(interpreter.overrides)
+        _swap_with_current_values(interpreter.overrides)
 
     def _record_new_patches(self, interpreter: Interpreter) -> None:
         """Find the patches that a command has made to the standard library, and keep them to that command.
@@ -290,7 +295,7 @@ def _restore(interpreter: Interpreter, previous: Interpreter) -> None:
     list(map(operator.setitem, _PER_PROCESS_NAMESPACES, _PER_PROCESS_NAMES, interpreter.attribute_values))
     if interpreter.socket_timeout != previous.socket_timeout:
         socket.setdefaulttimeout(interpreter.socket_timeout)
-    _swap_values(interpreter.overrides)  # puts its patches of the standard library in place
+    _swap_with_current_values(interpreter.overrides)  # puts its patches of the standard library in place
     if interpreter.zone != previous.zone:
         _set_real_time_zone(interpreter.zone)
 
@@ -372,7 +377,7 @@ def _initial_attribute_values(environment: Mapping[str, str]) -> list[Any]:
     return values
 
 
-def _swap_values(overrides: dict[Attribute | Setting, Any]) -> None:
+def _swap_with_current_values(overrides: dict[Attribute | Setting, Any]) -> None:
     """Swap the current value of each attribute with the one in ``overrides``."""
     for attribute, value in overrides.items():
         overrides[attribute] = attribute.get()

@@ -51,6 +51,13 @@ class LibraryCopy(NamedTuple):
     number: int  # distinguishes the copies whose other fields are equal, from 1
 
 
+class _Original(NamedTuple):
+    """A library on the real disk."""
+
+    file: str
+    info: LinkInfo
+
+
 class LibraryLoader:
     """Loads copies of libraries into the real process. They can never be unloaded."""
 
@@ -58,13 +65,13 @@ class LibraryLoader:
         #: The path under which each copy has been loaded. Its last part is the alias, if there is one.
         self._paths: dict[LibraryCopy, str] = {}
         #: How many copies of each kind processes have taken. The keys have the number 0.
-        self._taken: Counter[LibraryCopy] = Counter()
+        self._taken_counts: Counter[LibraryCopy] = Counter()
 
     def take(self, file: str, name: str | None, needed: tuple[LibraryCopy, ...]) -> LibraryCopy:
         """Return a copy that no process has used. The fork server may already have loaded it."""
         kind = LibraryCopy(file, name, needed, number=0)
-        self._taken[kind] += 1
-        return kind._replace(number=self._taken[kind])
+        self._taken_counts[kind] += 1
+        return kind._replace(number=self._taken_counts[kind])
 
     def load(self, copy: LibraryCopy) -> str:
         """Load a copy and those that it needs, unless that has happened before, and return its path.
@@ -144,33 +151,31 @@ class ProcessLibraries:
         #: The names of the bundled libraries that it has to share with other processes.
         self.uncopied: set[str] = set()
         #: Its copies, by the real path of the original.
-        self._by_file: dict[str, LibraryCopy] = {}
+        self._copies_by_real_path: dict[str, LibraryCopy] = {}
         #: Its copies, by the name of the original.
-        self._by_name: dict[str, LibraryCopy] = {}
+        self._copies_by_name: dict[str, LibraryCopy] = {}
 
     def copy_of_extension(self, path: str) -> LibraryCopy:
         """Return the copy of the extension module at an absolute path. Raise ``OSError`` if it is missing."""
         directory, file_name = os.path.split(path)
-        return self._copy_of(os.path.join(os.path.realpath(directory), file_name), None, dependents=())
+        return self._copy_of(os.path.join(os.path.realpath(directory), file_name), name=None, dependents=())
 
     def copy_of_library(self, path_or_name: str) -> LibraryCopy | None:
         """Return the copy of a library that the program loads itself, or None if it must use the original."""
         if not os.path.isabs(path_or_name):
-            return self._by_name.get(path_or_name)
+            return self._copies_by_name.get(path_or_name)
         if os.path.isfile(path_or_name) and self._can_copy(path_or_name):
             return self.copy_of_extension(path_or_name)
         return None
 
-    def _copy_of(
-        self, file: str, name: str | None, dependents: tuple[tuple[str, LinkInfo], ...]
-    ) -> LibraryCopy:
+    def _copy_of(self, file: str, name: str | None, dependents: tuple[_Original, ...]) -> LibraryCopy:
         """Return the process's copy of ``file``, and take one if it has none.
 
         Args:
             name: The name by which another library needs it, or None if the program loads it by its path.
-            dependents: The chain of libraries that has led to this one, innermost first, each with its file.
+            dependents: The chain of libraries that has led here, starting with the one that needs it.
         """
-        copy = self._by_file.get(os.path.realpath(file))
+        copy = self._copies_by_real_path.get(os.path.realpath(file))
         # An alias replaces only the name that the copy has. So a library that needs the same file under
         # another name cannot be linked to this copy, and gets a further one.
         if copy is not None and name in (None, copy.name):
@@ -179,26 +184,31 @@ class ProcessLibraries:
         name = name or info.soname
         if name is not None and not _can_have_alias(name):
             name = None
-        needed = tuple(self._copies_needed_by(((file, info), *dependents)))
+        needed = tuple(self._copies_needed_by(_Original(file, info), dependents))
         copy = self._loader.take(file, name, needed)
-        self._by_file[os.path.realpath(file)] = copy
+        self._copies_by_real_path[os.path.realpath(file)] = copy
         if name is not None:
-            self._by_name.setdefault(name, copy)
+            self._copies_by_name.setdefault(name, copy)
         return copy
 
-    def _copies_needed_by(self, chain: tuple[tuple[str, LinkInfo], ...]) -> Iterator[LibraryCopy]:
-        """Yield the copies of the bundled libraries that the first library of ``chain`` needs.
+    def _copies_needed_by(
+        self, library: _Original, dependents: tuple[_Original, ...]
+    ) -> Iterator[LibraryCopy]:
+        """Yield the copies of the bundled libraries that ``library`` needs.
 
-        A needed library is omitted if it cannot have an alias, is not on a relative search path, is already
-        in ``chain``, or must not be copied. The process then uses the original.
+        A needed library is omitted if it cannot have an alias, is not on a relative search path, closes a
+        cycle, or must not be copied. The process then uses the original.
+
+        Args:
+            dependents: The chain of libraries that has led to ``library``.
         """
-        _, info = chain[0]
-        for name in filter(_can_have_alias, info.needed):
-            if name in self._by_name:
-                yield self._by_name[name]
+        chain = (library, *dependents)
+        for name in filter(_can_have_alias, library.info.needed):
+            if name in self._copies_by_name:
+                yield self._copies_by_name[name]
                 continue
-            file = _search(name, chain)
-            is_cycle = any(file == dependent for dependent, _ in chain)
+            file = _find_on_search_paths(name, chain)
+            is_cycle = any(file == dependent.file for dependent in chain)
             if file is not None and not is_cycle and self._can_copy(file):
                 yield self._copy_of(file, name, dependents=chain)
 
@@ -206,7 +216,8 @@ class ProcessLibraries:
         """Return whether each process gets its own copy of a library that is not an extension module."""
         file_name = os.path.basename(file)
         package = self.package_of(file)
-        if package is None or package in self._shared_packages or file_name.startswith(_LIBPQ_PREFIXES):
+        is_system_library = package is None
+        if is_system_library or package in self._shared_packages or file_name.startswith(_LIBPQ_PREFIXES):
             return False
         if read_link_info(file).has_static_tls:  # such as libgomp, of which only a few copies could be loaded
             self.uncopied.add(file_name)
@@ -218,18 +229,30 @@ class ProcessLibraries:
 
         The result is "" for a file that is directly in a directory of ``sys.path``.
         """
-        directory = os.path.join(os.path.realpath(os.path.dirname(file)), "")
+        directory = _real_path_with_slash(os.path.dirname(file))
         if _STANDARD_EXTENSIONS_DIRECTORY in directory:  # it is on ``sys.path``, but belongs to Python
             return None
-        roots = [os.path.join(os.path.realpath(entry), "") for entry in self.python_path]
-        # An entry such as the working directory "/" also contains the libraries of the system.
-        installation = os.path.join(os.path.realpath(sys.base_prefix), "")
-        roots = [root for root in roots if directory.startswith(root) and not installation.startswith(root)]
-        if not roots:
+        root = self._innermost_path_entry_above(directory)
+        if root is None:
             return None
-        # Entries of the path can be nested. The package is the first directory below the innermost one.
-        top_directory, _, _ = directory.removeprefix(max(roots, key=len)).partition("/")
+        top_directory, _, _ = directory.removeprefix(root).partition("/")
         return top_directory.removesuffix(".libs")  # auditwheel puts the libraries of numpy in "numpy.libs"
+
+    def _innermost_path_entry_above(self, directory: str) -> str | None:
+        """Return the longest entry of ``python_path`` that contains ``directory``. Both end with a slash."""
+        installation = _real_path_with_slash(sys.base_prefix)
+        roots = []
+        for root in map(_real_path_with_slash, self.python_path):
+            # An entry such as the working directory "/" also contains the libraries of the system.
+            contains_system = installation.startswith(root)
+            if directory.startswith(root) and not contains_system:
+                roots.append(root)
+        return max(roots, key=len, default=None)
+
+
+def _real_path_with_slash(directory: str) -> str:
+    """Resolve symbolic links and append a slash, so that "/a" is no prefix of its sibling "/ab"."""
+    return os.path.join(os.path.realpath(directory), "")
 
 
 def _can_have_alias(name: str) -> bool:
@@ -237,10 +260,10 @@ def _can_have_alias(name: str) -> bool:
     return "/" not in name and name.isascii() and len(name) >= _ALIAS_PREFIX_LENGTH
 
 
-def _search(name: str, chain: tuple[tuple[str, LinkInfo], ...]) -> str | None:
+def _find_on_search_paths(name: str, chain: tuple[_Original, ...]) -> str | None:
     """Return the file ``name`` from the relative search paths of a library and its dependents, or None."""
-    for _, info in chain:
-        for directory in info.relative_search_path:
+    for library in chain:
+        for directory in library.info.relative_search_path:
             file = os.path.join(directory, name)
             if os.path.isfile(file):
                 return file

@@ -16,6 +16,7 @@ import traceback
 import zipfile
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from enum import Enum, auto
 from importlib.machinery import BuiltinImporter, SourceFileLoader
 from typing import Any, Final
 
@@ -41,6 +42,13 @@ __all__ = ["Commands", "current_commands", "print_exit_message", "print_uncaught
 #: Python imports these from files before it looks at the directory of the program.
 _IMPORTED_AT_STARTUP: Final = ("encodings", "importlib")
 _CANNOT_OPEN_STATUS: Final = 2
+
+
+class _Imported(Enum):
+    """The kinds of program that Python imports, instead of reading their source from one file."""
+
+    MODULE = auto()  # ``python -m``
+    DIRECTORY_OR_ARCHIVE = auto()  # it contains a ``__main__.py``
 
 
 class Commands:
@@ -145,7 +153,8 @@ def _standard_names_in(directory: str) -> list[str]:
             continue
         # Python finds built-in and frozen modules before it searches any directory.
         is_in_interpreter = name in sys.builtin_module_names or _imp.is_frozen(name)
-        is_module_or_package = name != entry or os.path.exists(os.path.join(directory, entry, "__init__.py"))
+        is_module = entry.endswith(".py")
+        is_module_or_package = is_module or os.path.exists(os.path.join(directory, entry, "__init__.py"))
         if is_module_or_package and not is_in_interpreter:
             names.append(name)
     return names
@@ -168,26 +177,23 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
         BaseException: Whatever the program raises, including ``SystemExit``.
     """
     kernel = current_kernel()
-    # A run watches only a limited amount of code for places to preempt, and the start would use all of that.
+    # A run has a budget of profile events for finding preemption sites, and the start would use it up.
     with kernel.preemptor.preempting_only_at_calls(kernel.running_thread):
-        source = _start_python(command, target, open_streams)
+        program = _start_python(command, target, open_streams)
 
     run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
-    if source is not None:
-        _run_source(target, source, vars(sys.modules["__main__"]))
-    elif target.kind is TargetKind.MODULE:
+    if program is _Imported.MODULE:
         run_module_as_main(target.source)
-    else:  # a directory or an archive
+    elif program is _Imported.DIRECTORY_OR_ARCHIVE:
         run_module_as_main("__main__", alter_argv=False)
+    else:
+        _run_source(target, program, vars(sys.modules["__main__"]))
 
 
 def _start_python(
     command: Command, target: Target, open_streams: Callable[[], tuple[int, int, int]]
-) -> str | bytes | None:
-    """Do all that precedes the main module, and return that module's code.
-
-    The result is None if the module must be imported instead, as for ``-m``, a directory or an archive.
-    """
+) -> str | bytes | _Imported:
+    """Do all that Python does before it runs the main module. Return its source, or how to import it."""
     kernel = current_kernel()
     path_of_test = list(sys.path)  # the command finds the same packages as the test
     # Keep the system calls below out of a failure report. They are not the program's own.
@@ -197,27 +203,39 @@ def _start_python(
     os.chdir(command.directory)
     startup.open_streams(open_streams(), target.options)
     startup.apply_options(target.options)
-    sys.orig_argv = [sys.executable, *target.python_arguments]
-    first_argument = {TargetKind.MODULE: "-m", TargetKind.CODE: "-c"}.get(target.kind, target.source)
-    sys.argv = [first_argument, *target.arguments]
+    _set_arguments(target)
     sys.path = startup.module_search_path(target.options, path_of_test)
     first_entry = _first_path_entry(target, command.directory)
-    source = _read_source(target)
+    program = _read_program(target)
     _initialize_main_module()
     kernel.state().is_starting = False
 
     startup.import_site(target.options)
-    is_application_archive = target.kind is TargetKind.SCRIPT and source is None
-    if is_application_archive:
+    if program is _Imported.DIRECTORY_OR_ARCHIVE:
         sys.path.insert(0, os.path.abspath(target.source))
     elif "P" not in target.options.letters:  # -P keeps this entry off the path
         sys.path.insert(0, first_entry)
-    # As in a real Python, a module in one of the command's own directories hides a standard module of the
-    # same name. The entry "" stands for the working directory.
-    own_entries = [entry for entry in sys.path if entry not in path_of_test or entry == first_entry]
-    current_commands().prefer_to_standard_library([entry or command.directory for entry in own_entries])
+    _let_own_modules_hide_standard_ones(command, path_of_test, first_entry)
     current_commands().hide_patches_of_caller()  # the main module is not imported, but can patch too
-    return source
+    return program
+
+
+def _set_arguments(target: Target) -> None:
+    """Set ``sys.argv`` and ``sys.orig_argv`` as Python does before it runs the main module."""
+    sys.orig_argv = [sys.executable, *target.python_arguments]
+    first_argument = {TargetKind.MODULE: "-m", TargetKind.CODE: "-c"}.get(target.kind, target.source)
+    sys.argv = [first_argument, *target.arguments]
+
+
+def _let_own_modules_hide_standard_ones(command: Command, path_of_test: list[str], first_entry: str) -> None:
+    """Make a module in one of the command's own directories hide a standard one, as in a real Python.
+
+    Those directories are the entries that the command has added to the test's ``sys.path``, and
+    ``first_entry``, the directory of the program, even if the test has it too.
+    """
+    own_entries = [entry for entry in sys.path if entry not in path_of_test or entry == first_entry]
+    directories = [entry or command.directory for entry in own_entries]  # "" is the working directory
+    current_commands().prefer_to_standard_library(directories)
 
 
 def _first_path_entry(target: Target, working_directory: str) -> str:
@@ -230,10 +248,10 @@ def _first_path_entry(target: Target, working_directory: str) -> str:
     return ""  # the working directory, even after it has changed
 
 
-def _read_source(target: Target) -> str | bytes | None:
-    """Return the code of the main module, or None if it must be imported, as from a directory or archive."""
+def _read_program(target: Target) -> str | bytes | _Imported:
+    """Return the source of the main module, or how to import it. Like Python, exit if it is unreadable."""
     if target.kind is TargetKind.MODULE:
-        return None
+        return _Imported.MODULE
     if target.kind is TargetKind.CODE:
         return target.source
     if target.kind is TargetKind.STANDARD_INPUT:
@@ -243,12 +261,14 @@ def _read_source(target: Target) -> str | bytes | None:
         with open(path, "rb") as file:
             source = file.read()
     except IsADirectoryError:
-        return None
+        return _Imported.DIRECTORY_OR_ARCHIVE
     except OSError as error:
         reason = f"[Errno {error.errno}] {error.strerror}"
         print(f"{sys.executable}: can't open file {path!r}: {reason}", file=sys.stderr)
         raise SystemExit(_CANNOT_OPEN_STATUS) from None
-    return None if zipfile.is_zipfile(io.BytesIO(source)) else source
+    if zipfile.is_zipfile(io.BytesIO(source)):
+        return _Imported.DIRECTORY_OR_ARCHIVE
+    return source
 
 
 def _initialize_main_module() -> None:

@@ -81,9 +81,9 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> t
     """
     options = Options()
     remaining = _read_arguments(list(arguments), options)
-    if "I" in options.letters:
+    if "I" in options.letters:  # the isolated mode implies -E, -P and -s
         options.letters |= set("EPs")
-    if "E" not in options.letters:
+    if "E" not in options.letters:  # -E makes Python ignore its variables
         _read_variables(environment, options)
     return options, remaining
 
@@ -98,18 +98,32 @@ def _read_arguments(words: list[str], options: Options) -> list[str]:
             word = "-V"
         if word.startswith("--"):
             _refuse_option(word)
-        # One word can have several options, as in "-uBmhttp.server".
-        for position, letter in enumerate(word[1:], start=1):
-            if letter in _LETTERS_WITH_VALUE:
-                value = word[position + 1 :] or _pop_value(letter, words)
-                if letter in "cm":  # all later words are arguments of the program
-                    return [f"-{letter}", value, *words]
-                _record_value(letter, value, options)
-                break
-            if letter not in _SIMULATED_LETTERS:
-                _refuse_option(f"-{letter}")
-            options.letters.add(letter)
+        program_option = _read_short_options(word, words, options)
+        if program_option:  # all later words are arguments of the program
+            return [*program_option, *words]
     return words
+
+
+def _read_short_options(word: str, later_words: list[str], options: Options) -> list[str]:
+    """Record the options in one word, which can have several, as in "-uBmhttp.server".
+
+    The value of an option is the rest of the word. If that is empty, the value is the first of
+    ``later_words``, and is removed from that list.
+
+    Returns:
+        The option that names the program and its value, such as ["-m", "http.server"], or else [].
+    """
+    for position, letter in enumerate(word[1:], start=1):
+        if letter in _LETTERS_WITH_VALUE:
+            value = word[position + 1 :] or _pop_value(letter, later_words)
+            if letter in "cm":
+                return [f"-{letter}", value]
+            _record_value(letter, value, options)
+            break
+        if letter not in _SIMULATED_LETTERS:
+            _refuse_option(f"-{letter}")
+        options.letters.add(letter)
+    return []
 
 
 def _pop_value(letter: str, words: list[str]) -> str:
@@ -139,12 +153,17 @@ def _read_variables(environment: Mapping[str, str], options: Options) -> None:
         if not name.startswith("PYTHON") or not value:
             continue
         options.variables[name] = value
-        is_on = value != "0"
-        if name in _REFUSED_VARIABLES or (name in _REFUSED_SWITCHES and is_on):
-            refuse(f"python with {name}={value}", _REASON)
-        if name == "PYTHONHASHSEED" and value not in ("random", _REAL_HASH_SEED):
-            refuse(f"python with {name}={value}", f"{_REASON}, or start the test with the same value")
-        if name in _LETTER_BY_VARIABLE and is_on:
+        _require_simulated_variable(name, value)
+        if name in _LETTER_BY_VARIABLE and value != "0":
             options.letters.add(_LETTER_BY_VARIABLE[name])
         if name == "PYTHONSAFEPATH":  # any value turns this one on
             options.letters.add("P")
+
+
+def _require_simulated_variable(name: str, value: str) -> None:
+    """Fail the run if a variable would have to configure the real interpreter, which has already started."""
+    is_refused_switch_on = name in _REFUSED_SWITCHES and value != "0"
+    if name in _REFUSED_VARIABLES or is_refused_switch_on:
+        refuse(f"python with {name}={value}", _REASON)
+    if name == "PYTHONHASHSEED" and value not in ("random", _REAL_HASH_SEED):
+        refuse(f"python with {name}={value}", f"{_REASON}, or start the test with the same value")

@@ -39,6 +39,7 @@ DEFAULT_RECURSION_LIMIT: Final = 1000
 _SIMULATOR_FRAMES: Final = 50
 #: From Python 3.12, the real limit also applies to the test's thread, which waits deep inside pytest.
 _REAL_RECURSION_LIMIT_MIN: Final = 250
+_C_INT_MAX: Final = 2**31 - 1
 _LOCALE_CATEGORIES: Final = ("LC_CTYPE", "LC_COLLATE", "LC_MESSAGES", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
 
 _real_set_recursion_limit = sys.setrecursionlimit
@@ -131,12 +132,12 @@ class Settings:
             raise ValueError("recursion limit must be greater or equal than 1")
         self._switcher.make_private(_RECURSION_LIMIT)
         # The addition must not take a valid limit beyond the range of an integer in C.
-        real_limit = min(limit + _SIMULATOR_FRAMES, 2**31 - 1)
+        real_limit = min(limit + _SIMULATOR_FRAMES, _C_INT_MAX)
         _real_set_recursion_limit(max(real_limit, _REAL_RECURSION_LIMIT_MIN))
         self._switcher.active.recursion_limit = limit
 
     def _add_audit_hook(self, hook: Callable[[str, tuple[Any, ...]], object]) -> None:
-        """Stand in for ``sys.addaudithook``. A hook cannot be removed, so it gets a filter."""
+        """Stand in for ``sys.addaudithook``. A hook cannot be removed, so mute it outside its command."""
         interpreter = self._switcher.active
 
         def filter_events(event: str, args: tuple[Any, ...]) -> None:
@@ -152,12 +153,7 @@ class Settings:
         self._switcher.make_private(_LOCALE)
         if name:
             return _real_set_locale(category, name)
-        # The empty name selects the locale of the environment, for which C code would read the real one.
-        if category == locale.LC_ALL:  # this covers the categories that the loop below omits
-            _real_set_locale(category, _locale_of_environment("LC_ALL"))
-        for variable in _LOCALE_CATEGORIES:
-            if category in (locale.LC_ALL, getattr(locale, variable)):
-                _real_set_locale(getattr(locale, variable), _locale_of_environment(variable))
+        _set_locale_from_environment(category)  # that is the meaning of the empty name
         return _real_set_locale(category)
 
     def _enable_collector(self, is_enabled: bool) -> None:
@@ -199,6 +195,16 @@ def _is_finalizing() -> bool:
     with suppress(ProcessDied):  # the caller is the simulator, or a finalizer whose process has ended
         return current_kernel().state().is_finalizing
     return False
+
+
+def _set_locale_from_environment(category: int) -> None:
+    """Set the locale that the calling command's variables select. C code would read the real variables."""
+    if category == locale.LC_ALL:  # this covers the categories that the loop below omits
+        _real_set_locale(category, _locale_of_environment("LC_ALL"))
+    for variable in _LOCALE_CATEGORIES:
+        category_of_variable = getattr(locale, variable)
+        if category in (locale.LC_ALL, category_of_variable):
+            _real_set_locale(category_of_variable, _locale_of_environment(variable))
 
 
 def _locale_of_environment(variable: str) -> str:

@@ -78,15 +78,18 @@ def apply_options(options: Options) -> None:
         sys.set_int_max_str_digits(int(digits))
     if options.is_development_mode or options.setting("faulthandler", "PYTHONFAULTHANDLER") is not None:
         faulthandler.enable()
-    # The built-in hook would read the variable of the real process.
-    hook_name = options.variables.get("PYTHONBREAKPOINT")
-    if hook_name == "0":
+    _set_breakpoint_hook(options.variables.get("PYTHONBREAKPOINT"))
+    # A run presets the directory. With None, ``tempfile`` reads these variables when it first needs it.
+    if os.environ.keys() & {"TMPDIR", "TEMP", "TMP"}:
+        tempfile.tempdir = None
+
+
+def _set_breakpoint_hook(hook_name: str | None) -> None:
+    """Apply a command's PYTHONBREAKPOINT. The built-in hook would read the variable of the real process."""
+    if hook_name == "0":  # this value disables breakpoints
         sys.breakpointhook = lambda *_, **__: None
     elif hook_name is not None:
         sys.breakpointhook = lambda *args, **keywords: pkgutil.resolve_name(hook_name)(*args, **keywords)
-    # A run presets the directory. With None, ``tempfile`` looks for it when it first needs it.
-    if os.environ.keys() & {"TMPDIR", "TEMP", "TMP"}:
-        tempfile.tempdir = None
 
 
 def _flag_values(options: Options) -> dict[str, int]:
@@ -97,15 +100,20 @@ def _flag_values(options: Options) -> dict[str, int]:
     values["dev_mode"] = options.is_development_mode
     values["hash_randomization"] = options.variables.get("PYTHONHASHSEED") != "0"
 
-    locale_name = os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG") or "C"
-    values["utf8_mode"] = sys.version_info >= (3, 15) or locale_name in ("C", "POSIX")  # PEPs 686 and 540
-    utf8_mode = options.setting("utf8", "PYTHONUTF8")
-    if utf8_mode is not None:
-        values["utf8_mode"] = utf8_mode != "0"
+    values["utf8_mode"] = _is_utf8_mode(options)
     digits = options.setting("int_max_str_digits", "PYTHONINTMAXSTRDIGITS")
     if digits is not None:
         values["int_max_str_digits"] = int(digits)
     return values
+
+
+def _is_utf8_mode(options: Options) -> bool:
+    """Return whether Python would enable its UTF-8 mode, by an option or by default (PEPs 540 and 686)."""
+    setting = options.setting("utf8", "PYTHONUTF8")
+    if setting is not None:
+        return setting != "0"
+    locale_name = os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG") or "C"
+    return sys.version_info >= (3, 15) or locale_name in ("C", "POSIX")
 
 
 def _new_flags(changes: Mapping[str, int]) -> Any:
@@ -154,7 +162,8 @@ def _open_stream(name: str, descriptor: int, encoding: str, errors: str, *, is_u
     """Return the text file for the standard stream ``name``, such as "stdout"."""
     mode = "r" if name == "stdin" else "w"
     has_buffer = name == "stdin" or not is_unbuffered  # -u applies only to the output streams
-    binary: Any = open(descriptor, f"{mode}b", -1 if has_buffer else 0, closefd=False)  # noqa: SIM115
+    buffering = -1 if has_buffer else 0  # -1 selects the default size
+    binary: Any = open(descriptor, f"{mode}b", buffering, closefd=False)  # noqa: SIM115
     raw = binary.raw if has_buffer else binary
     raw.name = f"<{name}>"
     # The output for the test is treated like a terminal's, so that a kill loses no complete line of the log.
@@ -228,13 +237,22 @@ def _startup_hooks(has_user_site: bool) -> list[_StartupHook]:
     for directory in map(Path, directories):
         start_files = sorted(directory.glob("[!.]*.start")) if sys.version_info >= (3, 15) else []
         for file in start_files:
-            lines = [line.strip() for line in _lines_of(file)]
-            entry_points += [_StartupHook(file, line) for line in lines if line and line[0] != "#"]
+            entry_points += _entry_points_in(file)
         for file in sorted(directory.glob("[!.]*.pth")):
-            if file.with_suffix(".start") not in start_files:  # such a file replaces the statements
-                lines = [line for line in _lines_of(file) if line.startswith(("import ", "import\t"))]
-                statements += [_StartupHook(file, line) for line in lines]
+            is_replaced_by_start_file = file.with_suffix(".start") in start_files
+            if not is_replaced_by_start_file:
+                statements += _import_statements_in(file)
     return statements + entry_points
+
+
+def _entry_points_in(start_file: Path) -> list[_StartupHook]:
+    lines = [line.strip() for line in _lines_of(start_file)]
+    return [_StartupHook(start_file, line) for line in lines if line and not line.startswith("#")]
+
+
+def _import_statements_in(pth_file: Path) -> list[_StartupHook]:
+    lines = _lines_of(pth_file)
+    return [_StartupHook(pth_file, line) for line in lines if line.startswith(("import ", "import\t"))]
 
 
 def _lines_of(file: Path) -> list[str]:

@@ -86,7 +86,7 @@ def execute_child(
     if executable is not None and not shell:
         words[0] = os.fsdecode(executable)
     requested = Command(tuple(words), _child_environment(env), _child_directory(cwd))
-    command, target = _resolve_for_popen(requested, shell)
+    command, target = _resolve_for_popen(requested, shell=shell)
     _reject_unsupported_options(words[0], uid, gid, preexec_fn)
 
     # A command's standard streams are simulated descriptors with higher numbers. Map 0, 1 and 2 to those.
@@ -115,7 +115,7 @@ def _words_of(args: Any) -> list[str]:
     return [os.fsdecode(word) for word in args]
 
 
-def _resolve_for_popen(command: Command, shell: bool) -> tuple[Command, Target]:
+def _resolve_for_popen(command: Command, *, shell: bool) -> tuple[Command, Target]:
     """Return the command to start for a call of ``Popen``, and the Python code that it runs.
 
     With ``shell``, the first argument of ``command`` is a line of the shell, which is parsed here.
@@ -187,7 +187,8 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
     words = [os.fsdecode(word) for word in (os.path.abspath(path), *argv[1:])]
     call = f"os.execv({words[0]!r})"
     # A real exec ends the other threads. Here they would keep running in the caller.
-    if not state.runs_command or len(state.threads) > 1:
+    has_other_threads = len(state.threads) > 1
+    if not state.runs_command or has_other_threads:
         refuse(call, "only a command with one thread can call it; use subprocess")
     command = Command(tuple(words), _child_environment(env), os.getcwd())
     try:
@@ -299,8 +300,9 @@ def _find_child_target(command: Command) -> Target:
     if name in _TOOLS_REPORTED_MISSING:
         log_event(f"{current_process().name} cannot start {name}, which a simulated host does not have")
         raise os_error(errno.ENOENT, program)
+    is_path_of_script = os.sep in program and program != sys.executable
     try:
-        if os.sep in program and program != sys.executable and not is_executable(command):
+        if is_path_of_script and not is_executable(command):
             raise os_error(errno.EACCES, program)
         return find_target(command)
     except FileNotFoundError:
