@@ -95,6 +95,7 @@ _FAIL_WITH_ENOSYS: Final = _Instruction(_RETURN, 0x00050000 | 38)  # SECCOMP_RET
 _CLONE3_CALL_NUMBER: Final = 435
 _CLONE_THREAD: Final = 0x10000
 _MAP_SHARED: Final = 1
+_MMAP_FLAGS_POSITION: Final = 3
 _FIRST_NONSTANDARD_DESCRIPTOR: Final = 3  # after stdin, stdout and stderr
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _SET_MODE_FILTER: Final = 1
@@ -143,7 +144,7 @@ def _rule_for_call(call: Call, channel: int) -> list[_Instruction]:
     if call.name == "fcntl":  # allow real descriptors, which are lower than the simulated ones
         return notify_if(position=0, comparison=_JUMP_IF_AT_LEAST, value=FIRST_DESCRIPTOR)
     if call.name == "mmap":  # allow private mappings
-        return notify_if(position=3, comparison=_JUMP_IF_ANY_BIT, value=_MAP_SHARED)
+        return notify_if(position=_MMAP_FLAGS_POSITION, comparison=_JUMP_IF_ANY_BIT, value=_MAP_SHARED)
     if call.name == "clone":  # allow new threads
         return allow_if(position=0, comparison=_JUMP_IF_ANY_BIT, value=_CLONE_THREAD)
     # Allow ``sendmsg`` on the socket to the supervisor. The thread uses it to send the filter's listener, and
@@ -461,13 +462,12 @@ class Barrier:
         shared.reports_written = 0
         shared.reports_read = 0
         self._allow_test_runner()
-        # Runs are numbered from 1, and the supervisor blocks calls while this is not 0.
-        shared.current_run = self._connection.run_count
+        shared.current_run = self._connection.run_count  # from now on, the supervisor blocks calls
         self._has_started = True
         try:
             yield
         finally:
-            shared.current_run = 0
+            shared.current_run = supervisor.NO_RUN
 
     def _allow_test_runner(self) -> None:
         """Allow the real socket and files that Trio and pytest need during a run."""
@@ -517,14 +517,14 @@ def _describe_blocked_call(report: Report) -> str:
     call = report.call.decode()
     subject = os.fsdecode(report.subject)  # the path or address, or ""
     call_text = f"{call}({subject!r})" if subject else call
-    caller = _describe_caller(report.thread, report.is_waiting)
+    caller = _describe_caller(report.thread, is_waiting=report.is_waiting)
     reason = _reason_for_blocking(call, subject)
     if subject == SIMULATED_DESCRIPTOR and is_known_native_thread(report.thread):
         reason = f"a thread that C code has started cannot use a simulated file, pipe or socket. {REMEDY}"
     return f"the system call {call_text} from {caller} was blocked: {reason}"
 
 
-def _describe_caller(native_id: int, is_waiting: bool) -> str:
+def _describe_caller(native_id: int, *, is_waiting: bool) -> str:
     """Return the place in the code from which a thread has made a blocked system call, for a message.
 
     Args:

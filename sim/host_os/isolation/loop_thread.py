@@ -33,8 +33,8 @@ __all__ = ["LoopThread", "context_for_thread"]
 T = TypeVar("T")
 
 _POLL_SECONDS: Final = 0.02
-#: After an exception in the waiting thread, the real seconds between two attempts to end the run.
-_GRACE_SECONDS: Final = 1.0
+#: After an exception in the waiting thread, the real seconds in which the run may end without force.
+_ORDERLY_END_SECONDS: Final = 1.0
 #: The real seconds for which an interrupted run may unwind.
 _UNWIND_SECONDS: Final = 5.0
 
@@ -93,7 +93,7 @@ class LoopThread:
         #: following one. The thread that waits for the run advances it. It is empty without a watchdog.
         self.hang_checks: Iterator[float] = iter(())
         #: Released when the thread has its result.
-        self._finished = allocate_lock()
+        self._finished_lock = allocate_lock()
         #: The outcome of the function; None while it runs.
         self._result: outcome.Outcome[Any] | None = None
         #: The thread is stuck in a real wait, and the caller should return without it.
@@ -107,7 +107,7 @@ class LoopThread:
         # Hypothesis keeps its current example per thread, and each thread of the run needs the caller's.
         self._kernel.hypothesis_context = context_for_thread()
         thread = self._create_thread(function)
-        self._finished.acquire()  # the new thread releases it when it has finished
+        self._finished_lock.acquire()  # the new thread releases it when it has finished
         try:
             thread.start()
             self._wait_for_thread(seconds=inf)
@@ -168,7 +168,7 @@ class LoopThread:
         # inherit the caller's setting instead. The public attribute cannot be set on a running thread.
         thread._daemonic = is_daemon
         self._result = outcome.capture(call_behind_barrier)
-        self._finished.release()
+        self._finished_lock.release()
 
     def _wait_for_thread(self, seconds: float) -> bool:
         """Wait at most ``seconds`` of real time for the thread, and return whether it has finished.
@@ -181,7 +181,7 @@ class LoopThread:
             if monotonic() >= next_check_at:
                 next_check_at = monotonic() + self._check_for_hang()
             # This is a short sleep, which ends early when the thread finishes.
-            self._finished.acquire(timeout=_POLL_SECONDS)
+            self._finished_lock.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
             self._kernel.on_real_wait()
         return self._result is not None
@@ -199,7 +199,7 @@ class LoopThread:
         """
         engine = self._kernel.sim.engine
         engine.at(0, engine.fail, error)  # virtual time 0 is in the past, so this is the next event
-        has_finished = self._wait_for_thread(_GRACE_SECONDS)
+        has_finished = self._wait_for_thread(_ORDERLY_END_SECONDS)
         if has_finished:
             return
         # The engine has not reached that event, so some code is running without ever yielding to it.

@@ -71,7 +71,8 @@ def is_test_double(value: object, owner: str) -> bool:
     if is_tercet(package) or package == owner or is_installed(file):
         return False
     # Check the path too, because a user's module can have the name of a standard one.
-    return not (is_standard_library(package) and file.startswith(_STANDARD_LIBRARY_PATH_PREFIXES))
+    is_standard_function = is_standard_library(package) and file.startswith(_STANDARD_LIBRARY_PATH_PREFIXES)
+    return not is_standard_function
 
 
 def undone_after_run(method: str) -> Callable[..., None]:

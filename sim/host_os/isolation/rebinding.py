@@ -90,8 +90,8 @@ class ReferenceFinder:
     """
 
     def __init__(self, wanted: Mapping[int, object]) -> None:
-        self._wanted = wanted
-        self._findings: dict[str, _ModuleFindings] = {}  # by the name of the module
+        self._wanted_by_id = wanted
+        self._findings_by_module: dict[str, _ModuleFindings] = {}
         # The input and the result of the last search. Most runs import nothing, and need no new search.
         self._last_modules: list[object] = []  # the values of ``sys.modules``
         self._last_namespaces: list[dict[str, Any]] = []
@@ -124,10 +124,10 @@ class ReferenceFinder:
         for name, module in sys.modules.copy().items():
             if type(module) is not ModuleType:  # attribute access could make a lazy module load
                 continue
-            findings = self._findings.get(name)
+            findings = self._findings_by_module.get(name)
             if findings is None or findings.is_outdated_for(module):
                 findings = self._search_module(name, module)
-                self._findings[name] = findings
+                self._findings_by_module[name] = findings
             result.references.extend(findings.references)
             result.classes.extend(findings.classes)
         return result
@@ -162,7 +162,7 @@ class ReferenceFinder:
         Args:
             module: The name of the module that is or defines ``owner``.
         """
-        wanted = self._wanted
+        wanted = self._wanted_by_id
         for name, value in list(vars(owner).items()):
             # Look inside a static method, unless the wrapper itself is one of the wanted objects.
             if type(value) is staticmethod and id(value) not in wanted:
@@ -179,7 +179,7 @@ class ReferenceFinder:
 
     def _search_function(self, function: FunctionType) -> Iterator[Reference]:
         """Yield the references in the default arguments and the closure of a function."""
-        wanted = self._wanted
+        wanted = self._wanted_by_id
         defaults = function.__defaults__ or ()
         if any(id(default) in wanted for default in defaults):
             yield Reference(function, "__defaults__")

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 __all__ = [
     "CALLS",
+    "NO_RUN",
     "SIMULATED_DESCRIPTOR",
     "WRITE_FLAGS",
     "Call",
@@ -131,6 +132,8 @@ CALLS: Final = (
     Call("sethostname", 170, 161, ""),
 )
 WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+#: The value of ``SharedMemory.current_run`` between runs, which are numbered from 1.
+NO_RUN: Final = 0
 #: The subject of a call on a descriptor that only the simulator knows.
 SIMULATED_DESCRIPTOR: Final = "a simulated descriptor"
 _FIRST_SIMULATED_DESCRIPTOR: Final = 1 << 24  # ``kernel.FIRST_DESCRIPTOR``
@@ -180,7 +183,7 @@ class SharedMemory(ctypes.Structure):
     """The memory that the test's process shares with the supervisor."""
 
     _fields_ = (
-        ("current_run", ctypes.c_int),  # the number of the run in progress, from 1; 0 between runs
+        ("current_run", ctypes.c_int),  # the number of the run in progress, or ``NO_RUN``
         ("allowed_prefixes", ctypes.c_char * 8192),  # of the subjects that the run may use, one per line
         ("reports_written", ctypes.c_int),  # by the supervisor
         ("reports_read", ctypes.c_int),  # by the test's process
@@ -223,7 +226,7 @@ class _Supervisor:
         """Take over the socket ``channel``, and map the memory that is shared with the test's process."""
         self._channel = socket.socket(fileno=channel)
         self._proc_directory = process  # a descriptor of /proc/PID of the test's process
-        self._memory = memory  # a descriptor of that process's memory
+        self._memory_descriptor = memory  # of that process's memory
         #: Where that memory has the ID of the thread in which the simulator itself may use the real system.
         self._exempt_thread_address = exemption
         self._shared = SharedMemory.from_buffer(mmap.mmap(shared, ctypes.sizeof(SharedMemory)))
@@ -289,27 +292,34 @@ class _Supervisor:
         # This is a ``struct seccomp_notif``. The response must repeat the call's ID.
         call_id, thread, _flags, number, _architecture, _address, *args = _NOTIFICATION.unpack(notification)
         call = self._calls_by_number[number]
-        thread_filter = self._filters[listener]
+        response = self._response_to(call_id, self._filters[listener], thread, call, args)
+        fcntl.ioctl(listener, _IOCTL_NOTIF_SEND, response)
+
+    def _response_to(
+        self, call_id: int, thread_filter: _Filter, thread: int, call: Call, args: list[int]
+    ) -> bytes:
+        """Return the response that makes Linux perform a call, fail it, or pretend that it has succeeded.
+
+        The arguments after ``call_id`` are those of ``_errno_for_call``.
+        """
         try:
-            error = self._decide(thread_filter, thread, call, args)
+            error = self._errno_for_call(thread_filter, thread, call, args)
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
 
         is_blocked_write = error == errno.EPERM and call.name == "write"
         is_thread_of_current_run = thread_filter.run == self._shared.current_run
         if error == _PROCEED:
-            response = _pack_response(call_id, flags=_FLAG_CONTINUE)  # Linux performs the call
-        elif is_blocked_write and is_thread_of_current_run:
+            return _pack_response(call_id, flags=_FLAG_CONTINUE)  # Linux performs the call
+        if is_blocked_write and is_thread_of_current_run:
             # Discard the data, but pretend that it was written. After an error, a buffered file such as that
             # of a log handler would keep the data, and write it once the run has ended and nothing is
-            # blocked. The test still fails, because ``_decide`` has reported the call.
-            size = args[2]
-            response = _pack_response(call_id, result=size)
-        else:
-            response = _pack_response(call_id, error=error)
-        fcntl.ioctl(listener, _IOCTL_NOTIF_SEND, response)
+            # blocked. The test still fails, because the call has been reported.
+            _descriptor, _buffer, size, *_ = args
+            return _pack_response(call_id, result=size)
+        return _pack_response(call_id, error=error)
 
-    def _decide(self, thread_filter: _Filter, thread: int, call: Call, args: list[int]) -> int:
+    def _errno_for_call(self, thread_filter: _Filter, thread: int, call: Call, args: list[int]) -> int:
         """Return the errno with which a call fails, or ``_PROCEED``. Report a newly blocked call.
 
         During a run, only harmless calls and those of the simulator proceed. Between runs, a call fails only
@@ -322,7 +332,7 @@ class _Supervisor:
             args: The call's six argument registers.
         """
         current_run = self._shared.current_run
-        is_between_runs = current_run == 0
+        is_between_runs = current_run == NO_RUN
         if is_between_runs and not thread_filter.blocked_calls:  # a fast path: the call cannot be a retry
             return _PROCEED
         # The caller may be a real child process, which has inherited the filter. No real process can be
@@ -477,7 +487,7 @@ class _Supervisor:
 
     def _read_memory(self, address: int, size: int) -> bytes:
         """Read from the memory of the test's process."""
-        return os.pread(self._memory, size, address)
+        return os.pread(self._memory_descriptor, size, address)
 
     def _read_exempt_thread(self) -> int:
         """Return the native ID of the thread in which the simulator itself is using the real system."""

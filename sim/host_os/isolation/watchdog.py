@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from time import monotonic, process_time, thread_time
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tercet.net.real.user_code import raise_in_thread
 
@@ -73,6 +73,13 @@ class RunStopped(BaseException):
     """A run was stopped when its real time was up, so it has neither passed nor failed."""
 
 
+class _StackEntry(NamedTuple):
+    """A frame, and the line that it was executing when the stack was read."""
+
+    frame: FrameType
+    line: int | None  # some instructions have no line
+
+
 @contextmanager
 def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     """Raise ``ProgramHung`` from the body, which runs the simulation, if that stops making progress."""
@@ -97,12 +104,12 @@ def _raise_hung(*_: object) -> None:
     raise ProgramHung
 
 
-class _Standstill:
+class _PeriodWithoutProgress:
     """A period in which a run has made no progress, and what the watchdog has observed during it."""
 
-    def __init__(self, progress: object, cpu: float) -> None:
+    def __init__(self, progress: object, cpu_seconds: float) -> None:
         self.progress = progress  # a value that changes when the run advances
-        self._cpu_at_start = cpu  # the CPU seconds that the run had used before this period
+        self._cpu_seconds_at_start = cpu_seconds  # what the run had used before this period
         self._idle_checks = 0  # consecutive checks between which the run has used almost no CPU time
         self._read_only_loop_checks = 0  # consecutive checks that have found a thread in a read-only loop
 
@@ -123,19 +130,19 @@ class _Standstill:
         else:
             self._read_only_loop_checks = 0
 
-    def diagnose(self, cpu: float, *, cpu_seconds_max: float) -> str | None:
+    def diagnose(self, cpu_seconds: float, *, cpu_seconds_max: float) -> str | None:
         """Return the part of an error message that says how the run hangs, or None if it may yet continue.
 
         Args:
-            cpu: The CPU seconds that the run has used so far.
-            cpu_seconds_max: How many it may use without progress. This is ``CPU_SECONDS``, or less if the
+            cpu_seconds: The CPU time that the run has used so far.
+            cpu_seconds_max: How much it may use without progress. This is ``CPU_SECONDS``, or less if the
                 run hangs again while it cleans up after a hang.
         """
         if self._read_only_loop_checks >= _CHECKS_UNTIL_READ_ONLY_LOOP:  # such as ``while not flag: pass``
             return _READ_ONLY_LOOP_MESSAGE
         if self._idle_checks >= _CHECKS_UNTIL_BLOCKED:  # a real blocking call
             return _BLOCKED_MESSAGE.format(BLOCKED_SECONDS)
-        if cpu - self._cpu_at_start >= cpu_seconds_max:  # any other endless computation
+        if cpu_seconds - self._cpu_seconds_at_start >= cpu_seconds_max:  # any other endless computation
             # The user sees only the message of a run's first hang, for which the limit is ``CPU_SECONDS``.
             return _SPINNING_MESSAGE.format(CPU_SECONDS)
         return None
@@ -149,7 +156,7 @@ class _Watchdog:
         self._kernel = kernel
         self._loop = loop
         #: The real seconds between two checks.
-        self._interval = BLOCKED_SECONDS / _CHECKS_UNTIL_BLOCKED
+        self._check_interval_seconds = BLOCKED_SECONDS / _CHECKS_UNTIL_BLOCKED
         #: A message with a stack for each hang. Those after the first come from ``finally`` blocks.
         self.reports: list[str] = []
         #: The places in the code at which threads were preempted when the first hang was found. Such a thread
@@ -174,15 +181,15 @@ class _Watchdog:
         """
         own_cpu_at_start = thread_time()
         cpu_at_last_check = 0.0
-        standstill: _Standstill | None = None
+        period: _PeriodWithoutProgress | None = None
         while True:
             # After a hang, only the run's ``finally`` blocks execute. If they hang too, give up sooner.
             speedup = _SPEEDUP_AFTER_HANG if self.reports else 1
-            yield self._interval / speedup
+            yield self._check_interval_seconds / speedup
 
             # Once a hang has been found, the run must end with that report, and not count as merely stopped.
             if monotonic() > self._kernel.stop_at and not self.reports:
-                self._stop_run()
+                self._stop_unless_debugging()
 
             own_cpu = thread_time() - own_cpu_at_start  # this thread's polling is not part of the run
             cpu_of_run = process_time() - own_cpu
@@ -191,22 +198,22 @@ class _Watchdog:
             cpu_at_last_check = cpu_of_run
             # The simulator's own use of the real system may take long, and counts as progress.
             is_simulator_working = not escape_guard.is_active()
-            if standstill is None or progress != standstill.progress or is_simulator_working:
-                standstill = _Standstill(progress, cpu_of_run)
+            if period is None or progress != period.progress or is_simulator_working:
+                period = _PeriodWithoutProgress(progress, cpu_of_run)
                 continue
 
-            standstill.count_check(is_idle=is_idle, thread=self._kernel.running_thread)
-            problem = standstill.diagnose(cpu_of_run, cpu_seconds_max=CPU_SECONDS / speedup)
+            period.count_check(is_idle=is_idle, thread=self._kernel.running_thread)
+            problem = period.diagnose(cpu_of_run, cpu_seconds_max=CPU_SECONDS / speedup)
             if problem is not None:
                 self._interrupt(problem)
-                standstill = None
+                period = None
 
-    def _stop_run(self) -> None:
+    def _stop_unless_debugging(self) -> None:
         """Raise ``RunStopped``, unless the user is in a debugger."""
         if not _is_in_debugger(self._running_stack()):
             raise RunStopped
 
-    def _running_stack(self) -> list[tuple[FrameType, Any]]:
+    def _running_stack(self) -> list[_StackEntry]:
         """Return the frames of the thread or Trio task that has the turn; see ``_stack_of_thread``."""
         thread = self._kernel.running_thread
         if thread is None:
@@ -258,7 +265,7 @@ class _Watchdog:
             raise_in_thread(self._kernel.sim.engine.loop_thread, ProgramHung)
 
 
-def _is_in_debugger(frames: list[tuple[FrameType, Any]]) -> bool:
+def _is_in_debugger(frames: list[_StackEntry]) -> bool:
     # ``bdb`` is the module of the standard library on which ``pdb`` is built.
     return any(_module_name(frame) == "bdb" for frame, _ in frames)
 
@@ -286,12 +293,12 @@ def _is_in_read_only_loop(thread: HostThread | None) -> bool:
     return False
 
 
-def _stack_of_thread(ident: int | None) -> list[tuple[FrameType, Any]]:
+def _stack_of_thread(ident: int | None) -> list[_StackEntry]:
     """Return a thread's frames with their line numbers, innermost first, or [] if it is not running."""
     innermost = sys._current_frames().get(ident or 0)  # ``ident`` is None before the thread has started
     if innermost is None:
         return []
-    return list(traceback.walk_stack(innermost))
+    return [_StackEntry(frame, line) for frame, line in traceback.walk_stack(innermost)]
 
 
 def _module_name(frame: FrameType) -> str:
@@ -299,17 +306,13 @@ def _module_name(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
-    """Format the program's part of a stack like a traceback.
-
-    Args:
-        frames: Each frame with its line number or None, innermost first.
-    """
+def _format_stack(frames: list[_StackEntry]) -> str:
+    """Format the program's part of a stack like a traceback. The innermost frame is the first one."""
     entries = []
     for frame, line in frames:
         if frame.f_code.co_name in LAUNCHER_FUNCTIONS:  # no frame from here outward is the program's
             break
-        entries.append((frame, line or frame.f_code.co_firstlineno))  # some instructions have no line
+        entries.append((frame, line or frame.f_code.co_firstlineno))
     # Hide the frames of the simulator and of Trio.
     shown = [(frame, line) for frame, line in entries if not is_simulator_or_trio(_module_name(frame))]
     if not shown:  # the simulator itself hangs
@@ -370,15 +373,16 @@ def _describe_library_call(inner: list[FrameType]) -> str:
     Args:
         inner: The frames that the user code has called, innermost first.
     """
-    # Find the outermost frame that is not the simulator's or Trio's, whose names would mean nothing to the
-    # user. Name it only if the user has called it directly.
-    for called in reversed(inner):
-        module = _module_name(called)
-        if not is_simulator_or_trio(module):
-            # A future's method counts as called directly too, because its stand-in only wraps it.
-            if called is inner[-1] or module == "concurrent.futures._base":
-                return f", in {called.f_code.co_qualname}"
-            break
+    # The names of the simulator's and Trio's functions would mean nothing to the user.
+    library_frames = [frame for frame in inner if not is_simulator_or_trio(_module_name(frame))]
+    if not library_frames:
+        return ""
+    outermost = library_frames[-1]
+    is_called_by_user = outermost is inner[-1]
+    # The user calls a future's method through a stand-in, which only wraps it.
+    is_method_of_future = _module_name(outermost) == "concurrent.futures._base"
+    if is_called_by_user or is_method_of_future:
+        return f", in {outermost.f_code.co_qualname}"
     return ""
 
 
