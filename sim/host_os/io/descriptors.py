@@ -262,13 +262,14 @@ def _copy(
         source_offset: Where to read. None means at the file's position, which then advances.
         target_offset: The same for writing.
     """
-    if target < FIRST_DESCRIPTOR:
+    is_target_real = target < FIRST_DESCRIPTOR
+    if is_target_real:
         refuse_real(call, target)
     destination: Any = find(target)
     is_source_real = source < FIRST_DESCRIPTOR
     source_file: Any = _RealFile(source) if is_source_real else current_kernel().find(source)
     _require_non_negative(count, source_offset, target_offset)
-    _check_copy(call, source_file, destination)
+    _require_copyable(call, source_file, destination)
 
     start = source_file.offset if source_offset is None else source_offset
     # Both calls may copy less than requested, so this limit is allowed. It bounds the memory used here.
@@ -311,7 +312,7 @@ def _require_non_negative(count: int, *offsets: int | None) -> None:
             raise os_error(errno.EINVAL)
 
 
-def _check_copy(call: str, source: object, destination: Description) -> None:
+def _require_copyable(call: str, source: object, destination: Description) -> None:
     """Raise Linux's error if ``call``, "os.sendfile" or "os.copy_file_range", cannot copy between these."""
     is_copy_file_range = call == "os.copy_file_range"
     if destination.flags & os.O_APPEND:
@@ -401,7 +402,8 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     # Replacing the entry would thus redirect the other process too.
     caller = current_process()
     holders = kernel.holders.get(fd2)  # the processes in which it is open, or None if it is closed
-    if holders is not None and holders != [caller]:
+    is_open_in_other_process = holders is not None and holders != [caller]
+    if is_open_in_other_process:
         refuse(f"os.dup2({fd}, {fd2})", "another process has the second descriptor too")
     kernel.close(fd2)
     kernel.install_descriptor(fd2, description)

@@ -52,6 +52,7 @@ _EPOLL_CLOEXEC = 0o2000000
 # The events for which ``select`` reports a descriptor as readable and as writable
 _SELECT_READ_EVENTS: Final = POLLIN | POLLHUP | POLLERR
 _SELECT_WRITE_EVENTS: Final = POLLOUT | POLLERR
+_DEFAULT_SIZE: Final = -1  # for the arguments ``sizehint`` and ``maxevents`` of ``epoll``
 _EVENT_MASK_MAX: Final = 0xFFFF  # ``poll`` takes the events as an unsigned short
 _C_INT_LIMIT: Final = 1 << 31
 _RealSelector = selectors.DefaultSelector
@@ -163,14 +164,14 @@ def _with_descriptors(files: Iterable[Any]) -> list[tuple[Any, int]]:
 def new_poll() -> _Poll:
     """Stand in for ``select.poll``."""
     poll = object.__new__(_Poll)  # like the real class, ``_Poll`` rejects a direct call
-    poll._wanted = {}
+    poll._event_masks = {}
     return poll
 
 
 class _Poll:
     """The result of ``select.poll()``. Like the real class, it cannot be instantiated directly."""
 
-    _wanted: dict[int, int]  # the event mask of each registered descriptor
+    _event_masks: dict[int, int]  # by registered descriptor
     _is_polling = False  # a thread is in ``poll``
 
     def __new__(cls) -> _Poll:
@@ -181,18 +182,18 @@ class _Poll:
             raise ValueError("value must be positive")
         if eventmask > _EVENT_MASK_MAX:
             raise OverflowError("Python int too large for C unsigned short")
-        self._wanted[number_of(fd)] = eventmask
+        self._event_masks[number_of(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int, /) -> None:
         """Replace the events to wait for on a descriptor. Raise ENOENT if it is not registered."""
         # If the mask is invalid too, the caller must get the error for the mask, which ``register`` raises.
         is_mask_valid = 0 <= index(eventmask) <= _EVENT_MASK_MAX
-        if is_mask_valid and number_of(fd) not in self._wanted:
+        if is_mask_valid and number_of(fd) not in self._event_masks:
             raise os_error(errno.ENOENT)
         self.register(fd, eventmask)
 
     def unregister(self, fd: Any, /) -> None:
-        del self._wanted[number_of(fd)]
+        del self._event_masks[number_of(fd)]
 
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]:
         """Wait at most ``timeout`` ms, and return each descriptor that has events, with their mask."""
@@ -200,7 +201,7 @@ class _Poll:
         system_call()
         if self._is_polling:
             raise RuntimeError("concurrent poll() invocation")
-        wanted = dict(self._wanted)  # a copy, because another thread can register descriptors during the wait
+        wanted = dict(self._event_masks)  # another thread can register descriptors during the wait
         queues = []  # each fires when the state of one descriptor changes
         for number in wanted:
             description = _lookup("poll", number)
@@ -239,9 +240,9 @@ class _EpollInstance(Description):
     def __init__(self) -> None:
         super().__init__()
         #: The event mask of each entry, or None if EPOLLONESHOT has disabled the entry.
-        self.wanted: dict[_Entry, int | None] = {}
+        self.event_masks: dict[_Entry, int | None] = {}
         #: Counts the added and modified entries, so that a waiting thread notices them.
-        self.version = 0
+        self.change_count = 0
 
     def events(self) -> int:
         """Fail the test, because the program is passing this epoll instance to another polling call."""
@@ -270,10 +271,10 @@ class _EpollInstance(Description):
         while True:
             started_at_ns = clock.monotonic_ns() if seconds else 0
             self._remove_closed_entries()
-            queues = [entry.description.changed for entry in self.wanted]
+            queues = [entry.description.changed for entry in self.event_masks]
             # ``block`` calls this whenever a queue fires. It fills ``results``, and ends the wait if there
             # are any, or if another thread has added or modified an entry.
-            collect_events = partial(self._collect_events, results, self.version)
+            collect_events = partial(self._collect_events, results, self.change_count)
             has_timed_out = not block("select", collect_events, seconds, self.changed, *queues)
             if results or has_timed_out:
                 return results
@@ -283,28 +284,28 @@ class _EpollInstance(Description):
 
     def _remove_closed_entries(self) -> None:
         """Remove each entry whose pipe or socket has no open descriptor left, as Linux does."""
-        for entry in list(self.wanted):
+        for entry in list(self.event_masks):
             if entry.description.references == 0:
-                del self.wanted[entry]
+                del self.event_masks[entry]
 
     def disable_one_shot_entry(self, entry: _Entry) -> None:
         """If a reported entry has EPOLLONESHOT, disable it until the program modifies it."""
-        wanted_events = self.wanted.get(entry)
+        wanted_events = self.event_masks.get(entry)
         if wanted_events is not None and wanted_events & _EPOLLONESHOT:
-            self.wanted[entry] = None
+            self.event_masks[entry] = None
 
     def set_wanted_events(self, entry: _Entry, events: int) -> None:
         """Add or modify an entry, and make the threads that are in ``wait`` watch it too."""
-        self.wanted[entry] = events
-        self.version += 1
+        self.event_masks[entry] = events
+        self.change_count += 1
         self.changed.fire()
 
-    def _collect_events(self, results: list[tuple[_Entry, int]], watched_version: int) -> bool:
+    def _collect_events(self, results: list[tuple[_Entry, int]], seen_change_count: int) -> bool:
         """Append each entry that has events to ``results``, and return whether the waiting thread must wake.
 
-        It must also wake if an entry has been added or modified since it saw ``watched_version``.
+        It must also wake if an entry has been added or modified since it read ``change_count``.
         """
-        for entry, wanted_events in self.wanted.items():
+        for entry, wanted_events in self.event_masks.items():
             description = entry.description
             if wanted_events is None:  # EPOLLONESHOT has disabled the entry
                 continue
@@ -315,7 +316,7 @@ class _EpollInstance(Description):
             mask = _occurred_events(description, wanted_events)
             if mask:
                 results.append((entry, mask))
-        return bool(results) or self.version != watched_version
+        return bool(results) or self.change_count != seen_change_count
 
 
 def _find_watchable(descriptor: int) -> Description:
@@ -341,7 +342,7 @@ class Epoll:
 
     def __init__(self, sizehint: int = -1, flags: int = 0) -> None:
         # Both arguments are obsolete. Like CPython, check them and otherwise ignore them.
-        if index(sizehint) <= 0 and sizehint != -1:
+        if index(sizehint) <= 0 and sizehint != _DEFAULT_SIZE:
             raise ValueError("negative sizehint")
         if index(flags) not in (0, _EPOLL_CLOEXEC):
             raise OSError("invalid flags")
@@ -410,13 +411,13 @@ class Epoll:
         number = number_of(fd)
         instance = self._begin_call()
         entry = _Entry(number, _find_watchable(number))
-        exists = entry in instance.wanted
+        exists = entry in instance.event_masks
         if must_exist and not exists:
             raise os_error(errno.ENOENT)
         if exists and not must_exist:
             raise os_error(errno.EEXIST)
         if eventmask is None:
-            del instance.wanted[entry]
+            del instance.event_masks[entry]
             return
         if eventmask & _EPOLLET:
             refuse("select.epoll", "EPOLLET is not simulated; use level-triggered events")
@@ -433,7 +434,7 @@ class Epoll:
 
     def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
         """Wait at most ``timeout`` seconds, and return each descriptor that has events, with their mask."""
-        if index(maxevents) < 1 and maxevents != -1:
+        if index(maxevents) < 1 and maxevents != _DEFAULT_SIZE:
             raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
         seconds = _timeout_in_seconds(timeout)
         instance = self._begin_call()
