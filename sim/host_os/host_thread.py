@@ -36,7 +36,7 @@ from ..engine.seeds import current_run_loop, join_run_loop
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..world.world import SimWorld
 from .ownership import Owner
-from .preemption import Preemptor
+from .preemption import Preemptor, ThreadKey
 from .process_state import ProcessState
 from .thread_locals import freeing_thread_locals
 from .waiting import NEVER_READY, WaitQueue, until
@@ -50,9 +50,9 @@ T = TypeVar("T")
 #: A thread that makes this many system calls at one virtual time is taken to be polling, and sleeps.
 _FREE_CALLS: Final = 1000
 #: After a thread has caught this many ``ProcessDied`` errors, a trace function interrupts its handlers.
-_CATCHES_BEFORE_TRACE: Final = 10
+_CATCHES_BEFORE_TRACING: Final = 10
 #: After a thread has caught this many, it is frozen.
-_CATCHES_MAX: Final = 200
+_CATCHES_BEFORE_FREEZING: Final = 200
 _CLOSE_ATTEMPTS: Final = 10  # for the coroutine of one asyncio task
 _POLLING_SLEEP_MIN_SECONDS: Final = 1e-4
 #: A polling thread sleeps one more second for each 50 s that it has been polling, which is 2%.
@@ -121,13 +121,13 @@ class HostThread:
         self.exited = WaitQueue()  # fires when the thread has ended
         #: The asyncio tasks that were created in this thread, by increasing number.
         self.tasks: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self._context = Context()  # identifies the process, for the thread and for its task
-        self._context.run(CURRENT_PROCESS.set, self.process)
-        self._context.run(CURRENT_WORLD.set, self.process.world)
+        self._process_context = Context()  # identifies the process, for the thread and for its task
+        self._process_context.run(CURRENT_PROCESS.set, self.process)
+        self._process_context.run(CURRENT_WORLD.set, self.process.world)
 
         self._thread_wakeup = _Gate()  # the thread blocks here while Trio runs
         self._trio_wakeup = _Gate()  # Trio's thread blocks here while the thread runs
-        self._request: Callable[[], Awaitable[Any]] | None = None  # what the thread waits for
+        self._pending_request: Callable[[], Awaitable[Any]] | None = None  # what the thread waits for
         self._result: outcome.Outcome[Any] | None = None  # of the request, and finally of ``thread.run``
         self._cancelled_on_death = trio.CancelScope()  # around the task's waits
 
@@ -137,7 +137,7 @@ class HostThread:
         self._process_died_count = 0  # how often ``ProcessDied`` has been raised in the thread
 
         #: The non-blocking calls since virtual time last advanced. Each kind of call has its own limit.
-        self._call_counts_by_limit: dict[int, int] = {}
+        self._nonblocking_calls_by_limit: dict[int, int] = {}
         self._last_call_ns = -1  # the virtual time of the latest of those calls
         #: The virtual time since which the thread has not blocked of its own accord.
         self._polling_since_ns = -1
@@ -153,8 +153,8 @@ class HostThread:
         #: ``hurry`` has resumed the thread, so the request that its task is still awaiting is obsolete.
         self._was_resumed_early = False
 
-        self._start_blocked()
-        self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
+        self._start_waiting_for_turn()
+        self.key: ThreadKey = kernel.preemptor.add(self)
         self._register(on_exit)
         self._enable_preemption_of_creator()
 
@@ -164,9 +164,9 @@ class HostThread:
         # These two dictionaries serve as ordered sets.
         self.state.threads[self.real_thread] = None
         self.process.waiting[self] = None  # when the process ends, it calls ``die`` on everything in this set
-        # The thread runs only when this task lets it. The task inherits ``_context``, and thus belongs to the
+        # The thread runs only when this task lets it. The task inherits the context, and thus belongs to the
         # process, so that pausing the host pauses the thread too.
-        self._context.run(self.kernel.nursery.start_soon, self._drive, on_exit)
+        self._process_context.run(self.kernel.nursery.start_soon, self._drive, on_exit)
 
     def _enable_preemption_of_creator(self) -> None:
         """Let the thread that is starting this one be preempted inside its Python code from now on.
@@ -183,12 +183,13 @@ class HostThread:
         """Return a name such as "web" for a main thread, and "web/worker" or "web/worker#2" for others."""
         if self.is_main:
             return self.process.name
-        self.state.thread_names[self.real_thread.name] += 1
-        number = self.state.thread_names[self.real_thread.name]
+        counts_by_name = self.state.thread_names
+        counts_by_name[self.real_thread.name] += 1
+        number = counts_by_name[self.real_thread.name]
         name = f"{self.process.name}/{self.real_thread.name}"
         return name if number == 1 else f"{name}#{number}"
 
-    def _start_blocked(self) -> None:
+    def _start_waiting_for_turn(self) -> None:
         """Start the real thread. It blocks in ``_main`` until its task gives it the first turn."""
         thread: Any = self.real_thread
         if thread.ident is not None:
@@ -231,8 +232,13 @@ class HostThread:
         """Alternate between running the thread and waiting on its behalf, until it or its process ends."""
         await self._wait_while_stalled()
         while self.process.alive:
-            has_ended = self._run_until_next_request()
-            if has_ended:
+            if self._was_resumed_early:
+                # A task that needed the thread's lock has already run it to its next request, in ``hurry``.
+                self._was_resumed_early = False
+            else:
+                self._lend_turn()
+            will_never_run_again = self._has_returned or self._is_frozen
+            if will_never_run_again:
                 return
             await self._perform_request()
             if self.kernel.preemptor.stalled_until:  # it is empty in most runs, which saves the call
@@ -240,9 +246,9 @@ class HostThread:
 
     async def _perform_request(self) -> None:
         """Await the async function for which the thread is blocked, and store its result or error for it."""
-        assert self._request is not None
+        assert self._pending_request is not None
         try:
-            self._store_request_result(outcome.Value(await self._request()))
+            self._store_request_result(outcome.Value(await self._pending_request()))
         except BaseException as error:
             self._store_request_result(outcome.Error(error))
             # The error may be the ``Cancelled`` of this task itself, which must not be swallowed.
@@ -279,17 +285,6 @@ class HostThread:
         if not self._was_resumed_early:
             self._result = result
 
-    def _run_until_next_request(self) -> bool:
-        """Let the thread run until it blocks and asks its Trio task to wait for it.
-
-        Return True if it will never run again, because it has returned or the simulator has frozen it.
-        """
-        # A task that needed the thread's lock may have already run it that far (``hurry``).
-        if self._was_resumed_early:
-            self._was_resumed_early = False
-            return self._has_returned or self._is_frozen
-        return self._lend_turn()
-
     def can_be_hurried(self) -> bool:
         """Return whether the thread is in a wait that ``hurry`` may end early, such as a preemption."""
         return self._hurry_scope is not None and not self._is_frozen
@@ -324,12 +319,8 @@ class HostThread:
         """Make the thread unwind at its next turn, because the run has failed. Any thread may call this."""
         self._is_killed = True
 
-    def _lend_turn(self) -> bool:
-        """Let the real thread run, and block Trio's thread until it waits again or ends.
-
-        Returns:
-            Whether the thread will never run again, because it has returned or is frozen.
-        """
+    def _lend_turn(self) -> None:
+        """Let the real thread run, and block Trio's thread until it waits again, returns or is frozen."""
         kernel = self.kernel
         # From here on, simulated system calls treat this thread as their caller.
         kernel.running_thread = self
@@ -349,7 +340,6 @@ class HostThread:
         finally:
             escape_guard.hand_over(get_ident())
             kernel.running_thread = None
-        return self._has_returned or self._is_frozen
 
     def die(self) -> None:
         """End the thread's wait, because its process has died."""
@@ -381,7 +371,7 @@ class HostThread:
             run_loop: Trio's run loop, which the thread joins so that it can wake tasks.
         """
         self._thread_wakeup.acquire()
-        del vars(self.real_thread)["run"]  # ``_start_blocked`` has replaced that method with this one
+        del vars(self.real_thread)["run"]  # undoes its replacement in ``_start_waiting_for_turn``
         join_run_loop(run_loop)
         context = self._context_of_program()
 
@@ -399,7 +389,7 @@ class HostThread:
 
         # Leave the outcome for the thread's task, and give the turn back for the last time.
         self._result = result if self.process.alive else None
-        self._request = None
+        self._pending_request = None
         self._has_returned = True
         del run, result, context  # their finalizers must run while this thread has the turn
         self._trio_wakeup.release()
@@ -410,7 +400,7 @@ class HostThread:
         From Python 3.14, a new thread can have inherited variables from its creator.
         """
         context = copy_context()
-        for variable, value in self._context.items():
+        for variable, value in self._process_context.items():
             context.run(variable.set, value)
         return context
 
@@ -447,11 +437,11 @@ class HostThread:
             ProcessDied: The thread has been killed, before or during the wait.
         """
         self._raise_if_dead()
-        self._request = partial(function, *args)
+        self._pending_request = partial(function, *args)
         # Give the turn to the task, and block until it has stored the result.
         self._trio_wakeup.release()
         self._thread_wakeup.acquire()
-        self._request = None  # its arguments can refer to the program's objects, such as a socket
+        self._pending_request = None  # its arguments can refer to the program's objects, such as a socket
         result = self._result
         self._result = None
         self._raise_if_dead()  # the process may have been killed during the wait
@@ -507,9 +497,9 @@ class HostThread:
         if has_blocked_since_last_call:
             self._last_call_ns = now
             self._polling_since_ns = now
-            self._call_counts_by_limit.clear()
-        calls = self._call_counts_by_limit.get(free_calls, 0) + 1
-        self._call_counts_by_limit[free_calls] = calls
+            self._nonblocking_calls_by_limit.clear()
+        calls = self._nonblocking_calls_by_limit.get(free_calls, 0) + 1
+        self._nonblocking_calls_by_limit[free_calls] = calls
         # A module is imported only by the first run in a real process. If the thread slept during an import,
         # that run would differ from a later run with the same seed.
         if calls >= free_calls and not escape_guard.is_importing():
@@ -522,7 +512,7 @@ class HostThread:
         little, and a loop that watches the clock reaches any deadline soon, at most 2% late.
         """
         engine = self.kernel.sim.engine
-        self._call_counts_by_limit.clear()  # count the calls until the next such sleep from 0 again
+        self._nonblocking_calls_by_limit.clear()  # count the calls until the next such sleep from 0 again
         seconds = polling_sleep_seconds(busy_ns=engine.now - self._polling_since_ns)
         self.wait_unless_hurried(partial(until, NEVER_READY, seconds, queues=()))
         # If time has passed since ``_last_call_ns``, the next call concludes that the thread has blocked and
@@ -554,9 +544,9 @@ class HostThread:
         ``freeze`` blocks it forever, because Python cannot kill a thread.
         """
         self._process_died_count += 1
-        if self._process_died_count > _CATCHES_MAX:
+        if self._process_died_count > _CATCHES_BEFORE_FREEZING:
             self.freeze()  # does not return
-        if self._process_died_count > _CATCHES_BEFORE_TRACE:
+        if self._process_died_count > _CATCHES_BEFORE_TRACING:
             _raise_died_in_except_blocks(sys._getframe(1))
         raise ProcessDied(self.process.host.name)
 

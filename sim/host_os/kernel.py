@@ -280,10 +280,12 @@ class Kernel(ThreadTable):
     def require_free_descriptors(self, count: int = 1) -> None:
         """Raise EMFILE if the caller has set ``RLIMIT_NOFILE``, and may not open ``count`` more."""
         limits = self.state().limits
-        if RLIMIT_NOFILE in limits:
-            soft_limit, _ = limits[RLIMIT_NOFILE]
-            if len(self.descriptors_of(current_process())) + count > soft_limit:
-                raise os_error(errno.EMFILE)
+        if RLIMIT_NOFILE not in limits:
+            return
+        soft_limit, _ = limits[RLIMIT_NOFILE]
+        open_count = len(self.descriptors_of(current_process()))
+        if open_count + count > soft_limit:
+            raise os_error(errno.EMFILE)
 
     def add_descriptor(self, description: Description) -> int:
         """Return a new descriptor for ``description``."""
@@ -485,7 +487,7 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
     """
     kernel = current_kernel()
     process = current_process()
-    _record_if_assumed_atomic(kernel, process)
+    _note_assumed_atomicity_of_task(kernel, process)
     if faults is None:
         faults = FAULTS_OF_CALL[call]
     # This callback can start a fault: it may kill the caller, or arm a disk error for this very call.
@@ -503,8 +505,8 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
     return True
 
 
-def _record_if_assumed_atomic(kernel: Kernel, process: Process) -> None:
-    """Add to the run's untested assumptions if a Trio task makes a file call beside other processes.
+def _note_assumed_atomicity_of_task(kernel: Kernel, process: Process) -> None:
+    """Record an untested assumption if a Trio task makes a file call on a host with other processes.
 
     A task yields only at an ``await``. So the other processes of its host never run between two of its file
     calls, as they could on a real host. The summary of a search tells the user so.

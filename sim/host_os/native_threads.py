@@ -42,12 +42,13 @@ class _State(Enum):
     IDLE = auto()  # only another thread can make it continue
 
 
-#: For how many real seconds the clock waits for a thread. Only the time for work starts again once it rests.
+#: For how many real seconds the clock waits for a thread in each state. The count for ``WORKING`` restarts
+#: whenever the thread becomes idle. The other one never restarts.
 WAIT_SECONDS_MAX = {_State.WORKING: 3.0, _State.TIMED_WAIT: 1.0}
 _MACHINE: Final = platform.machine()
 _POLL_SECONDS: Final = 0.0005
-#: A Trio task can start a thread too. If no simulated thread has run, look only at this virtual interval.
-_INTERVAL_NS: Final = 10_000_000
+#: A Trio task can start a thread too. If no simulated thread has run, scan only at this virtual interval.
+_SCAN_INTERVAL_NS: Final = 10_000_000
 _RELEASES_MAX: Final = 1000
 _ESCAPES_MAX: Final = 100
 #: The names of threads for which no program waits. This one returns free memory to Linux.
@@ -65,7 +66,9 @@ REMEDY: Final = (
 #: The numbers of ``nanosleep`` and ``clock_nanosleep``, and that of ``futex``.
 _SLEEP_CALLS: Final = {"x86_64": (35, 230), "aarch64": (101, 115)}.get(_MACHINE, ())
 _FUTEX_CALL: Final = {"x86_64": 202, "aarch64": 98}.get(_MACHINE)
-_FUTEX_TIMEOUT_POSITION: Final = 3
+#: Positions in the file "syscall" of a blocked thread. The timeout is the fourth argument of ``futex``.
+_FUTEX_TIMEOUT_FIELD: Final = 4
+_STACK_POINTER_FIELD: Final = -2
 
 
 class _Thread:
@@ -76,11 +79,11 @@ class _Thread:
         self._directory = f"/proc/self/task/{native_id}"
         self.state = _State.IDLE
         #: The real seconds for which the clock has waited for it, in each state.
-        self.waited = dict.fromkeys(WAIT_SECONDS_MAX, 0.0)
+        self.waited_seconds_by_state = dict.fromkeys(WAIT_SECONDS_MAX, 0.0)
         self._stack_pointer: int | None = None  # from the last time that it was blocked
         self._library: str | None = None
 
-    def update(self) -> None:
+    def read_state(self) -> None:
         """Read the thread's state; see "syscall" in proc(5)."""
         try:
             fields = _read_text(f"{self._directory}/syscall").split()
@@ -91,15 +94,22 @@ class _Thread:
             self.state = _State.IDLE
             return
         # Linux shows the stack pointer, which ``library`` needs, only while the thread is blocked.
-        if fields != ["running"]:
-            self._stack_pointer = int(fields[-2], 16)
+        is_blocked = fields != ["running"]
+        if is_blocked:
+            self._stack_pointer = int(fields[_STACK_POINTER_FIELD], 16)
         if self.state is _State.IDLE:  # its next job gets the full wait again
-            self.waited[_State.WORKING] = 0.0
+            self.waited_seconds_by_state[_State.WORKING] = 0.0
 
     @property
     def is_overtaken(self) -> bool:
         """Whether it is busy, and the clock no longer waits for it."""
-        return self.state is not _State.IDLE and self.waited[self.state] >= WAIT_SECONDS_MAX[self.state]
+        if self.state is _State.IDLE:
+            return False
+        return self.waited_seconds_by_state[self.state] >= WAIT_SECONDS_MAX[self.state]
+
+    def extend_wait(self, seconds: float) -> None:
+        """Let the clock wait longer for this busy thread, in its current state."""
+        self.waited_seconds_by_state[self.state] -= seconds
 
     def library(self) -> str:
         """Return the name of the library whose code it runs, or "C code" if that is unknown."""
@@ -137,69 +147,78 @@ class NativeThreads:
         self.overtaken: set[str] = set()
         #: The locks and queues that native threads have made ready since the clock last waited, each with
         #: the description of that call.
-        self._releases: deque[tuple[Any, str]] = deque(maxlen=_RELEASES_MAX)
+        self._unchecked_releases: deque[tuple[Any, str]] = deque(maxlen=_RELEASES_MAX)
         #: The threads of earlier runs are awaited, but not reported. Another test may have left them.
-        self._older_native_ids = _native_ids()
-        self._turns_at_last_look = 0
-        self._next_look_ns = 0
+        self._native_ids_before_run = _native_ids()
+        self._turns_at_last_scan = 0
+        self._next_scan_ns = 0
 
     def before_advance(self, next_time_ns: int) -> None:
         """Let the native threads finish their work before the engine advances to this virtual time."""
-        # A look reads /proc, so skip it if no simulated thread has run since the previous one. A Trio task
-        # can start a native thread too, so skip it only until ``_next_look_ns``.
-        if self._table.turns == self._turns_at_last_look and next_time_ns < self._next_look_ns:
+        # A scan reads /proc, so skip it if no simulated thread has run since the previous one. A Trio task
+        # can start a native thread too, so skip it only until ``_next_scan_ns``.
+        has_simulated_thread_run = self._table.turns != self._turns_at_last_scan
+        if not has_simulated_thread_run and next_time_ns < self._next_scan_ns:
             return
-        self._turns_at_last_look = self._table.turns
-        self._next_look_ns = next_time_ns + _INTERVAL_NS
+        self._turns_at_last_scan = self._table.turns
+        self._next_scan_ns = next_time_ns + _SCAN_INTERVAL_NS
         self.wait_until_idle()
-        self._check_releases()
+        self._fail_on_lost_wakeups()
 
-    def _check_releases(self) -> None:
+    def _fail_on_lost_wakeups(self) -> None:
         """Fail the run if a simulated thread sleeps on a lock or queue that a native one has made ready."""
-        while self._releases:
-            subject, call = self._releases.popleft()
+        while self._unchecked_releases:
+            subject, call = self._unchecked_releases.popleft()
             if self.has_lost_wakeup(subject):
                 self._record_escape(call, "it cannot wake a simulated thread")
 
     def wait_until_idle(self) -> None:
         """Block in real time while a native thread is busy, unless it has been overtaken."""
         with harness():
-            if not _look_at_threads():
+            if not _scan_native_threads():
                 return
-            # One thread can wake another and then rest, between the looks at the two. So look twice.
-            while awaited := self._awaited_threads() or self._awaited_threads():
+            while True:
+                awaited = self._scan_for_awaited_threads()
+                if not awaited:
+                    # The scan may have found thread A idle just before B woke A and became idle itself.
+                    awaited = self._scan_for_awaited_threads()
+                if not awaited:
+                    return
                 started_at = monotonic()
                 sleep(_POLL_SECONDS)
                 for thread in awaited:
-                    thread.waited[thread.state] += monotonic() - started_at
+                    thread.waited_seconds_by_state[thread.state] += monotonic() - started_at
 
-    def _awaited_threads(self) -> list[_Thread]:
+    def _scan_for_awaited_threads(self) -> list[_Thread]:
         """Return the threads for which the clock must wait now, and record those that it overtakes."""
         awaited = []
-        for thread in _look_at_threads():
-            if self._must_report(thread):
+        for thread in _scan_native_threads():
+            if self._is_overtaken_and_of_this_run(thread):
                 self.overtaken.add(thread.library())
                 self._assumptions.add(f"that no program waits for a thread of {thread.library()}")
             if thread.state is not _State.IDLE and not thread.is_overtaken:
                 awaited.append(thread)
         return awaited
 
-    def _must_report(self, thread: _Thread) -> bool:
+    def _is_overtaken_and_of_this_run(self, thread: _Thread) -> bool:
         """Return whether the clock has overtaken a thread that this run has started."""
-        return thread.is_overtaken and thread.native_id not in self._older_native_ids
+        return thread.is_overtaken and thread.native_id not in self._native_ids_before_run
+
+    def _overtaken_threads_of_this_run(self) -> list[_Thread]:
+        return [thread for thread in _scan_native_threads() if self._is_overtaken_and_of_this_run(thread)]
 
     def check_at_time_limit(self) -> None:
         """Fail the run with ``Escape`` if an overtaken thread may be why it has reached its time limit."""
+        # Wait once more for the overtaken threads. One that then tries to wake the program is known to be the
+        # cause, and gets a more specific error.
         with harness():
-            # Reduce the time that each overtaken thread has used up, so that the clock waits for it once
-            # more. A thread that then tries to wake the program is known to be the cause.
-            for thread in filter(self._must_report, _look_at_threads()):
-                thread.waited[thread.state] -= WAIT_SECONDS_MAX[_State.WORKING]
+            for thread in self._overtaken_threads_of_this_run():
+                thread.extend_wait(WAIT_SECONDS_MAX[_State.WORKING])
         self.wait_until_idle()
-        self._check_releases()
+        self._fail_on_lost_wakeups()
         with harness():
             # A thread in a timed wait is not blamed, because the idle threads of many pools wait like that.
-            overtaken = filter(self._must_report, _look_at_threads())
+            overtaken = self._overtaken_threads_of_this_run()
             libraries = {thread.library() for thread in overtaken if thread.state is _State.WORKING}
         for library in sorted(libraries):
             self._table.sim.engine.escapes.append(
@@ -223,7 +242,7 @@ class NativeThreads:
 
         That is harmless unless a simulated thread waits for it, which is known only once all are blocked.
         """
-        self._releases.append((subject, _describe_call(f"{type(subject).__name__}.{method}")))
+        self._unchecked_releases.append((subject, _describe_call(f"{type(subject).__name__}.{method}")))
 
     def refuse(self, call: str, reason: str) -> NoReturn:
         """Fail the run with ``Escape``, and the call with ``EPERM``, as the barrier does."""
@@ -253,7 +272,7 @@ def _is_python_thread(thread: threading.Thread | None) -> bool:
 
 def _describe_call(call: str) -> str:
     """Return the start of a message about a call of the calling native thread."""
-    thread = _threads.get(get_native_id())  # missing if the clock has not looked since it started
+    thread = _threads.get(get_native_id())  # missing if no scan has happened since it started
     library = "C code" if thread is None else thread.library()
     caller = describe_callers(sys._getframe())
     if caller != "?":  # otherwise the callback is a function of the standard library
@@ -269,13 +288,25 @@ def _native_ids() -> set[int]:
         return set()
 
 
-def _look_at_threads() -> list[_Thread]:
+def _scan_native_threads() -> list[_Thread]:
     """Return the native threads that any run has started, with their current states."""
+    _update_thread_table(_ids_of_threads_not_started_by_python())
+    threads = [thread for thread in _threads.values() if thread is not None]
+    for thread in threads:
+        thread.read_state()
+    return threads
+
+
+def _ids_of_threads_not_started_by_python() -> set[int]:
     native_ids = _native_ids()
-    # Leave out the threads that Python has started, and then bring ``_threads`` up to date.
     for thread in list(vars(threading)["_active"].values()):
         if _is_python_thread(thread):
             native_ids.discard(thread.native_id)
+    return native_ids
+
+
+def _update_thread_table(native_ids: set[int]) -> None:
+    """Give ``_threads`` exactly these keys: forget the threads that have ended, and add the new ones."""
     for native_id in _threads.keys() - native_ids:
         del _threads[native_id]
     for native_id in native_ids - _threads.keys():
@@ -284,10 +315,6 @@ def _look_at_threads() -> list[_Thread]:
             # real process lacks.
             is_behind_barrier = _filter_count(f"/proc/self/task/{native_id}") > _filter_count("/proc/self")
             _threads[native_id] = _Thread(native_id) if is_behind_barrier else None
-    threads = [thread for thread in _threads.values() if thread is not None]
-    for native_thread in threads:
-        native_thread.update()
-    return threads
 
 
 def _filter_count(directory: str) -> int:
@@ -300,10 +327,13 @@ def _state_of(fields: list[str]) -> _State:
     """Interpret the file "syscall" of a thread: the call's number, its arguments, and two addresses."""
     # "-1" means that the thread is blocked outside a system call, as by a page fault.
     is_in_system_call = fields[0] not in ("running", "-1")
-    if not is_in_system_call or int(fields[0]) in _SLEEP_CALLS:
+    if not is_in_system_call:
+        return _State.WORKING
+    call_number = int(fields[0])
+    if call_number in _SLEEP_CALLS:
         return _State.WORKING
     # A futex wait whose timeout is a null pointer ends only when another thread wakes it.
-    if int(fields[0]) == _FUTEX_CALL and int(fields[1 + _FUTEX_TIMEOUT_POSITION], 16) == 0:
+    if call_number == _FUTEX_CALL and int(fields[_FUTEX_TIMEOUT_FIELD], 16) == 0:
         return _State.IDLE
     # Even without a timeout, a call such as ``epoll_wait`` or ``read`` can wait for a timer.
     return _State.TIMED_WAIT
@@ -314,11 +344,7 @@ def _innermost_library(stack_pointer: int) -> str | None:
 
     This approximates a backtrace: a word that points to code is usually a return address.
     """
-    code_ranges = []
-    for start, end, file_name in _CODE_MAPPING.findall(_read_text("/proc/self/maps")):
-        name = original_library_names.get(file_name, file_name)
-        if not _RUNTIME_FILES.match(name):
-            code_ranges.append((range(int(start, 16), int(end, 16)), name))
+    code_ranges = _code_ranges_of_libraries()
     with _opened("/proc/self/mem") as memory:
         lseek(memory, stack_pointer & ~7, os.SEEK_SET)  # aligned to a word of 8 bytes
         stack = read(memory, _STACK_BYTES_MAX)
@@ -327,6 +353,16 @@ def _innermost_library(stack_pointer: int) -> str | None:
             if word in addresses:
                 return name
     return None
+
+
+def _code_ranges_of_libraries() -> list[tuple[range, str]]:
+    """Return the addresses of each loaded library's code with its file name. Omit Python and the runtime."""
+    code_ranges = []
+    for start, end, file_name in _CODE_MAPPING.findall(_read_text("/proc/self/maps")):
+        name = original_library_names.get(file_name, file_name)
+        if not _RUNTIME_FILES.match(name):
+            code_ranges.append((range(int(start, 16), int(end, 16)), name))
+    return code_ranges
 
 
 def _read_text(path: str) -> str:

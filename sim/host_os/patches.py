@@ -141,7 +141,7 @@ class _BuiltinLikeFunction(staticmethod):  # type: ignore[type-arg]
         return self.__func__.__qualname__
 
 
-def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
+def _replacement(original: Any, stand_in: Any, *, is_method: bool) -> Any:
     """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere.
 
     Args:
@@ -228,7 +228,7 @@ def _replacement_of(original: Any, stand_in: Any) -> Any:
     if isinstance(stand_in, ClassStandIn):
         return stand_in.value
     is_method = isinstance(original, FunctionType | MethodDescriptorType)
-    return _replacement(original, stand_in, is_method)
+    return _replacement(original, stand_in, is_method=is_method)
 
 
 class _Attribute(NamedTuple):
@@ -237,6 +237,13 @@ class _Attribute(NamedTuple):
     owner: Any
     name: str
     value: Any
+
+
+class _Original(NamedTuple):
+    """A real function or class that runs replace."""
+
+    package: str  # the top-level one, such as "os"
+    attribute: _Attribute
 
 
 def _current_attribute(owner: Any, name: str, default: Any = _ABSENT) -> _Attribute:
@@ -265,13 +272,12 @@ class _Patches:
         #: in every run, a ``FreshValue`` that creates that value.
         self.targets: list[_Attribute] = []
         #: The previous value of each attribute that the latest run has replaced.
-        self._saved: list[_Attribute] = []
+        self._values_before_run: list[_Attribute] = []
         self._replacement_by_original_id: dict[int, Any] = {}
         self._original_by_replacement_id: dict[int, Any] = {}
         self._patched_objects: dict[int, Any] = {}  # all originals and replacements, by their own ``id``
         self._reference_finder = ReferenceFinder(self._patched_objects)  # finds them in other modules
-        #: The original of each replaced function and class, with the name of its top-level package.
-        self._real_attributes: list[tuple[str, _Attribute]] = []
+        self._originals: list[_Original] = []
         #: The functions that the test has replaced before the run. They take precedence over the stand-ins.
         self._test_doubles: list[_Attribute] = []
         #: The length of ``sys.modules`` after the latest ``resolve``.
@@ -296,13 +302,13 @@ class _Patches:
         self._resolve_packages(lambda package: package in sys.stdlib_module_names or package in sys.modules)
         # Find copies of the originals, such as those of ``from time import sleep``, and the classes whose
         # instances need deterministic hashes.
-        self._search_result = self._reference_finder.search()
+        self._found_in_modules = self._reference_finder.search()
         self.module_count = len(sys.modules)
 
     def _find_test_doubles(self) -> list[_Attribute]:
         """Return the mocks that the current test has put in place of functions that a run replaces."""
         doubles = []
-        for package, original in self._real_attributes:
+        for package, original in self._originals:
             current = _current_attribute(original.owner, original.name, default=original.value)
             if current.value is not original.value and mocking.is_test_double(current.value, package):
                 doubles.append(current)
@@ -314,7 +320,7 @@ class _Patches:
         first_new_target = len(self.targets)
         self._resolve_packages(lambda package: package == imported)
         for owner, name, replacement in self.targets[first_new_target:]:
-            self._saved.append(_current_attribute(owner, name))  # the end of the run restores it
+            self._values_before_run.append(_current_attribute(owner, name))  # the end of the run restores it
             setattr(owner, name, _value_to_install(replacement))
 
     def _resolve_packages(self, is_available: Callable[[str], bool]) -> None:
@@ -330,9 +336,8 @@ class _Patches:
     def _resolve_name(self, package: str, qualified_name: str) -> None:
         """Look up the target of a name such as "os.stat", and add it to the attributes that runs replace.
 
-        The name leaves ``_unresolved`` for good, even if its target does not exist. The one exception is a
-        function that the test has mocked: that name is put back, so that a later call finds the real
-        function.
+        The name leaves ``_unresolved`` for good, even if its target does not exist. The exception is a
+        function that the test has mocked. Its name is put back, so that a later run finds the original.
 
         Args:
             package: The first component of ``qualified_name``.
@@ -347,23 +352,25 @@ class _Patches:
 
         if isinstance(stand_in, FreshValue):
             # The target is a variable. It has no fixed replacement, because each run creates a new value.
-            replacement = stand_in
+            self._add_target(owner, name, original, replacement=stand_in)
         elif mocking.is_test_double(original, package):
             # The test's mock hides the real function. Keep the mock for this run, and retry before the next.
             self._test_doubles.append(_current_attribute(owner, name, default=original))
             self._unresolved[qualified_name] = stand_in
-            return
         else:
             # Remember the real function, to recognize the mocks of later tests.
-            self._real_attributes.append((package, _current_attribute(owner, name, default=original)))
-            replacement = self._shared_replacement(owner, original, stand_in)
+            self._originals.append(_Original(package, _current_attribute(owner, name, default=original)))
+            replacement = self._get_or_create_replacement(owner, original, stand_in)
+            self._add_target(owner, name, original, replacement)
 
+    def _add_target(self, owner: Any, name: str, original: Any, replacement: Any) -> None:
+        """Make each run replace an attribute of ``owner``, whose value is now ``original``."""
         self.targets.append(_Attribute(owner, name, replacement))
         # ``os.stat`` is also available as ``posix.stat``, so replace it there too.
         if owner is os and getattr(SYSTEM_MODULE, name, None) is original:
             self.targets.append(_Attribute(SYSTEM_MODULE, name, replacement))
 
-    def _shared_replacement(self, owner: Any, original: Any, stand_in: Any) -> Any:
+    def _get_or_create_replacement(self, owner: Any, original: Any, stand_in: Any) -> Any:
         """Return the function to install in place of ``original``, which the module or class ``owner`` has.
 
         A function with several names, such as ``io.open`` and ``builtins.open``, gets one replacement, so
@@ -388,24 +395,24 @@ class _Patches:
         A fixture can save a replacement during a run, and put it back in its teardown after the run.
         """
         replacement_ids = {id(target.value) for target in self.targets}
-        for _, original in self._real_attributes:
+        for _, original in self._originals:
             installed_value = vars(original.owner).get(original.name)
             if id(installed_value) in replacement_ids:
                 setattr(original.owner, original.name, original.value)
         # Do the same for the copies that ``resolve`` has found in other modules, such as those of ``from time
         # import sleep``.
-        _rebind(self._search_result.references, self._original_by_replacement_id)
+        _rebind(self._found_in_modules.references, self._original_by_replacement_id)
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Install all replacements for the duration of the body, and then put the originals back."""
         changes = self._changes_for_run()
         saved = [_current_attribute(owner, name) for owner, name, _ in changes]
-        self._saved = saved  # ``install_for_package`` appends to this list during the run
+        self._values_before_run = saved  # ``install_for_package`` appends to this list during the run
         for owner, name, value in changes:
             setattr(owner, name, value)
         # Also redirect copies of the originals, such as those of ``from time import sleep``.
-        _rebind(self._search_result.references, self._replacement_by_original_id)
+        _rebind(self._found_in_modules.references, self._replacement_by_original_id)
         try:
             yield
         finally:
@@ -427,7 +434,7 @@ class _Patches:
 
         Otherwise a set of such instances would have another order in each run.
         """
-        distinct_classes = dict.fromkeys([*self._stably_hashed_classes, *self._search_result.classes])
+        distinct_classes = dict.fromkeys([*self._stably_hashed_classes, *self._found_in_modules.classes])
         for kind in distinct_classes:
             yield _Attribute(kind, "__hash__", hashes.numbered_hash)
             yield _Attribute(kind, "__init__", hashes.NumberingInit(vars(kind)["__init__"]))
@@ -646,5 +653,6 @@ def _free_objects_of_run(kernel: Kernel, gc_stats_before: list[dict[str, Any]]) 
     # The simulator collects only generation 0 during a run, and the survivors move to generation 1. So
     # collecting up to generation 1 normally finds all of the run's garbage. But if the statistics of an older
     # generation have changed, a program has called ``gc.collect``, which has moved objects to generation 2.
-    has_program_collected = gc.get_stats()[1:] != gc_stats_before[1:]
+    older_generations = slice(1, None)
+    has_program_collected = gc.get_stats()[older_generations] != gc_stats_before[older_generations]
     gc.collect(generation=2 if has_program_collected else 1)

@@ -51,30 +51,36 @@ from ..world.host import Process
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["STALL_PROCESS", "STALL_THREAD", "Preempt", "Preemption", "Preemptor", "locate"]
+__all__ = ["STALL_PROCESS", "STALL_THREAD", "Preempt", "Preemption", "Preemptor", "ThreadKey", "locate"]
 
 #: The seed chooses one rate for a run, and preempts the n-th visit of a site with probability rate / n.
-_RATES: Final = (1.0, 0.3, 0.1, 0.03)
+_PREEMPTION_RATES: Final = (1.0, 0.3, 0.1, 0.03)
 #: The longest delay, which is CPython's switch interval. The shortest is a thousandth of it.
 _DELAY_MAX_MICROSECONDS: Final = 5000
 _DELAY_MAX_TO_MIN: Final = 1000  # the ratio of the longest delay to the shortest
 _NS_PER_MICROSECOND: Final = 1000
-#: The part of a run's preemptions at calls that become stalls. The seed chooses one.
-_STALL_SHARES: Final = (0.6, 0.2, 0.06, 0.02)
+#: The probability that a preemption at a call becomes a stall. The seed chooses one for a run.
+_STALL_PROBABILITIES: Final = (0.6, 0.2, 0.06, 0.02)
+_THREAD_STALL_PROBABILITY: Final = 0.5  # the other stalls affect the whole process
+#: The probability that a preemption in a file call takes virtual time, in a mode without delays.
+_SLOW_FILE_CALL_PROBABILITY: Final = 0.5
 _STALLS_MAX: Final = 3  # that the seed chooses in a run
 #: The range of a stall in ms. Its end is that of the search's longest pauses.
 _STALL_MS_RANGE: Final = (256, 16_384)
 STALL_THREAD: Final = "stall-thread"
 STALL_PROCESS: Final = "stall-process"
 _EXTRA_ROUNDS_LIMIT: Final = 3  # the seed chooses fewer extra rounds than this
+_SCHEDULED_ROUNDS_MAX: Final = 1000  # limits the extra rounds that a schedule can prescribe
 _PREEMPTIONS_MAX: Final = 1000  # that the seed chooses in a run
-_EVENTS_MAX: Final = 50_000  # the profile and trace events that a run looks at
+_PROFILE_EVENTS_MAX: Final = 50_000  # the profile and trace events that a run looks at
 #: The prefixes of the actions at sites inside Python code. All other actions are names of calls.
 _IN_CODE_ACTION_PREFIXES: Final = ("enter-", "after-")
 _LOOP_ITERATION_ACTION: Final = "after-iteration"
 
 #: The file, the line, and the action there, such as "acquire" or "enter-work".
 _SiteKey: TypeAlias = tuple[str, int, str]
+#: The name of a thread's host, and the thread's number among those that the host has started, from 1.
+ThreadKey: TypeAlias = tuple[str, int]
 
 
 class Preempt(Flag):
@@ -112,7 +118,7 @@ class Preemptible(Protocol):
     process: Process
     is_main: bool
     name: str
-    key: tuple[str, int]
+    key: ThreadKey
     has_preemption_enabled: bool
     preempted_at: str | None
 
@@ -135,7 +141,7 @@ class _Site:
         self.name = name  # such as "jobs.py:31:acquire"
         self.visits = 0  # by all threads
         self.next_preempted_visit = 0  # the seed chooses it; 0 for none
-        self.visits_by_thread: dict[tuple[str, int], int] = {}  # by the thread's host and number
+        self.visits_by_thread: dict[ThreadKey, int] = {}
 
 
 class _IndirectCall(NamedTuple):
@@ -182,7 +188,7 @@ def _trace_indirect_call(frame: FrameType) -> _IndirectCall | None:
     return _IndirectCall(caller or frame, outermost_simulator_frame.f_code.co_name)
 
 
-class _Length(NamedTuple):
+class _KindAndLength(NamedTuple):
     """The kind of a preemption, and how long it lasts."""
 
     kind: str = "preempt"  # or ``STALL_THREAD`` or ``STALL_PROCESS``
@@ -218,11 +224,11 @@ class Preemptor:
         self._engine = engine
         self._mode = Preempt.NEVER  # where the seed preempts
         #: The preemptions that a schedule prescribes, by host, thread number, site name and visit number.
-        self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
+        self._scheduled_by_visit: dict[tuple[str, int, str, int], Preemption] = {}
         self._profile_events_left = 0.0  # how many more the run handles; trace events count too
         self._traces_loops = False  # the iterations of loops are sites too
-        self._rate = 0.0  # one of ``_RATES``
-        self._sites: dict[_SiteKey, _Site] = {}  # those visited so far
+        self._rate = 0.0  # one of ``_PREEMPTION_RATES``
+        self._sites_by_key: dict[_SiteKey, _Site] = {}  # those visited so far
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
         self._started_thread_counts: dict[str, int] = {}  # by host
         self._unfinished_threads: dict[str, dict[Preemptible, None]] = {}  # by host, oldest first
@@ -236,17 +242,17 @@ class Preemptor:
             scheduled: Preemptions that happen in any case, such as those of a failed run that is replayed.
         """
         self._mode = mode
-        self._scheduled = {}
+        self._scheduled_by_visit = {}
         for fault in scheduled:
             host = fault.targets[0]
             visit_number = fault.count  # which of the thread's visits of that place in the code is preempted
-            self._scheduled[host, fault.thread, fault.site, visit_number] = fault
+            self._scheduled_by_visit[host, fault.thread, fault.site, visit_number] = fault
         if Preempt.STALLS in mode:
             # Only some preemptions become a stall, so make many.
-            self._rate = max(_RATES)
+            self._rate = max(_PREEMPTION_RATES)
         else:
             # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
-            self._rate = self._pick(_RATES, "rate")
+            self._rate = self._seeded_choice(_PREEMPTION_RATES, "rate")
         self._configure_profiling()
 
     def _configure_profiling(self) -> None:
@@ -257,12 +263,12 @@ class Preemptor:
         """
         seed_preempts_in_code = Preempt.CODE in self._mode
         # The name of a site ends with its action, as in "jobs.py:31:enter-work".
-        scheduled_actions = [fault.site.rpartition(":")[2] for fault in self._scheduled.values()]
+        scheduled_actions = [fault.site.rpartition(":")[2] for fault in self._scheduled_by_visit.values()]
         if any(action.startswith(_IN_CODE_ACTION_PREFIXES) for action in scheduled_actions):
             # The run must reach that site, however many events precede it.
             self._profile_events_left = float("inf")
         elif seed_preempts_in_code:
-            self._profile_events_left = _EVENTS_MAX
+            self._profile_events_left = _PROFILE_EVENTS_MAX
         # The trace function displaces that of a debugger, so a replay installs it only if it has to.
         has_scheduled_loop = any(action.endswith(_LOOP_ITERATION_ACTION) for action in scheduled_actions)
         self._traces_loops = seed_preempts_in_code or has_scheduled_loop
@@ -272,12 +278,8 @@ class Preemptor:
         self._may_stall = False
         return self._last_stall_end_ns
 
-    def add(self, thread: Preemptible) -> tuple[str, int]:
-        """Register a new thread, and make it preemptible if it can race with other code of its host.
-
-        Returns:
-            The name of its host, and its number among the threads that the host has started, from 1.
-        """
+    def add(self, thread: Preemptible) -> ThreadKey:
+        """Register a new thread, and return its key. Make it preemptible if it can race on its host."""
         host = thread.process.host.name
         threads_of_host = self._unfinished_threads.setdefault(host, {})  # an ordered set
         threads_of_host[thread] = None
@@ -286,7 +288,7 @@ class Preemptor:
         is_worker = not thread.is_main
         if has_other_threads or is_worker:
             self.has_threads = True
-            run_has_preemptions = self._mode != Preempt.NEVER or bool(self._scheduled)
+            run_has_preemptions = self._mode != Preempt.NEVER or bool(self._scheduled_by_visit)
             thread.has_preemption_enabled = run_has_preemptions
             # The oldest thread may have been alone until now. All others are preemptible already.
             oldest = next(iter(threads_of_host))
@@ -328,11 +330,8 @@ class Preemptor:
         This installs a profile function. It does nothing if the thread already has one, if the run has no
         such preemptions or has used up its budget of profile events, or inside ``preempting_only_at_calls``.
         """
-        if (
-            self._profile_events_left <= 0
-            or sys.getprofile() is not None
-            or thread in self._unprofiled_threads
-        ):
+        has_budget = self._profile_events_left > 0
+        if not has_budget or sys.getprofile() is not None or thread in self._unprofiled_threads:
             return
         if self._traces_loops:
             # To preempt a loop, its frame must be traced. The profile function arranges that for each
@@ -391,7 +390,7 @@ class Preemptor:
         Preempting a thread elsewhere takes a profile function. That is slow, so a run has a budget of profile
         events. Imports run in this context, because a single one could use up that budget.
         """
-        # There is nothing to suspend for a Trio task, in a run that watches no code, or in a nested use.
+        # There is nothing to suspend for a Trio task, in a run without such a budget, or in a nested use.
         if thread is None or self._profile_events_left <= 0 or thread in self._unprofiled_threads:
             yield
             return
@@ -455,7 +454,7 @@ class Preemptor:
         key: _SiteKey = (file, frame.f_lineno, action)
         if by_user_line:
             key = self._key_at_user_line(frame, key)
-        site = self._sites.get(key)
+        site = self._sites_by_key.get(key)
         if site is None:
             site = self._add_site(key)
 
@@ -463,14 +462,12 @@ class Preemptor:
         site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
         is_chosen_by_seed = site.visits == site.next_preempted_visit
         # The test's fault schedule can also prescribe preemptions. If it has any, look up every visit.
-        if is_chosen_by_seed or self._scheduled:
-            fault = self._preemption_at(thread, site, action)
+        if is_chosen_by_seed or self._scheduled_by_visit:
+            fault = self._decide_preemption(thread, site, action)
+            if fault is None:
+                return
             # If a switch is not safe here, the preemption is dropped, not postponed.
-            if (
-                fault is not None
-                and thread.is_safe_to_suspend()
-                and _is_safe_to_switch_threads(frame, action)
-            ):
+            if thread.is_safe_to_suspend() and _is_safe_to_switch_threads(frame, action):
                 self._preempt(thread, frame, fault)
 
     def _key_at_user_line(self, frame: FrameType, key: _SiteKey) -> _SiteKey:
@@ -487,15 +484,16 @@ class Preemptor:
         own_file = own_frame.f_globals.get("__file__") or "script"
         return own_file, own_frame.f_lineno, f"{basename(package_file)}:{package_line}:{action}"
 
-    def _preemption_at(self, thread: Preemptible, site: _Site, action: str) -> Preemption | None:
-        """Return the preemption for this visit of ``site``, a place in the code, or None if there is none.
+    def _decide_preemption(self, thread: Preemptible, site: _Site, action: str) -> Preemption | None:
+        """Return the preemption for this visit of ``site``, or None if the thread continues.
 
         Preemptions have two sources. The fault schedule may list one for a thread's nth visit, and takes
-        precedence. The seed also picks visits, counted over all threads, and always one visit ahead.
+        precedence. The seed counts the visits of all threads together. When the visit that it has chosen
+        arrives, this method lets it choose the next one.
         """
         host, thread_number = thread.key
         thread_visits = site.visits_by_thread[thread.key]
-        preemption = self._scheduled.get((host, thread_number, site.name, thread_visits))
+        preemption = self._scheduled_by_visit.get((host, thread_number, site.name, thread_visits))
         is_chosen_by_seed = site.visits == site.next_preempted_visit
         if is_chosen_by_seed:
             site.next_preempted_visit = self._choose_next_preempted_visit(site)
@@ -539,42 +537,45 @@ class Preemptor:
             site=site.name,
         )
 
-    def _choose_length(self, thread: Preemptible, visit: str, *, is_call: bool) -> _Length:
+    def _choose_length(self, thread: Preemptible, visit: str, *, is_call: bool) -> _KindAndLength:
         """Let the seed choose between a long stall, a short delay, and a preemption that takes no time.
 
         Args:
             visit: A unique name for this visit of a site, from which the random numbers are derived.
             is_call: The site is a call of a lock, queue, file or socket, and not a point in Python code.
         """
-        fraction = self._uniform(f"length/{visit}")  # from 0 to 1; selects a length from each range below
+        fraction = self._seeded_fraction(f"length/{visit}")  # selects a length from each range below
         is_exempt = thread.process.host.name in self.exempt_hosts
-        if is_call and not is_exempt and self._can_stall(thread) and self._chooses_stall(visit):
+        is_stall_allowed = is_call and not is_exempt and self._can_stall(thread)
+        if is_stall_allowed and self._chooses_stall(visit):
             self._stalls_left -= 1
             return self._stall_length(visit, fraction)
         if Preempt.DELAYS in self._mode:
             # Delay the thread, as if the operating system had run something else. The length is log-uniform:
             # as ``fraction`` goes from 0 to 1, it falls from 5 ms to 5 µs.
-            return _Length(microseconds=int(_DELAY_MAX_MICROSECONDS * _DELAY_MAX_TO_MIN**-fraction))
-        if is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
+            return _KindAndLength(microseconds=int(_DELAY_MAX_MICROSECONDS * _DELAY_MAX_TO_MIN**-fraction))
+        may_take_time = is_call and self._seeded_fraction(f"disk/{visit}") < _SLOW_FILE_CALL_PROBABILITY
+        if may_take_time and _is_in_file_call():
             # Half of the preemptions in file calls take time, as a real disk does. Otherwise a thread that
             # sleeps between its attempts to get a file lock, as SQLite does, could never run meanwhile.
-            return _Length(microseconds=int(_DELAY_MAX_MICROSECONDS * fraction))
+            return _KindAndLength(microseconds=int(_DELAY_MAX_MICROSECONDS * fraction))
         # No virtual time passes. The other runnable threads go first, and then get ``rounds`` more turns.
-        return _Length(rounds=int(fraction * _EXTRA_ROUNDS_LIMIT))
+        return _KindAndLength(rounds=int(fraction * _EXTRA_ROUNDS_LIMIT))
 
-    def _stall_length(self, visit: str, fraction: float) -> _Length:
+    def _stall_length(self, visit: str, fraction: float) -> _KindAndLength:
         """Return a stall of one thread or, with equal probability, of its whole process.
 
         Args:
             visit: A unique name for this visit of a site, from which the random number is derived.
             fraction: From 0 for the shortest stall to 1 for the longest, on a logarithmic scale.
         """
-        kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
+        stalls_only_thread = self._seeded_fraction(f"whole/{visit}") < _THREAD_STALL_PROBABILITY
+        kind = STALL_THREAD if stalls_only_thread else STALL_PROCESS
         shortest_ms, longest_ms = _STALL_MS_RANGE
         milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)
         if self.longest_stall_seconds is not None:
             milliseconds = min(milliseconds, int(self.longest_stall_seconds * 1000))
-        return _Length(kind, microseconds=1000 * milliseconds)
+        return _KindAndLength(kind, microseconds=1000 * milliseconds)
 
     def _chooses_stall(self, visit: str) -> bool:
         """Return whether the seed turns the preemption at this visit into a stall."""
@@ -582,8 +583,8 @@ class Preemptor:
             return False
         # Each random value is derived from the seed and a label. So the probability is the same throughout a
         # run, and each visit gets its own draw.
-        stall_probability = self._pick(_STALL_SHARES, "stall share")
-        return self._uniform(f"stall/{visit}") < stall_probability
+        stall_probability = self._seeded_choice(_STALL_PROBABILITIES, "stall share")
+        return self._seeded_fraction(f"stall/{visit}") < stall_probability
 
     def _add_site(self, key: _SiteKey) -> _Site:
         """Register a site that a thread has reached for the first time, and return its counters."""
@@ -599,7 +600,7 @@ class Preemptor:
             # counts its visits, because a schedule can still prescribe a preemption there.
             if self._seed_may_preempt(site, action):
                 site.next_preempted_visit = self._choose_next_preempted_visit(site)
-        self._sites[key] = site
+        self._sites_by_key[key] = site
         return site
 
     def _seed_may_preempt(self, site: _Site, action: str) -> bool:
@@ -615,14 +616,14 @@ class Preemptor:
             return Preempt.CODE in self._mode
         return self._mode != Preempt.NEVER  # every other mode includes calls
 
-    def _uniform(self, purpose: str) -> float:
+    def _seeded_fraction(self, purpose: str) -> float:
         """Return a number between 0 and 1, exclusive, that depends only on the seed and ``purpose``."""
         digest = blake2b(f"{self._engine.seed}/{purpose}".encode(), digest_size=6).digest()
         return (int.from_bytes(digest) + 1) / (2**48 + 1)  # the digest has 48 bits
 
-    def _pick(self, choices: tuple[float, ...], purpose: str) -> float:
+    def _seeded_choice(self, choices: tuple[float, ...], purpose: str) -> float:
         """Return one of ``choices``, which depends only on the seed and ``purpose``."""
-        return choices[int(self._uniform(purpose) * len(choices))]
+        return choices[int(self._seeded_fraction(purpose) * len(choices))]
 
     def _choose_next_preempted_visit(self, site: _Site) -> int:
         """Return the number of the next visit of ``site`` that the seed preempts.
@@ -632,7 +633,8 @@ class Preemptor:
         probability that no visit up to m is preempted is about ``p = (v / m) ** rate``. So it draws p
         uniformly, and solves for m: ``m = v * p ** (-1 / rate)``.
         """
-        probability = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)  # the bound keeps m finite
+        drawn = self._seeded_fraction(f"{site.name}/{site.visits}")
+        probability = max(drawn, 1e-6)  # p in the formula; the lower bound limits m
         start = max(site.visits, 0.5)  # v in the formula; with 0, the result would always be the first visit
         last_undisturbed = int(start * probability ** (-1 / self._rate))  # m in the formula
         return max(site.visits, last_undisturbed) + 1
@@ -660,7 +662,7 @@ class Preemptor:
     async def _sleep_then_yield(self, nanoseconds: int, rounds: int) -> None:
         """Sleep, then let all other runnable tasks run ``rounds`` more times."""
         await self._sleep(nanoseconds)
-        for _ in range(min(rounds, _PREEMPTIONS_MAX)):
+        for _ in range(min(rounds, _SCHEDULED_ROUNDS_MAX)):
             await self._sleep(0)
 
     async def _sleep(self, nanoseconds: int) -> None:

@@ -3,14 +3,15 @@
 The ports of a ``World`` defer the wakeups of a paused program, but ordinary Trio code has other ways to wake
 tasks. This scheduler hook therefore filters every task before it runs. Tasks of a paused host are deferred
 until it resumes. Tasks of a killed program raise ``ProcessDied`` at their current await, even in a shielded
-scope, so only their ``finally`` blocks run. A user's task that polls is *charged* time: it must sleep for a
-while, so that virtual time advances.
+scope, so only their ``finally`` blocks run. A user's task that polls is made to sleep for a while, so that
+virtual time advances.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import trio
@@ -23,9 +24,16 @@ from .host_thread import polling_sleep_seconds
 
 __all__ = ["HostScheduler", "Priorities"]
 
-_CHANGE_RATE = 0.01  # per batch of tasks
-#: A task that runs this many times at one virtual time is charged time.
-_FREE_STEPS = 1000
+_PRIORITY_CHANGE_PROBABILITY = 0.01  # per batch of tasks
+#: A task that runs this many times at one virtual time is taken to be polling, and sleeps.
+_STEPS_BEFORE_SLEEP = 1000
+
+
+class _PollingLoop(NamedTuple):
+    """The latest period in which a task has polled, in virtual ns."""
+
+    started_at_ns: int
+    sleep_ends_at_ns: int  # of the latest sleep that the scheduler has imposed
 
 
 class Priorities:
@@ -41,19 +49,19 @@ class Priorities:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._priority: WeakKeyDictionary[trio.lowlevel.Task, float] = WeakKeyDictionary()
-        self._lowest = 0.0  # no task has a lower priority
+        self._priority_by_task: WeakKeyDictionary[trio.lowlevel.Task, float] = WeakKeyDictionary()
+        self._lowest_priority = 0.0  # no task has a lower priority
 
     def order(self, batch: list[trio.lowlevel.Task]) -> None:
         """Sort the batch in place so that the task to run first is last."""
         for task in batch:
-            if task not in self._priority:
-                self._priority[task] = self._rng.random()
-        batch.sort(key=self._priority.__getitem__)
+            if task not in self._priority_by_task:
+                self._priority_by_task[task] = self._rng.random()
+        batch.sort(key=self._priority_by_task.__getitem__)
         # A priority change point: the task that runs first now ranks below all others in later batches.
-        if batch and self._rng.random() < _CHANGE_RATE:
-            self._lowest -= 1.0
-            self._priority[batch[-1]] = self._lowest
+        if batch and self._rng.random() < _PRIORITY_CHANGE_PROBABILITY:
+            self._lowest_priority -= 1.0
+            self._priority_by_task[batch[-1]] = self._lowest_priority
 
 
 class HostScheduler:
@@ -67,45 +75,52 @@ class HostScheduler:
         self._priorities = priorities
         #: Called with the task that was about to run when ``pause-at-step`` paused its host.
         self.on_stop: Callable[[Host, trio.lowlevel.Task], None] | None = None
-        self._deferred: dict[Host, list[trio.lowlevel.Task]] = {}
-        self._counted_at = -1  # the virtual time in ns to which ``_steps`` applies
-        self._steps: dict[trio.lowlevel.Task, int] = {}  # how often each task has run at that time
-        #: For each task that was charged, when it began to poll and when its latest charge ends, in ns.
-        self._polling: WeakKeyDictionary[trio.lowlevel.Task, tuple[int, int]] = WeakKeyDictionary()
-        self._charged: list[trio.lowlevel.Task] = []  # their charge has ended
+        self._deferred_by_paused_host: dict[Host, list[trio.lowlevel.Task]] = {}
+        self._steps_counted_at_ns = -1  # the virtual time to which ``_steps_by_task`` applies
+        self._steps_by_task: dict[trio.lowlevel.Task, int] = {}
+        self._polling_loops: WeakKeyDictionary[trio.lowlevel.Task, _PollingLoop] = WeakKeyDictionary()
+        self._woken_pollers: list[trio.lowlevel.Task] = []  # the polling tasks whose sleep has ended
 
     def __call__(self, batch: list[trio.lowlevel.Task], shuffle: Shuffle) -> None:
         """Add the tasks that may continue to ``batch``, order it, and remove the tasks that must wait.
 
         Trio runs a batch from its end.
         """
-        for host in self._resumed():
-            batch += self._deferred.pop(host)
-        if self._charged:
-            batch += self._charged
-            self._charged.clear()
+        for host in self._hosts_no_longer_paused():
+            batch += self._deferred_by_paused_host.pop(host)
+        if self._woken_pollers:
+            batch += self._woken_pollers
+            self._woken_pollers.clear()
         if self._priorities is None:
             shuffle(batch)
         else:
             self._priorities.order(batch)
-        # Test the tasks in the order in which they will run, because ``_may_run`` counts the steps of each
-        # host and can pause it.
-        runnable = [task for task in reversed(batch) if self._may_run(task)]
+        # Admit the tasks in the order in which they will run. Each admission counts as a step of a host, and
+        # a fault can pause the host at its nth step.
+        runnable = [task for task in reversed(batch) if self._admit_or_defer(task)]
         batch[:] = reversed(runnable)
 
     @property
     def ready(self) -> bool:
         """Whether a task that was put aside may continue now."""
-        return bool(self._charged) or (bool(self._deferred) and bool(self._resumed()))
+        if self._woken_pollers:
+            return True
+        return bool(self._deferred_by_paused_host) and bool(self._hosts_no_longer_paused())
 
-    def _resumed(self) -> list[Host]:
+    def _hosts_no_longer_paused(self) -> list[Host]:
         """Return the hosts whose deferred tasks may continue, because the host has resumed or is dead."""
-        return [host for host in self._deferred if not (host.paused and host.process and host.process.alive)]
+        hosts = []
+        for host in self._deferred_by_paused_host:
+            is_still_paused = host.paused and host.process and host.process.alive
+            if not is_still_paused:
+                hosts.append(host)
+        return hosts
 
-    def _may_run(self, task: trio.lowlevel.Task) -> bool:
-        """Return whether a task runs now. If not, it is put aside until its host resumes or its charge ends.
+    def _admit_or_defer(self, task: trio.lowlevel.Task) -> bool:
+        """Count a task's next step, and return True if it runs now. Otherwise put it aside for later.
 
-        This also fires ``pause-at-step``, and makes the task of a killed process raise ``ProcessDied``.
+        A task is put aside while its host is paused, or for a short sleep if it is polling. The task of a
+        killed process always runs, and raises ``ProcessDied``.
         """
         process = task.context.get(CURRENT_PROCESS)
         if process is None:  # a task of the simulator, which no fault affects
@@ -115,39 +130,45 @@ class HostScheduler:
             # The task has to run in order to unwind, even if its host is paused.
             throw_into(task, ProcessDied(host.name))
             return True
-        # ``is_due`` counts this step. For a step, the armed fault pauses the host instead of crashing it.
+        # The fault ``pause-at-step`` waits for the host's nth step, and ``is_due`` counts this one.
         if not host.paused and host.is_due("step"):
-            host.fire_armed_fault("step")
-            if self.on_stop is not None:
-                self.on_stop(host, task)
+            self._pause_before_step(host, task)
         if host.paused:
-            self._deferred.setdefault(host, []).append(task)
+            self._deferred_by_paused_host.setdefault(host, []).append(task)
             return False
         # Computing takes no virtual time, so a task that polls would stop the clock. Count each task's steps
-        # at the current time, and charge it after each ``_FREE_STEPS`` of them.
-        if host.engine.now != self._counted_at:
-            self._counted_at = host.engine.now
-            self._steps.clear()
-        steps = self._steps.get(task, 0) + 1
-        self._steps[task] = steps
-        if steps % _FREE_STEPS != 0:
-            return True
-        is_charged = self._charge(task, host.engine)
-        return not is_charged
-
-    def _charge(self, task: trio.lowlevel.Task, engine: Engine) -> bool:
-        """Put a polling task aside for some virtual time, and return True.
-
-        Return False, and do nothing, if the task is not running code under test.
-        """
-        modules = (frame.f_globals.get("__name__") for frame, _ in task.iter_await_frames())
-        if not any(ORIGINS[module] == TESTED for module in modules):
+        # at the current time, to make it sleep after many of them.
+        if host.engine.now != self._steps_counted_at_ns:
+            self._steps_counted_at_ns = host.engine.now
+            self._steps_by_task.clear()
+        steps = self._steps_by_task.get(task, 0) + 1
+        self._steps_by_task[task] = steps
+        if steps % _STEPS_BEFORE_SLEEP == 0 and _runs_code_under_test(task):
+            self._put_to_sleep(task, host.engine)
             return False
-        polling_since, charge_ends_at = self._polling.get(task, (0, -1))
-        # If no time has passed since its last charge ended, the task is still in the same polling loop, and
-        # the charge grows with the age of that loop. Otherwise a new loop begins now.
-        polling_since = polling_since if charge_ends_at == engine.now else engine.now
-        charge_ends_at = engine.now + seconds_to_ns(polling_sleep_seconds(engine.now - polling_since))
-        self._polling[task] = polling_since, charge_ends_at
-        engine.at(charge_ends_at, self._charged.append, task)
         return True
+
+    def _pause_before_step(self, host: Host, task: trio.lowlevel.Task) -> None:
+        """Fire the fault ``pause-at-step`` of a host, which is about to run ``task``."""
+        host.fire_armed_fault("step")
+        if self.on_stop is not None:
+            self.on_stop(host, task)
+
+    def _put_to_sleep(self, task: trio.lowlevel.Task, engine: Engine) -> None:
+        """Put a polling task aside for some virtual time. The longer it has polled, the longer it sleeps."""
+        loop = self._polling_loops.get(task)
+        # If no time has passed since its last sleep ended, the task is still in the same polling loop.
+        if loop is not None and loop.sleep_ends_at_ns == engine.now:
+            started_at_ns = loop.started_at_ns
+        else:
+            started_at_ns = engine.now
+        sleep_seconds = polling_sleep_seconds(busy_ns=engine.now - started_at_ns)
+        sleep_ends_at_ns = engine.now + seconds_to_ns(sleep_seconds)
+        self._polling_loops[task] = _PollingLoop(started_at_ns, sleep_ends_at_ns)
+        engine.at(sleep_ends_at_ns, self._woken_pollers.append, task)
+
+
+def _runs_code_under_test(task: trio.lowlevel.Task) -> bool:
+    """Return whether any coroutine in a task's chain of awaits belongs to the code under test."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in task.iter_await_frames())
+    return any(ORIGINS[module] == TESTED for module in modules)
