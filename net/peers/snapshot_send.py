@@ -150,7 +150,7 @@ class SnapshotSender:
                 accepted_index = transfer.offer.request.meta.index
                 self._record_success(transfer, to, seconds=clock.monotonic() - started)
             elif transfer.restarts >= RESTARTS_MAX:
-                transfer.close()  # now, because the leader cannot defragment while the view is open
+                transfer.close()  # now, because an open view postpones automatic defragmentation
                 transfer = None
                 probe.log("warn", "peer cannot save a snapshot; pausing, check its log and disk", to=to)
                 await clock.sleep(PAUSE_SECONDS)  # before the report, upon which Raft starts a new transfer
