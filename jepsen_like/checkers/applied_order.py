@@ -22,11 +22,19 @@ __all__ = ["with_applied_changes"]
 
 
 def with_applied_changes(history: History, records: Iterable[Record], end: int) -> History:
-    """Return the history with watches that deliver the changes of its keys at ``end``, the run's last ns.
+    """Return the history with additional watches that deliver the applied changes of its keys.
 
-    Each watch covers consecutive revisions. Those that members applied only while starting are not recorded.
+    The watches deliver everything at the time ``end``, the last nanosecond of the run. ``records`` lacks the
+    revisions that members applied only while starting, and a watch must not skip a revision. Each span of
+    consecutive revisions therefore gets its own watch.
     """
-    spans: list[dict[int, list[Record]]] = []  # each has the changes of consecutive revisions
+    watches = [_watch(span, end) for span in _consecutive_spans(records)]
+    return replace(history, watches=(*history.watches, *watches))
+
+
+def _consecutive_spans(records: Iterable[Record]) -> list[dict[int, list[Record]]]:
+    """Group changes by revision, and start a new dictionary wherever a revision is missing."""
+    spans: list[dict[int, list[Record]]] = []
     previous_revision = None
     for revision, group in groupby(records, key=lambda record: record.mod_revision):
         changes = list(group)
@@ -37,8 +45,7 @@ def with_applied_changes(history: History, records: Iterable[Record], end: int) 
             spans.append({})
         spans[-1][revision] = changes
         previous_revision = revision
-    watches = [_watch(span, end) for span in spans]
-    return replace(history, watches=(*history.watches, *watches))
+    return spans
 
 
 def _watch(changes_by_revision: dict[int, list[Record]], end: int) -> Watch:

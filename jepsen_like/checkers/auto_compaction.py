@@ -7,13 +7,13 @@ that time, the compaction revision must therefore not exceed r.
 
 from __future__ import annotations
 
-from collections.abc import Container
-from typing import Final
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from tercet.core import rpc_errors
 from tercet.sim.objects import Component, ObjectId
 
-from ..history.format import History, Operation, Response
+from ..history.format import History, Response
 from .verdict import Verdict
 
 __all__ = ["UNBOUNDED", "auto_compactions", "check_retention", "compactions_of", "highest_compacted"]
@@ -27,6 +27,13 @@ _GET = ".get"
 _COMPACTED = ".compacted"
 
 
+class _Observation(NamedTuple):
+    """The store had no revision above ``revision`` at the time ``invoked_ns``."""
+
+    invoked_ns: int
+    revision: int
+
+
 def auto_compactions(history: History) -> list[tuple[int, int]]:
     """Return (time in ns, revision) pairs: from that time on, auto-compaction may have reached that revision.
 
@@ -38,29 +45,28 @@ def auto_compactions(history: History) -> list[tuple[int, int]]:
     # A fast clock shortens the retention period, and a clock that may have jumped voids it.
     true_seconds = header.retention / (1 + header.fast_clocks) if header.fast_clocks < 1 else 0.0
     retention_ns = round(true_seconds * 1e9)
-    # Going back in time, each observation lowers the bound that applies until its retention period ends.
-    bound = UNBOUNDED
-    bounds = []
-    kinds = _KEY_VALUE_OPERATIONS if header.model == "etcd" else frozenset()
-    observed = (_observed_revision(operation, kinds) for operation in history.operations)
-    for invoked, revision in sorted(filter(None, observed), reverse=True):
-        bounds.append((invoked + retention_ns, bound))
-        bound = min(bound, revision)
-    bounds.append((-1, bound))  # applies from before the first operation
-    return bounds[::-1]
+    # An observation protects its revision for one retention period. When that period ends, only the later
+    # observations still limit compaction. Going back in time, ``limit`` is the lowest of their revisions.
+    limit = UNBOUNDED
+    limits = []
+    for observation in sorted(_observations(history), reverse=True):
+        limits.append((observation.invoked_ns + retention_ns, limit))
+        limit = min(limit, observation.revision)
+    limits.append((-1, limit))  # applies from before the first operation
+    return limits[::-1]
 
 
-def _observed_revision(operation: Operation, kinds: Container[str]) -> tuple[int, int] | None:
-    """Return (invocation time, current revision) if the operation reveals the current revision, else None.
-
-    Operations in ``kinds`` and the puts of feature workloads reveal it.
-    """
-    result = operation.result
-    if operation.f in kinds and isinstance(result, Response) and result.revision:
-        return None if operation.serializable else (operation.invoke, result.revision)
-    if operation.f.endswith(_PUT) and isinstance(result, int) and result:
-        return operation.invoke, result
-    return None
+def _observations(history: History) -> Iterator[_Observation]:
+    """Yield the current revisions that key-value operations and the puts of feature workloads returned."""
+    is_etcd_model = history.header.model == "etcd"
+    for operation in history.operations:
+        result = operation.result
+        is_key_value_operation = is_etcd_model and operation.f in _KEY_VALUE_OPERATIONS
+        if is_key_value_operation and isinstance(result, Response) and result.revision:
+            if not operation.serializable:  # a serializable read may return an old revision
+                yield _Observation(operation.invoke, result.revision)
+        elif operation.f.endswith(_PUT) and isinstance(result, int) and result:
+            yield _Observation(operation.invoke, result)
 
 
 def compactions_of(history: History) -> list[tuple[int, int]]:

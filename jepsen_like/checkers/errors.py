@@ -85,7 +85,7 @@ class _ErrorChecker:
             (call.returned, call.at) for call in compactions if call.outcome == "ok" and call.returned
         )
 
-    def highest_seen(self, time: int) -> int:
+    def highest_seen_before(self, time: int) -> int:
         """Return the highest revision that any client had seen before ``time``."""
         position = bisect_left(self.return_times, time)
         return self.highest_revisions[position - 1] if position else 1
@@ -95,16 +95,16 @@ class _ErrorChecker:
         if operation.returned is None:
             return ""
         if operation.f == "compact":
-            return self._check_compaction(operation)
+            return self._problem_with_compaction(operation)
         if operation.f not in _KEY_VALUE_OPERATIONS:
             return ""
         if operation.outcome == "ok":
-            return self._check_success(operation)
-        if operation.error in KEY_ERRORS and not self._is_justified(operation):
+            return self._problem_with_success(operation)
+        if operation.error in KEY_ERRORS and not self._is_error_justified(operation):
             return f"was rejected without cause: {operation.error}"
         return ""
 
-    def _check_success(self, operation: Operation) -> str:
+    def _problem_with_success(self, operation: Operation) -> str:
         """Return the problem if a read succeeded at a future or compacted revision."""
         at = operation.at
         response = operation.result
@@ -117,7 +117,7 @@ class _ErrorChecker:
             return f"read revision {at}, but the store had been compacted at {compacted}"
         return ""
 
-    def _is_justified(self, operation: Operation) -> bool:
+    def _is_error_justified(self, operation: Operation) -> bool:
         """Return whether the operation, or any step of either branch, can have caused its error."""
         assert operation.returned is not None
         requests = list(_flatten(request_of(operation)))
@@ -126,8 +126,8 @@ class _ErrorChecker:
             return any(0 < request.at < compacted for request in requests)
         if operation.error == _FUTURE:
             # A serializable read may reach a member that has applied nothing yet.
-            reached = 1 if operation.serializable else self.highest_seen(operation.invoke)
-            return any(request.at > reached for request in requests)
+            member_revision_min = 1 if operation.serializable else self.highest_seen_before(operation.invoke)
+            return any(request.at > member_revision_min for request in requests)
         if operation.error == _NO_KEY:
             return any(request.keep for request in requests)
         if operation.error == _NO_LEASE:
@@ -135,7 +135,7 @@ class _ErrorChecker:
         # The other ``KEY_ERRORS`` reject a malformed request, and the checker assumes that there is none.
         return False
 
-    def _check_compaction(self, operation: Operation) -> str:
+    def _problem_with_compaction(self, operation: Operation) -> str:
         """Return the problem if a compaction succeeded that had to fail, or failed without cause."""
         at = operation.at
         returned = operation.returned
@@ -154,7 +154,7 @@ class _ErrorChecker:
                 return f"succeeded at revision {at}, which was already compacted"
         elif operation.error == _COMPACTED and at > highest_compacted(other_compactions, returned):
             return f"was rejected as already compacted at revision {at}, but no earlier compaction covers it"
-        elif operation.error == _FUTURE and at <= self.highest_seen(operation.invoke):
+        elif operation.error == _FUTURE and at <= self.highest_seen_before(operation.invoke):
             return f"was rejected as a future revision, but revision {at} existed"
         return ""
 

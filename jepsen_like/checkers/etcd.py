@@ -19,6 +19,7 @@ per key. The cost is O(n log n) for n operations, unless gaps without evidence m
 from __future__ import annotations
 
 from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,7 +28,7 @@ from tercet.sim.objects import ObjectId
 from ..history.etcd_model import LEASE_ENDINGS
 from ..history.format import History, Operation, Response, Watch
 from .etcd_evidence import NON_KV_OPERATIONS, Contradiction, Evidence, collect, revision_of
-from .etcd_replay import replay
+from .etcd_replay import Replay, replay
 from .verdict import Budget, Limits, Verdict
 
 __all__ = ["EtcdCheck", "check_etcd", "examine"]
@@ -64,43 +65,19 @@ def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
 
 
 def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
-    """Like ``check_etcd``, but also return the evidence and the order that the search found.
-
-    The replay runs up to 3 times, each time with fewer constraints from the watches, so that a wrong watch is
-    not reported as a wrong operation.
-    """
+    """Like ``check_etcd``, but also return the evidence and the order that the search found."""
     limits = limits or Limits()
     budget = Budget(limits)
-    total = len(history.operations)
     evidence = collect(history)
     if isinstance(evidence, Contradiction):
-        return EtcdCheck(_invalid(evidence, history, budget, None))
-    seen_before = _check_real_time(history, evidence)
-    if isinstance(seen_before, Contradiction):
-        return EtcdCheck(_invalid(seen_before, history, budget, evidence), evidence)
-    # The replay needs the failed operations only for its message about an unexplained gap.
-    failed = [call for call in history.operations if call.outcome == "fail"] if evidence.gaps else []
-    result = replay(evidence, seen_before, history.header, budget, failed)
-    doubted: tuple[Watch, ...] = ()
-    watch_limit = result.limit
-    if evidence.watch_coverage and (result.contradiction is not None or result.limit is not None):
-        # A watch may be wrong, which is for the watch checker to report. Retry without the watches' events.
-        if result.contradiction is not None and history.header.closed:
-            doubted = history.watches
-        evidence.forget_watch_constraints()
-        budget = Budget(limits)
-        result = replay(evidence, seen_before, history.header, budget, failed)
-    if evidence.watched_changes and result.contradiction is not None:
-        # A full watch may have missed an event. Retry without assuming that it reported every change.
-        evidence.watched_changes.clear()
-        budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
-        unguided = replay(evidence, seen_before, history.header, budget, failed)
-        # If this retry decides nothing, the earlier contradiction stands.
-        if unguided.limit is None:
-            result = unguided
-            doubted = tuple(evidence.full_watches)
+        return EtcdCheck(_invalid(evidence, history, budget, evidence=None))
+    revision_at_invoke = _check_real_time(history, evidence)
+    if isinstance(revision_at_invoke, Contradiction):
+        return EtcdCheck(_invalid(revision_at_invoke, history, budget, evidence), evidence)
+    result, budget, doubted, watch_limit = _replay_with_retries(history, evidence, revision_at_invoke, budget)
     if result.contradiction is not None:
         return EtcdCheck(_invalid(result.contradiction, history, budget, evidence), evidence)
+    total = len(history.operations)
     if result.limit is not None:
         verdict = Verdict(
             verdict="unknown", checker="etcd", reason=result.limit, total=total, steps=budget.steps
@@ -110,6 +87,51 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     if doubted or not result.order:  # a watch is wrong in every order, or there is only one order
         watch_limit = None
     return EtcdCheck(valid, evidence, result.order, doubted, watch_limit)
+
+
+class _FinalReplay(NamedTuple):
+    """The replay that decides the verdict. ``EtcdCheck`` explains ``doubted`` and ``watch_limit``."""
+
+    result: Replay
+    budget: Budget  # of the last replay that ran
+    doubted: tuple[Watch, ...]
+    watch_limit: str | None
+
+
+def _replay_with_retries(
+    history: History, evidence: Evidence, revision_at_invoke: dict[int, int], budget: Budget
+) -> _FinalReplay:
+    """Replay a history up to 3 times, each time with a new budget and with less trust in the watches.
+
+    A wrong watch can make the replay of correct operations fail. The retries keep it from being reported as a
+    wrong operation, so that the watch checker can report it. They remove the watches' data from ``evidence``.
+    """
+    limits = budget.limits
+    # The replay needs the failed operations only for its message about an unexplained gap.
+    failed = [call for call in history.operations if call.outcome == "fail"] if evidence.gaps else []
+    result = replay(evidence, revision_at_invoke, history.header, budget, failed)
+    doubted: tuple[Watch, ...] = ()
+    watch_limit = result.limit
+
+    # First retry: a watch may have delivered a wrong event, so stop comparing the events.
+    has_found_order = result.contradiction is None and result.limit is None
+    if evidence.watch_coverage and not has_found_order:
+        if result.contradiction is not None and history.header.closed:
+            doubted = history.watches
+        evidence.forget_watch_constraints()
+        budget = Budget(limits)
+        result = replay(evidence, revision_at_invoke, history.header, budget, failed)
+
+    # Second retry: a full watch may have missed an event, so stop assuming that it reported every change.
+    if evidence.watched_changes and result.contradiction is not None:
+        evidence.watched_changes.clear()
+        budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
+        unguided = replay(evidence, revision_at_invoke, history.header, budget, failed)
+        # If this retry decides nothing, the earlier contradiction stands.
+        if unguided.limit is None:
+            result = unguided
+            doubted = tuple(evidence.full_watches)
+    return _FinalReplay(result, budget, doubted, watch_limit)
 
 
 def _invalid(
@@ -149,35 +171,18 @@ def _check_real_time(history: History, evidence: Evidence) -> dict[int, int] | C
         The first violation, or else the highest revision seen before each indeterminate operation was
         invoked, by its index in ``evidence.indeterminate``.
     """
-    operations = history.operations
-    completed = [call for call in operations if call.outcome == "ok" and call.f not in _WITHOUT_REVISION]
-    completed.sort(key=_by_return)
-    invoked = [call for call in operations if call.outcome != "fail" and call.f not in NON_KV_OPERATIONS]
+    invoked = [
+        call for call in history.operations if call.outcome != "fail" and call.f not in NON_KV_OPERATIONS
+    ]
     invoked.sort(key=_by_invoke)
     indeterminate_numbers = {id(call): number for number, call in enumerate(evidence.indeterminate)}
-    seen_before: dict[int, int] = {}
-    highest = evidence.start  # the highest revision that any client has seen so far
-    witness: Operation | None = None  # the operation that returned it; None for a watch
-    position = 0  # in ``completed``
-    next_return = completed[0].returned if completed else None
-    deliveries = _watch_revisions(history)
+    revision_at_invoke: dict[int, int] = {}
+    seen = _SeenRevisions(history, evidence.start)
     for operation in invoked:
-        invoke = operation.invoke
-        while next_return is not None and next_return < invoke:
-            revision = revision_of(completed[position])
-            if revision > highest:
-                highest = revision
-                witness = completed[position]
-            position += 1
-            next_return = completed[position].returned if position < len(completed) else None
-        while deliveries and deliveries[-1].time < invoke:
-            revision = deliveries.pop().revision
-            if revision > highest:
-                highest = revision
-                witness = None
+        highest = seen.highest_before(operation.invoke)
         # An indeterminate operation has no revision to check yet. The replay enforces its lower bound.
         if indeterminate_numbers and id(operation) in indeterminate_numbers:
-            seen_before[indeterminate_numbers[id(operation)]] = highest
+            revision_at_invoke[indeterminate_numbers[id(operation)]] = highest
             continue
         # A get without a response constrains nothing, and a serializable read may be stale.
         if operation.outcome == "info" or operation.serializable:
@@ -187,8 +192,40 @@ def _check_real_time(history: History, evidence: Evidence) -> dict[int, int] | C
         revision = response.revision
         # A read may return the highest revision again, but a write must create a new one.
         if revision < highest or (revision == highest and evidence.writes.get(revision) is operation):
-            return _real_time_violation(operation, revision, witness, highest)
-    return seen_before
+            return _real_time_violation(operation, revision, seen.witness, highest)
+    return revision_at_invoke
+
+
+class _SeenRevisions:
+    """Tracks the highest revision that any response or watch event has shown, while time advances."""
+
+    def __init__(self, history: History, start_revision: int) -> None:
+        #: The operation that returned the highest revision, or None if a watch delivered it.
+        self.witness: Operation | None = None
+        self._highest = start_revision
+        self._later_responses = [
+            call for call in history.operations if call.outcome == "ok" and call.f not in _WITHOUT_REVISION
+        ]
+        self._later_responses.sort(key=_by_return)
+        self._later_responses.reverse()
+        self._later_deliveries = _deliveries_latest_first(history)
+
+    def highest_before(self, time: int) -> int:
+        """Return the highest revision seen before ``time``, which must not decrease between calls."""
+        responses = self._later_responses
+        while responses and (returned := responses[-1].returned) is not None and returned < time:
+            operation = responses.pop()
+            revision = revision_of(operation)
+            if revision > self._highest:
+                self._highest = revision
+                self.witness = operation
+        deliveries = self._later_deliveries
+        while deliveries and deliveries[-1].time < time:
+            revision = deliveries.pop().revision
+            if revision > self._highest:
+                self._highest = revision
+                self.witness = None
+        return self._highest
 
 
 class _Delivery(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -198,8 +235,8 @@ class _Delivery(msgspec.Struct, frozen=True, order=True, gc=False):
     revision: int
 
 
-def _watch_revisions(history: History) -> list[_Delivery]:
-    """Return the deliveries of all watch events, latest first."""
+def _deliveries_latest_first(history: History) -> list[_Delivery]:
+    """Return a delivery for each batch of watch events, with the revision of its last event."""
     deliveries = (
         _Delivery(batch.time, batch.events[-1].kv.mod_revision)
         for watch in history.watches

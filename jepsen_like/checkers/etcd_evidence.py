@@ -129,15 +129,16 @@ class Evidence:
         changes = {("delete" if state is None else "put", key) for key, state in effects}
         if not reported <= changes:
             return True
-        for f, key in changes - reported:
-            for watch, covered in self.watch_coverage:
-                if (
-                    revision in covered
-                    and f not in watch.filters
-                    and in_range(key, watch.key, watch.range_end)
-                ):
-                    return True  # this watch would have reported the change
-        return False
+        return any(self._is_watched(revision, event_type, key) for event_type, key in changes - reported)
+
+    def _is_watched(self, revision: int, event_type: str, key: str) -> bool:
+        """Return whether some watch would have had to deliver this event."""
+        return any(
+            revision in covered
+            and event_type not in watch.filters
+            and in_range(key, watch.key, watch.range_end)
+            for watch, covered in self.watch_coverage
+        )
 
     def forget_watch_constraints(self) -> None:
         """Stop requiring the replay to agree with the events and key states that watches reported."""
@@ -153,7 +154,7 @@ class Evidence:
         position = bisect_left(facts, revision, key=_by_revision)
         return facts[position] if position < len(facts) else None
 
-    def known_writes(self, key: str, low: int, high: int) -> int:
+    def acknowledged_writes_between(self, key: str, low: int, high: int) -> int:
         """Return the number of acknowledged writes to the key at revisions low..high."""
         revisions = self.write_revisions_by_key.get(key, [])
         return bisect_left(revisions, high + 1) - bisect_left(revisions, low)
@@ -285,12 +286,16 @@ def collect(history: History) -> Evidence | Contradiction:
         if revision > evidence.last:
             evidence.last = revision
     _extend_to_watches(evidence, history)
-    # Only a history with gaps needs the observations. A write at or below ``start`` can make the count match
-    # although there is a gap.
-    has_one_write_per_revision = len(writes) == evidence.last - evidence.start
-    if not has_one_write_per_revision or any(revision <= evidence.start for revision in writes):
+    if not _has_one_write_per_revision(evidence):  # only a history with gaps needs the observations
         _Observer(history, evidence).observe()
     return evidence
+
+
+def _has_one_write_per_revision(evidence: Evidence) -> bool:
+    """Return whether acknowledged writes created exactly the revisions after ``start``, up to ``last``."""
+    if len(evidence.writes) != evidence.last - evidence.start:
+        return False
+    return all(revision > evidence.start for revision in evidence.writes)
 
 
 def _extend_to_watches(evidence: Evidence, history: History) -> None:
@@ -299,11 +304,14 @@ def _extend_to_watches(evidence: Evidence, history: History) -> None:
         for batch in watch.batches:
             for event in batch.events:
                 evidence.last = max(evidence.last, event.kv.mod_revision)
-    if history.header.closed and not history.header.features:  # otherwise other writers explain any progress
-        progress = max((covered_revisions(watch).stop - 1 for watch in history.watches), default=0)
-        # No operation is left to create this revision. Stopping there bounds the work for an absurd one.
-        unexplainable = evidence.last + len(evidence.indeterminate) + 1
-        evidence.last = max(evidence.last, min(progress, unexplainable))
+    has_other_writers = not history.header.closed or bool(history.header.features)
+    if has_other_writers:
+        return  # they can explain a progress notification for any revision
+    last_covered = max((covered_revisions(watch).stop - 1 for watch in history.watches), default=0)
+    # Each indeterminate operation can create one more revision, so the replay must fail at the one after
+    # those. Without this limit, a notification for revision 10**15 would need a list of that many gaps.
+    first_unexplainable = evidence.last + len(evidence.indeterminate) + 1
+    evidence.last = max(evidence.last, min(last_covered, first_unexplainable))
 
 
 class _Observer:
@@ -329,10 +337,16 @@ class _Observer:
                 self._observe_operation(operation, revision, wrote=False)
         for watch in self.history.watches:
             self._observe_watch(watch)
-        self._infer_absence()
+        self._infer_absence_from_ranges()
+        self._infer_existence_before_deletions()
         evidence.facts_by_key = {key: sorted(facts) for key, facts in self.facts_by_key.items()}
         for revisions in evidence.write_revisions_by_key.values():
             revisions.sort()
+        self._record_full_watches()
+
+    def _record_full_watches(self) -> None:
+        """Find the full watches, and record all changes of the gaps that they covered."""
+        evidence = self.evidence
         all_keys = _keys_put(self.history.operations)
         for watch in self.history.watches:
             if not watch.filters and all(in_range(key, watch.key, watch.range_end) for key in all_keys):
@@ -365,7 +379,7 @@ class _Observer:
         for kv in response.kvs:
             # The write may have replaced an older state, which is therefore certain only before the write.
             is_previous_state = wrote and kv.mod_revision < revision
-            self._record(kv, revision - 1 if is_previous_state else revision, has_value=has_value)
+            self._record_state(kv, revision - 1 if is_previous_state else revision, has_value=has_value)
         deleted_its_key = request.f == "delete" and wrote and not request.range_end and response.count > 0
         if request.f == "put" or deleted_its_key:
             self.evidence.write_revisions_by_key.setdefault(request.key, []).append(revision)
@@ -373,7 +387,7 @@ class _Observer:
             # This would not follow in a write, where a later step may create the key in the same revision.
             self.facts_by_key.setdefault(request.key, set()).add(Fact.absent(revision))
 
-    def _record(self, kv: Kv, revision: int, *, has_value: bool = True) -> None:
+    def _record_state(self, kv: Kv, revision: int, *, has_value: bool = True) -> None:
         """Record a key's state at a revision. If ``has_value`` is false, the response omits the value."""
         fact = Fact(revision, kv.create_revision, kv.mod_revision, kv.version)
         self.facts_by_key.setdefault(kv.key, set()).add(fact)
@@ -388,22 +402,22 @@ class _Observer:
                 revision = event.kv.mod_revision
                 self.evidence.watched_events.setdefault(revision, set()).add((event.f, event.kv.key))
                 if event.f == "put":
-                    self._record_event(event.kv, revision)
+                    self._record_watched_state(event.kv, revision)
                 else:
                     self.facts_by_key.setdefault(event.kv.key, set()).add(Fact.absent(revision))
                     if revision not in self.evidence.writes:
                         self.evidence.observed_changes.setdefault(revision, {})[event.kv.key] = None
                 if event.prev is not None:
-                    self._record_event(event.prev, revision - 1)
+                    self._record_watched_state(event.prev, revision - 1)
 
-    def _record_event(self, kv: Kv, revision: int) -> None:
+    def _record_watched_state(self, kv: Kv, revision: int) -> None:
         """Record a key's state that a watch reported."""
-        self._record(kv, revision)
+        self._record_state(kv, revision)
         if kv.mod_revision in self.evidence.writes:
             self.evidence.watched_states.setdefault(kv.mod_revision, []).append(kv)
 
-    def _infer_absence(self) -> None:
-        """Record that keys omitted from a complete range are absent, and that deleted keys existed before."""
+    def _infer_absence_from_ranges(self) -> None:
+        """Record that a known key was absent if a complete read of a range that contains it omitted it."""
         for revision, operations in self.evidence.reads.items():
             for operation in operations:
                 response = operation.result
@@ -415,6 +429,9 @@ class _Observer:
                 for key, facts in self.facts_by_key.items():
                     if key not in returned_keys and in_range(key, operation.key, operation.range_end):
                         facts.add(Fact.absent(revision))
+
+    def _infer_existence_before_deletions(self) -> None:
+        """Record that each key that a gap deleted existed at the previous revision."""
         for revision, changes in self.evidence.observed_changes.items():
             for key, value in changes.items():
                 if value is None:
@@ -424,17 +441,20 @@ class _Observer:
         """Record all changes in the gaps that a full watch covered."""
         watched = self.evidence.watched_changes
         gaps = self.evidence.gaps
-        first = watch.start_revision or watch.created_revision + 1
-        reached = 0
+        first_covered = watch.start_revision or watch.created_revision + 1
+        last_covered = 0
         for batch in watch.batches:
             for event in batch.events:
-                reached = event.kv.mod_revision
-                if reached not in self.evidence.writes:
+                revision = event.kv.mod_revision
+                last_covered = revision
+                is_gap = revision not in self.evidence.writes
+                if is_gap:
                     state = None if event.f == "delete" else state_of(event.kv)
-                    watched.setdefault(reached, {})[event.kv.key] = state
-            if not batch.events:
-                reached = max(reached, batch.revision)
-        covered_gaps = gaps[bisect_left(gaps, first) : bisect_left(gaps, reached + 1)]
+                    watched.setdefault(revision, {})[event.kv.key] = state
+            is_progress_notification = not batch.events
+            if is_progress_notification:
+                last_covered = max(last_covered, batch.revision)
+        covered_gaps = gaps[bisect_left(gaps, first_covered) : bisect_left(gaps, last_covered + 1)]
         for revision in covered_gaps:
             watched.setdefault(revision, {})  # without an event, it changed none of the history's keys
 

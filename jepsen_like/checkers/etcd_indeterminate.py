@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from enum import IntEnum
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from ..history.etcd_model import LEASE_ENDINGS, Effects, execute, request_of
@@ -23,6 +23,8 @@ __all__ = ["Candidate", "WriteCandidates"]
 
 #: Stands for the value of a put that keeps the key's old value.
 _KEPT_VALUE: Final = ""
+#: Stands for a value that no response has shown. Facts have no values, so it contradicts none of them.
+_UNKNOWN_VALUE: Final = ""
 
 
 class Candidate(NamedTuple):
@@ -41,11 +43,20 @@ class _Fit(IntEnum):
     RULED_OUT = 3
 
 
+class _RankedWrite(NamedTuple):
+    """An indeterminate operation that can fill a gap. The first 3 fields rank it; lower is more likely."""
+
+    fit: _Fit
+    revision_at_invoke: int
+    number: int
+    effects: Effects
+
+
 class WriteCandidates:
     """Finds candidate writes during a replay. An operation's *number* is its index in ``indeterminate``.
 
     Args:
-        seen_before: See ``etcd_replay.replay``.
+        revision_at_invoke: For each number, the highest revision seen before the operation's invocation.
         store: The state just before the revision in question. The replay mutates it.
         used: The numbers of the operations that already have a revision. The replay mutates it.
     """
@@ -53,15 +64,15 @@ class WriteCandidates:
     def __init__(
         self,
         evidence: Evidence,
-        seen_before: dict[int, int],
+        revision_at_invoke: dict[int, int],
         header: Header,
         store: Store,
         used: Container[int],
     ) -> None:
-        """Index the indeterminate operations. Each list of numbers is sorted by ``seen_before``."""
+        """Index the indeterminate operations. Each list of numbers is sorted by ``revision_at_invoke``."""
         self.evidence = evidence
         self.operations = evidence.indeterminate
-        self.seen_before = seen_before
+        self.revision_at_invoke = revision_at_invoke
         self.store = store
         self.used = used
         self.is_closed = header.closed
@@ -69,17 +80,18 @@ class WriteCandidates:
         self.equivalent_puts: dict[tuple[str, str, int], list[int]] = {}  # by ``_equivalence_key``
         self.lease_endings: dict[int, list[int]] = {}  # by lease
         self.other_writes: list[int] = []  # deletes, transactions, and puts that keep a field
-        self.writers: dict[tuple[str, str], list[int]] = {}  # by each (key, value) that they may put
-        self.keys_put: set[str] = set()
-        self.value_sensitive = _value_sensitive_ranges(evidence)
-        for number in sorted(range(len(self.operations)), key=lambda number: (seen_before[number], number)):
+        self.writers_by_put: dict[tuple[str, str], list[int]] = {}  # by each (key, value) that they may put
+        self.keys_maybe_put: set[str] = set()
+        self.value_sensitive_ranges = _value_sensitive_ranges(evidence)
+        numbers = range(len(self.operations))
+        for number in sorted(numbers, key=lambda number: (revision_at_invoke[number], number)):
             self._classify(number, self.operations[number])
         #: For each (key, value), the number of gaps that were observed to put it.
-        self.observed_puts: Counter[tuple[str, str]] = Counter()
+        self.observed_put_counts: Counter[tuple[str, str]] = Counter()
         for changes in evidence.observed_changes.values():
             for key, value in changes.items():
                 if value is not None:
-                    self.observed_puts[key, value] += 1
+                    self.observed_put_counts[key, value] += 1
 
     def _classify(self, number: int, operation: Operation) -> None:
         """Add an operation to the indexes of its kind."""
@@ -87,17 +99,20 @@ class WriteCandidates:
             self.lease_endings.setdefault(operation.lease, []).append(number)
             return
         for key, value in _puts(request_of(operation)):
-            self.keys_put.add(key)
-            self.writers.setdefault((key, value), []).append(number)
+            self.keys_maybe_put.add(key)
+            self.writers_by_put.setdefault((key, value), []).append(number)
         if operation.f == "put" and not operation.keep:
             self.equivalent_puts.setdefault(self._equivalence_key(operation), []).append(number)
         else:
             self.other_writes.append(number)
 
     def _equivalence_key(self, put: Operation) -> tuple[str, str, int]:
-        """Return a key shared by puts that are indistinguishable if overwritten before any read."""
-        is_sensitive = any(in_range(put.key, start, end) for start, end in self.value_sensitive)
-        return put.key, str(put.value) if is_sensitive else "", put.lease
+        """Return a key shared by puts that are indistinguishable if overwritten before any read.
+
+        The value distinguishes them only if a transaction compares it, or if a later put keeps it.
+        """
+        value_matters = any(in_range(put.key, start, end) for start, end in self.value_sensitive_ranges)
+        return put.key, str(put.value) if value_matters else "", put.lease
 
     def for_revision(self, revision: int) -> Iterator[Candidate]:
         """Yield the operations that may have created a gap, with their effects, the most likely first.
@@ -106,28 +121,42 @@ class WriteCandidates:
         """
         watched = self.evidence.watched_changes.get(revision)
         if watched is not None:
-            yield from self._matching_watch(revision, watched)
+            yield from self._writers_matching_watch(revision, watched)
             return
         observed = self.evidence.observed_changes.get(revision)
-        # Each item has the fit, ``seen_before``, the operation's number and its effects.
-        ranked: list[tuple[_Fit, int, int, Effects]] = []
-        for number in self._possible(revision, observed):
-            effects, _ = execute(self.operations[number], self.store, revision - 1)
-            if not effects or (observed is not None and not _include(effects, observed)):
-                continue
-            fit = max(self._fit(key, state, revision) for key, state in effects)  # the worst one
-            if fit is not _Fit.RULED_OUT:
-                ranked.append((fit, self.seen_before[number], number, effects))
-        ranked.sort(key=itemgetter(0, 1, 2))
-        yield from (Candidate(number, effects) for fit, _, number, effects in ranked if fit is _Fit.REQUIRED)
+        ranked = self._ranked_writes(revision, observed)
+        yield from (Candidate(write.number, write.effects) for write in ranked if write.fit is _Fit.REQUIRED)
         if self.has_features and observed is None:  # a feature's write is likelier than an unobserved one
-            yield Candidate(None, [])
-        yield from (Candidate(number, effects) for fit, _, number, effects in ranked if fit > _Fit.REQUIRED)
-        if not self.is_closed:
-            for effects in self._external_writes(revision, observed):
-                yield Candidate(None, effects)
+            yield Candidate(number=None, effects=[])
+        yield from (Candidate(write.number, write.effects) for write in ranked if write.fit > _Fit.REQUIRED)
+        if self.is_closed:
+            return
+        if observed is not None:
+            yield Candidate(number=None, effects=self._effects_of_observed(revision, observed))
+        else:
+            for effects in self._guess_external_writes(revision):
+                yield Candidate(number=None, effects=effects)
 
-    def _matching_watch(self, revision: int, watched: dict[str, KeyState | None]) -> Iterator[Candidate]:
+    def _ranked_writes(self, revision: int, observed: dict[str, str | None] | None) -> list[_RankedWrite]:
+        """Return the operations that no observation rules out as the writer of a gap, most likely first.
+
+        ``observed`` has the gap's known changes, or is None if there are none.
+        """
+        ranked = []
+        for number in self._possible_writers(revision, observed):
+            effects, _ = execute(self.operations[number], self.store, revision - 1)
+            if not effects:
+                continue  # the operation would not create a revision
+            if observed is not None and not _includes_changes(effects, observed):
+                continue
+            worst_fit = max(self._fit(key, state, revision) for key, state in effects)
+            if worst_fit is not _Fit.RULED_OUT:
+                ranked.append(_RankedWrite(worst_fit, self.revision_at_invoke[number], number, effects))
+        return sorted(ranked, key=attrgetter("fit", "revision_at_invoke", "number"))
+
+    def _writers_matching_watch(
+        self, revision: int, watched: dict[str, KeyState | None]
+    ) -> Iterator[Candidate]:
         """Yield the operations whose effects are exactly the changes that a full watch reported.
 
         A writer outside the history comes last, if one can exist. A feature workload can be that writer only
@@ -135,18 +164,18 @@ class WriteCandidates:
         """
         if watched:
             matching = []
-            for number in self._possible(revision, _values_of(watched.items())):
+            for number in self._possible_writers(revision, _values_of(watched.items())):
                 operation = self.operations[number]
                 effects, _ = execute(operation, self.store, revision - 1)
                 if dict(effects) == watched:
                     is_range = bool(operation.range_end)  # those come last
-                    matching.append((is_range, self.seen_before[number], number))
+                    matching.append((is_range, self.revision_at_invoke[number], number))
             for _, _, number in sorted(matching):
                 yield Candidate(number, list(watched.items()))
         if not self.is_closed or (self.has_features and not watched):
             yield Candidate(None, list(watched.items()))
 
-    def _possible(self, revision: int, observed: dict[str, str | None] | None) -> Iterator[int]:
+    def _possible_writers(self, revision: int, observed: dict[str, str | None] | None) -> Iterator[int]:
         """Yield the operations that can be placed at a gap, one per group of equivalent ones.
 
         ``observed`` has the gap's known changes, or is None if there are none.
@@ -158,21 +187,21 @@ class WriteCandidates:
             puts = [(key, value) for key, value in observed.items() if value is not None]
             if puts:  # the writer must have all of these puts, so any one narrows the search
                 key, value = min(puts)
-                yield from self._available(self.writers.get((key, value), ()), revision)
-                yield from self._available(self.writers.get((key, _KEPT_VALUE), ()), revision)
+                yield from self._usable_at(self.writers_by_put.get((key, value), ()), revision)
+                yield from self._usable_at(self.writers_by_put.get((key, _KEPT_VALUE), ()), revision)
                 return
             # Only deletions were observed, so no plain put fits, and only the leases of these keys do.
             deletable_states = [self.store[key] for key in observed if key in self.store]
-        yield from self._available(self.other_writes, revision)
+        yield from self._usable_at(self.other_writes, revision)
         for lease in sorted({state.lease for state in deletable_states if state.lease}):
             # A lease's keys are deleted once, however many revokes there are.
-            yield from islice(self._available(self.lease_endings.get(lease, ()), revision), 1)
+            yield from islice(self._usable_at(self.lease_endings.get(lease, ()), revision), 1)
 
-    def _available(self, numbers: Iterable[int], revision: int) -> Iterator[int]:
+    def _usable_at(self, numbers: Iterable[int], revision: int) -> Iterator[int]:
         """Yield the unused operations that can have created the revision. Equal deletes count as one."""
         deleted_ranges: set[tuple[str, str]] = set()
         for number in numbers:
-            if self.seen_before[number] >= revision:
+            if self.revision_at_invoke[number] >= revision:
                 return  # this one and all later ones were invoked too late
             if number in self.used:
                 continue
@@ -187,17 +216,18 @@ class WriteCandidates:
         """Yield the first put of each equivalent group that is available and not needed for another gap."""
         for group in sorted(self.equivalent_puts):
             for number in self.equivalent_puts[group]:
-                if self.seen_before[number] >= revision:
+                if self.revision_at_invoke[number] >= revision:
                     break
-                operation = self.operations[number]
-                if number not in self.used and not self._is_reserved(operation.key, str(operation.value)):
+                if number not in self.used and not self._is_needed_for_observed_gap(self.operations[number]):
                     yield number
                     break
 
-    def _is_reserved(self, key: str, value: str) -> bool:
-        """Return whether all puts of this value are needed for revisions at which it was observed."""
-        needed = self.observed_puts.get((key, value), 0)
-        return needed > 0 and len(self.writers[key, value]) <= needed
+    def _is_needed_for_observed_gap(self, put: Operation) -> bool:
+        """Return whether all puts of this key and value are needed for gaps that were observed to put it."""
+        key = put.key
+        value = str(put.value)
+        needed = self.observed_put_counts.get((key, value), 0)
+        return needed > 0 and len(self.writers_by_put[key, value]) <= needed
 
     def _fit(self, key: str, state: KeyState | None, revision: int) -> _Fit:
         """Compare a change at ``revision`` with the next fact about its key. None is a deletion."""
@@ -210,15 +240,13 @@ class WriteCandidates:
 
     def _fit_of_deletion(self, key: str, revision: int, fact: Fact) -> _Fit:
         """Compare a deletion at ``revision`` with the next fact about the key."""
+        has_acknowledged_write = self.evidence.acknowledged_writes_between(key, revision, fact.revision) > 0
         if fact.is_only_existence:
-            may_be_recreated = key in self.keys_put or self.evidence.known_writes(
-                key, revision, fact.revision
-            )
+            may_be_recreated = key in self.keys_maybe_put or has_acknowledged_write
             return _Fit.POSSIBLE if may_be_recreated else _Fit.RULED_OUT
         if fact.is_absent:
             # Without an acknowledged write in between, only a gap can explain that the key is absent.
-            has_known_write = self.evidence.known_writes(key, revision, fact.revision) > 0
-            return _Fit.POSSIBLE if has_known_write else _Fit.REQUIRED
+            return _Fit.POSSIBLE if has_acknowledged_write else _Fit.REQUIRED
         was_created_later = fact.create_revision > revision
         return _Fit.POSSIBLE if was_created_later else _Fit.RULED_OUT
 
@@ -240,34 +268,32 @@ class WriteCandidates:
             return _Fit.RULED_OUT
         # The version counts the puts up to the fact. Those that are not acknowledged each need a gap.
         puts = fact.version - state.version + 1
-        unexplained_puts = puts - self.evidence.known_writes(key, revision, fact.mod_revision)
+        unexplained_puts = puts - self.evidence.acknowledged_writes_between(key, revision, fact.mod_revision)
         if 0 < unexplained_puts <= self.evidence.gaps_between(revision, fact.mod_revision):
             return _Fit.REQUIRED
         return _Fit.RULED_OUT
 
-    def _external_writes(self, revision: int, observed: dict[str, str | None] | None) -> Iterator[Effects]:
-        """Yield the changes with which a writer outside the history may have created a gap.
+    def _effects_of_observed(self, revision: int, observed: dict[str, str | None]) -> Effects:
+        """Return the effects of a write that makes exactly the observed changes. None is a deletion."""
+        effects: Effects = []
+        for key, value in sorted(observed.items()):
+            if value is not None:
+                effects.append((key, self._state_after_put(key, value, revision)))
+            elif key in self.store:
+                effects.append((key, None))
+        return effects
 
-        ``observed`` has the known changes of the gap, in which a value of None is a deletion. They are then
-        the only candidate. If ``observed`` itself is None, nothing is known. The candidates are then a write
-        to an unrelated key, and each deletion or put of a single key that a later fact requires.
+    def _guess_external_writes(self, revision: int) -> Iterator[Effects]:
+        """Yield the changes with which a writer outside the history may have created an unobserved gap.
+
+        They are a write to an unrelated key, and each deletion or put of one key that a later fact requires.
         """
-        if observed is not None:
-            effects: Effects = []
-            for key, value in sorted(observed.items()):
-                if value is not None:
-                    effects.append((key, self._state_after_put(key, value, revision)))
-                elif key in self.store:
-                    effects.append((key, None))
-            yield effects
-            return
         for key in sorted(self.store):
             if self._fit(key, None, revision) is _Fit.REQUIRED:
                 yield [(key, None)]
         yield []  # a write to a key that the history does not use
         for key in sorted(self.evidence.facts_by_key):
-            # No response has shown the value, so "" is a placeholder. ``_fit`` does not compare values.
-            state = self._state_after_put(key, "", revision)
+            state = self._state_after_put(key, _UNKNOWN_VALUE, revision)
             if self._fit(key, state, revision) is _Fit.REQUIRED:
                 yield [(key, state)]
 
@@ -283,7 +309,7 @@ def _values_of(effects: Iterable[tuple[str, KeyState | None]]) -> dict[str, str 
     return {key: None if state is None else state.value for key, state in effects}
 
 
-def _include(effects: Effects, observed: dict[str, str | None]) -> bool:
+def _includes_changes(effects: Effects, observed: dict[str, str | None]) -> bool:
     """Return whether the effects include every observed change."""
     return observed.items() <= _values_of(effects).items()
 

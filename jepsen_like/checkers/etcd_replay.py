@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain
+from typing import Final
 
 import msgspec
 
@@ -27,6 +28,10 @@ from .etcd_indeterminate import Candidate, WriteCandidates
 from .verdict import Budget
 
 __all__ = ["Replay", "replay"]
+
+# Limits on the operations that a contradiction names.
+_RETURNED_KEYS_SHOWN: Final = 3
+_WRITERS_SHOWN: Final = 2
 
 
 class Replay(msgspec.Struct, frozen=True):
@@ -42,17 +47,21 @@ class Replay(msgspec.Struct, frozen=True):
 
 
 def replay(
-    evidence: Evidence, seen_before: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
+    evidence: Evidence,
+    revision_at_invoke: dict[int, int],
+    header: Header,
+    budget: Budget,
+    failed: list[Operation],
 ) -> Replay:
     """Replay the whole history.
 
     Args:
-        seen_before: For each indeterminate operation (by index in ``evidence.indeterminate``), the highest
-            revision seen before its invocation. It can only have created a later revision.
+        revision_at_invoke: For each indeterminate operation (by index in ``evidence.indeterminate``), the
+            highest revision seen before its invocation. It can only have created a later revision.
         header: Specifies which other writers exist.
         failed: Operations that reported a definite failure; used to name one that took effect anyway.
     """
-    return _Replayer(evidence, seen_before, header, budget, failed).run()
+    return _Replayer(evidence, revision_at_invoke, header, budget, failed).run()
 
 
 @dataclass(slots=True)
@@ -71,7 +80,7 @@ class _Replayer:
     def __init__(
         self,
         evidence: Evidence,
-        seen_before: dict[int, int],
+        revision_at_invoke: dict[int, int],
         header: Header,
         budget: Budget,
         failed: list[Operation],
@@ -84,7 +93,7 @@ class _Replayer:
         self.choices: list[_Choice] = []
         self.used: dict[int, int] = {}  # indeterminate operation -> revision
         self.furthest_contradiction: Contradiction | None = None
-        self.candidates = WriteCandidates(evidence, seen_before, header, self.store, self.used)
+        self.candidates = WriteCandidates(evidence, revision_at_invoke, header, self.store, self.used)
 
     def run(self) -> Replay:
         """Alternate between replaying and backtracking. A failure reports the attempt that got furthest."""
@@ -93,16 +102,17 @@ class _Replayer:
             return Replay(contradiction)
         revision: int | None = self.evidence.start + 1
         while revision is not None:
-            contradiction = self._forward(revision)
+            contradiction = self._replay_from(revision)
             if contradiction is None:
                 return Replay(order=self._chosen_writers())
-            if not self._is_superseded(contradiction.revision):
+            if not self._was_reached_before(contradiction.revision):
                 self.furthest_contradiction = contradiction
             limit = self.budget.exceeded()
             if limit is not None:
                 return Replay(limit=limit)
             revision = self._backtrack(contradiction.revision)
-        if self.choices:
+        has_untried_choices = bool(self.choices)
+        if has_untried_choices:  # only the budget can have stopped the backtracking
             return Replay(limit=self.budget.exceeded())
         return Replay(self.furthest_contradiction)
 
@@ -114,7 +124,7 @@ class _Replayer:
             for choice in self.choices
         }
 
-    def _forward(self, revision: int) -> Contradiction | None:
+    def _replay_from(self, revision: int) -> Contradiction | None:
         """Replay from a revision to the end, choosing at gaps. Return the first contradiction, or None."""
         evidence = self.evidence
         store = self.store
@@ -124,10 +134,11 @@ class _Replayer:
         for current in range(revision, evidence.last + 1):
             operation = writes.get(current)
             if operation is None:
-                if not self._choose_writer(current):
-                    return self._unexplained_gap(current)
+                if not self._try_first_writer(current):
+                    return self._explain_gap_without_writer(current)
             elif operation.f == "put" and not (operation.prev_kv or operation.keep):
-                # A fast path for a plain put, whose response has nothing to compare.
+                # A fast path for a plain put, whose response has nothing to compare. It has the same effect
+                # as ``execute`` followed by ``_apply``.
                 key = operation.key
                 value: str = operation.value  # type: ignore[assignment]
                 old = store.get(key)
@@ -138,9 +149,9 @@ class _Replayer:
             else:
                 effects, mismatch = execute(operation, store, current - 1, self._store_at)
                 if mismatch:
-                    return self._mismatch(operation, current, mismatch)
+                    return self._explain_mismatch(operation, current, mismatch)
                 if evidence.watch_coverage and evidence.contradicts_watches(current, effects):
-                    return self._mismatch(operation, current, "a watch reported other changes")
+                    return self._explain_mismatch(operation, current, "a watch reported other changes")
                 self._apply(current, effects)
             if current in evidence.watched_states:
                 contradiction = self._check_watch_events(current)
@@ -169,7 +180,7 @@ class _Replayer:
                 first_key, _ = effects[0]
                 mismatch = f"it should have changed {first_key!r}"
             if mismatch:
-                return self._mismatch(operation, revision, mismatch)
+                return self._explain_mismatch(operation, revision, mismatch)
         return None
 
     def _store_at(self, revision: int) -> Store:
@@ -178,19 +189,13 @@ class _Replayer:
         for changed_at, key, old in reversed(self.undo_log):
             if changed_at <= revision:
                 break
-            if old is None:
-                store.pop(key, None)
-            else:
-                store[key] = old
+            _set_state(store, key, old)
         return store
 
     def _apply(self, revision: int, effects: Effects) -> None:
         for key, state in effects:
             self.undo_log.append((revision, key, self.store.get(key)))
-            if state is None:
-                self.store.pop(key, None)
-            else:
-                self.store[key] = state
+            _set_state(self.store, key, state)
 
     def _backtrack(self, failed_at: int) -> int | None:
         """Backtrack to the last choice with an alternative. Return the revision to resume at, or None.
@@ -200,10 +205,10 @@ class _Replayer:
         """
         while self.choices:
             choice = self.choices[-1]
-            # Charge one step for each revision that is undone. ``_forward`` itself charges none.
+            # Charge one step for each revision that is undone. ``_replay_from`` itself charges none.
             self.budget.steps += failed_at - choice.revision + 1
             self._undo(choice)
-            # ``_forward`` resumes after the gap, so the reads at the gap itself are checked here.
+            # ``_replay_from`` resumes after the gap, so the reads at the gap itself are checked here.
             if not self._apply_next_candidate(choice):
                 self.choices.pop()
             elif self._check_reads(choice.revision) is None:
@@ -216,15 +221,12 @@ class _Replayer:
         """Restore the store to its state before a gap, and release the operation that was chosen there."""
         while len(self.undo_log) > choice.undo_length:
             _, key, old = self.undo_log.pop()
-            if old is None:
-                self.store.pop(key, None)
-            else:
-                self.store[key] = old
+            _set_state(self.store, key, old)
         if choice.chosen is not None:
             del self.used[choice.chosen]
             choice.chosen = None
 
-    def _choose_writer(self, revision: int) -> bool:
+    def _try_first_writer(self, revision: int) -> bool:
         """Add a choice point for a gap, and apply its first candidate. Return False if it has none."""
         choice = _Choice(revision, self.candidates.for_revision(revision), len(self.undo_log))
         self.choices.append(choice)
@@ -248,18 +250,24 @@ class _Replayer:
 
     # -- failure messages -----------------------------------------------------------------------------
 
-    def _is_superseded(self, revision: int) -> bool:
-        """Return whether an earlier attempt got further, so that the costly message will not be needed."""
+    def _was_reached_before(self, revision: int) -> bool:
+        """Return whether an earlier attempt failed at this revision or a later one.
+
+        Only the furthest failure is reported, so the caller can then skip building a costly message.
+        """
         return self.furthest_contradiction is not None and revision <= self.furthest_contradiction.revision
 
-    def _mismatch(self, operation: Operation, revision: int, mismatch: str) -> Contradiction:
-        """Explain a wrong response with the writes of the key's actual state and of the returned ones."""
-        if self._is_superseded(revision):
+    def _explain_mismatch(self, operation: Operation, revision: int, mismatch: str) -> Contradiction:
+        """Return the contradiction for a response that differs from the replayed store.
+
+        It names the operation, the write that the key really has, and the writes of the first returned keys.
+        """
+        if self._was_reached_before(revision):
             return Contradiction(mismatch, (), revision)
         culprits = [operation]
         state = self.store.get(operation.key)
         actual_revision = state.mod_revision if state else 0
-        for write_revision in (actual_revision, *_revisions_shown(operation)[:3]):
+        for write_revision in (actual_revision, *_revisions_shown(operation)[:_RETURNED_KEYS_SHOWN]):
             other = self.evidence.writes.get(write_revision)
             if other is not None and other not in culprits:
                 culprits.append(other)
@@ -270,9 +278,12 @@ class _Replayer:
             "" if operation.range_end else operation.key,
         )
 
-    def _unexplained_gap(self, revision: int) -> Contradiction:
-        """Explain a gap without a candidate, with an observed change and the operations that tried it."""
-        if self._is_superseded(revision):
+    def _explain_gap_without_writer(self, revision: int) -> Contradiction:
+        """Return the contradiction for a gap that no operation can have created.
+
+        If a response shows a change that the gap made, the message names it and the operations that tried it.
+        """
+        if self._was_reached_before(revision):
             return Contradiction("unexplained gap", (), revision)
         observed = self.evidence.observed_changes.get(revision)
         if not observed:
@@ -285,7 +296,7 @@ class _Replayer:
         value = observed[key]
         change = f"deleted {key!r}" if value is None else f"put {value!r} into {key!r}"
         operations = (*self.failed, *self.evidence.indeterminate, *self.evidence.writes.values())
-        writers = tuple(call for call in operations if _may_have_put(call, key, value))[:2]
+        writers = tuple(call for call in operations if _may_have_put(call, key, value))[:_WRITERS_SHOWN]
         why = "no operation can have done that"
         if writers and writers[0].outcome == "fail":
             why = "the operation that tried it reported a definite failure"
@@ -304,6 +315,14 @@ class _Replayer:
         reads = chain.from_iterable(self.evidence.reads.values())
         readers = [read for read in reads if revision in _revisions_shown(read)]
         return (*adjacent, *readers[:1])
+
+
+def _set_state(store: Store, key: str, state: KeyState | None) -> None:
+    """Set the state of a key. None removes the key."""
+    if state is None:
+        store.pop(key, None)
+    else:
+        store[key] = state
 
 
 def _may_have_put(operation: Operation, key: str, value: str | None) -> bool:

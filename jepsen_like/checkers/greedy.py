@@ -27,12 +27,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import zip_longest
 from math import inf
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ..history.format import Operation
 from .models import Model
@@ -98,8 +98,11 @@ class _Configuration(NamedTuple):
     change: Operation | None  # the operation that leads here from ``parent``
 
 
-#: The number of explained operations less any cost, and the ``guesses`` of the successors.
-_Level: TypeAlias = tuple[int, int]
+class _Level(NamedTuple):
+    """A group of attempts that are equally promising."""
+
+    score: int  # the number of explained operations, less ``_DISPLACED_COST`` if that applies
+    guesses: int  # the ``_Configuration.guesses`` of the successors
 
 
 class _Progress(NamedTuple):
@@ -126,10 +129,9 @@ class _Agenda:
 
     def _schedule(self, level: _Level) -> None:
         """Put a level in the heap. It is cheaper the more it explains, and the less it has been tried."""
-        explained, guesses = level
         attempts = self._attempts[level]
-        cost = attempts + _ATTEMPT_COST * guesses * (attempts + 1)
-        heappush(self._heap, (cost - explained, level))
+        cost = attempts + _ATTEMPT_COST * level.guesses * (attempts + 1)
+        heappush(self._heap, (cost - level.score, level))
 
     def take(self) -> _Configuration | None:
         """Return the next configuration, or None if none is left."""
@@ -151,6 +153,38 @@ class _Agenda:
             if successor is not None:
                 return successor
         return None
+
+
+class _RefutationTurns:
+    """Gives a refutation a turn whenever the search has stalled for ``_STALL_STEPS`` steps."""
+
+    def __init__(self, budget: Budget, start: Callable[[_Configuration], Iterator[bool]]) -> None:
+        self._budget = budget
+        self._start = start
+        self._refutation: Iterator[bool] | None = None
+        self._next_turn_step = 0
+
+    def reset(self) -> None:
+        """Drop the refutation, because the search has got past the return that it was about."""
+        self._refutation = None
+        self._next_turn_step = self._budget.steps + _STALL_STEPS
+
+    def is_due(self) -> bool:
+        return self._budget.steps >= self._next_turn_step
+
+    def try_to_refute(self, furthest: _Configuration) -> bool:
+        """Start or continue the refutation for one turn. Return whether it has proved the history invalid."""
+        # A refutation that has ended without a proof stays until ``reset``, so that it is not repeated.
+        if self._refutation is None:
+            self._refutation = self._start(furthest)
+        turn_ends_at = self._budget.steps + _REFUTATION_STEPS
+        for is_refuted in self._refutation:
+            if is_refuted:
+                return True
+            if self._budget.steps > turn_ends_at:
+                break
+        self._next_turn_step = self._budget.steps + _STALL_STEPS
+        return False
 
 
 def search_greedily(
@@ -190,11 +224,11 @@ class _Searcher:
         self.returns = [operations[index].returned or 0 for index in self.completed]
         self.kinds = [self.table.kinds[index] for index in self.completed]
         # For each position, the values of ``used`` with which the search has reached it.
-        self.seen: dict[_Position, list[int]] = {}
+        self.used_masks_by_position: dict[_Position, list[int]] = {}
         # The position after an operation, by its index. Configurations that differ only in ``used`` share it.
-        self.moves: dict[tuple[_Position, int], _Position] = {}
+        self.moves_cache: dict[tuple[_Position, int], _Position] = {}
         # For each position, the successful operations that change its state.
-        self.changes: dict[_Position, list[int]] = {}
+        self.state_changes_cache: dict[_Position, list[int]] = {}
 
     def run(self) -> Finding:
         """Expand configurations, best first, until one has no pending operation or none is left.
@@ -206,40 +240,38 @@ class _Searcher:
         initial = self._absorb(state=0, invoked=0, pending=(), absorbed=())
         furthest = _Configuration(initial, used=0, guesses=0, displaced=(), parent=None, change=None)
         best_progress = _Progress(-inf, 0, 0)
-        refutation: Iterator[bool] | None = None
-        refute_at = 0  # the step at which the refutation continues
+        refutation = _RefutationTurns(self.budget, self._start_refutation)
         current: _Configuration | None = furthest
         while current is not None:
             position = current.position
             if not position.pending:
                 return Finding("valid")
-            explained = position.explained
             deadline = self._deadline(position.pending)
-            progress = _Progress(deadline, -len(current.displaced), explained - current.guesses)
-            if deadline > best_progress.deadline:  # the return that the refutation is about has been passed
-                refutation = None
-                refute_at = self.budget.steps + _STALL_STEPS
+            progress = _Progress(deadline, -len(current.displaced), position.explained - current.guesses)
+            if deadline > best_progress.deadline:
+                refutation.reset()
             if progress > best_progress:
                 furthest = current
                 best_progress = progress
-            if self.budget.steps >= refute_at:
-                # A refutation that has ended without a proof stays, so it is not repeated for this return.
-                refutation = refutation or self._refutation(furthest)
-                if self._continue_refutation(refutation):
-                    break
-                refute_at = self.budget.steps + _STALL_STEPS
+            if refutation.is_due() and refutation.try_to_refute(furthest):
+                break
             limit = self.budget.exceeded()
             if limit is not None:
                 return Finding("unknown", limit, *self._explain(furthest))
-            if current.displaced:
-                explained -= _DISPLACED_COST
-            agenda.add((explained, 0), self._completed_successors(current))
-            if self.indeterminate:
-                agenda.add((explained, current.guesses + 1), self._indeterminate_successors(current))
+            self._schedule_successors(current, agenda)
             current = agenda.take()
         return Finding("invalid", "", *self._explain(furthest))
 
-    def _refutation(self, furthest: _Configuration) -> Iterator[bool]:
+    def _schedule_successors(self, current: _Configuration, agenda: _Agenda) -> None:
+        """Add the attempts to continue with a successful operation, and with an indeterminate one."""
+        score = current.position.explained
+        if current.displaced:
+            score -= _DISPLACED_COST
+        agenda.add(_Level(score, guesses=0), self._completed_successors(current))
+        if self.indeterminate:
+            agenda.add(_Level(score, guesses=current.guesses + 1), self._indeterminate_successors(current))
+
+    def _start_refutation(self, furthest: _Configuration) -> Iterator[bool]:
         """Start an attempt to prove that no order gets past the return that blocks ``furthest``."""
         blocked, context = self._explain(furthest)
         assert blocked.returned is not None
@@ -250,14 +282,6 @@ class _Searcher:
 
         return refute(self.operations, step, suspects, blocked.returned, self.budget)
 
-    def _continue_refutation(self, refutation: Iterator[bool]) -> bool:
-        """Run a refutation for ``_REFUTATION_STEPS`` more steps. Return whether it has succeeded."""
-        pause_at = self.budget.steps + _REFUTATION_STEPS
-        for is_refuted in refutation:
-            if is_refuted or self.budget.steps > pause_at:
-                return is_refuted
-        return False
-
     def _step(self, kind: int, state: int) -> int:
         """Return the state after an operation, or ``ILLEGAL`` if it does not fit."""
         after = self.table.rows[kind].get(state)
@@ -266,6 +290,10 @@ class _Searcher:
             return self.table.compute(kind, state)
         self.budget.steps += 1
         return after
+
+    def _changes_state(self, kind: int, state: int) -> bool:
+        """Return whether an operation fits the state and leads to another one."""
+        return self._step(kind, state) not in (ILLEGAL, state)
 
     def _deadline(self, pending: Sequence[int]) -> float:
         """Return the first return of the pending operations. The next change must be invoked by then."""
@@ -291,9 +319,9 @@ class _Searcher:
                 revocable.append(number)
         return _Position(state, invoked, tuple(still_pending), tuple(sorted(revocable)))
 
-    def _move(self, position: _Position, index: int) -> _Position:
+    def _position_after(self, position: _Position, index: int) -> _Position:
         """Return the position after an operation that changes the state."""
-        after = self.moves.get((position, index))
+        after = self.moves_cache.get((position, index))
         if after is not None:
             return after
         operation = self.operations[index]
@@ -314,68 +342,72 @@ class _Searcher:
         ]
         state = self._step(self.table.kinds[index], position.state)
         after = self._absorb(state, invoked, pending, absorbed)
-        self.moves[position, index] = after
+        self.moves_cache[position, index] = after
         self.budget.states += 1
         return after
 
-    def _visit(self, position: _Position, used: int) -> bool:
+    def _visit_if_new(self, position: _Position, used: int) -> bool:
         """Cache a configuration and return True, unless it was reached with a subset of ``used`` before."""
-        earlier_visits = self.seen.setdefault(position, [])
+        earlier_visits = self.used_masks_by_position.setdefault(position, [])
         # The loop below is cheap, so 8 of its iterations count as one step.
         self.budget.steps += 1 + len(earlier_visits) // 8
         for earlier_used in earlier_visits:
-            if earlier_used & ~used == 0:
+            is_subset = earlier_used & ~used == 0
+            if is_subset:
                 return False
         earlier_visits.append(used)
         self.budget.states += 1
         return True
 
-    def _changes(self, position: _Position) -> Iterator[int]:
+    def _state_changing_operations(self, position: _Position) -> Iterator[int]:
         """Yield the indexes of the successful operations that change the state, the most urgent first."""
-        if position in self.changes:
-            yield from self.changes[position]
+        if position in self.state_changes_cache:
+            yield from self.state_changes_cache[position]
             return
         indexes = []
         for number in (*sorted(position.pending, key=self.returns.__getitem__), *position.absorbed):
-            if self._step(self.kinds[number], position.state) not in (ILLEGAL, position.state):
+            if self._changes_state(self.kinds[number], position.state):
                 indexes.append(self.completed[number])
                 yield self.completed[number]
-        self.changes[position] = indexes  # reached only if the caller has taken all, so the list is complete
+        # This line is reached only if the caller has taken all, so the list is complete.
+        self.state_changes_cache[position] = indexes
 
     def _completed_successors(self, current: _Configuration) -> Iterator[_Configuration]:
         """Yield the new configurations after one successful operation that changes the state."""
-        for index in self._changes(current.position):
-            position = self._move(current.position, index)
-            if self._visit(position, current.used):
+        for index in self._state_changing_operations(current.position):
+            position = self._position_after(current.position, index)
+            if self._visit_if_new(position, current.used):
                 displaced = tuple(number for number in current.displaced if number in position.pending)
                 yield _Configuration(position, current.used, 0, displaced, current, self.operations[index])
 
     def _indeterminate_successors(self, current: _Configuration) -> Iterator[_Configuration]:
         """Yield the new configurations after one unused indeterminate write, the most likely first."""
+        for number in self._most_likely_first(self._possible_guesses(current), current):
+            index = self.indeterminate[number]
+            position = self._position_after(current.position, index)
+            used = current.used | 1 << number
+            if self._visit_if_new(position, used):
+                displaced = self._displaced(current, position)
+                guesses = current.guesses + 1
+                yield _Configuration(position, used, guesses, displaced, current, self.operations[index])
+
+    def _possible_guesses(self, current: _Configuration) -> list[int]:
+        """Return the indexes in ``indeterminate`` of the unused writes that can change the state next."""
         state = current.position.state
         deadline = self._deadline(current.position.pending)
         earliest: dict[int, int] = {}  # by kind: the earliest unused operation represents the equal ones
         for number, index in enumerate(self.indeterminate):
             if self.operations[index].invoke > deadline:
                 break
-            if not current.used >> number & 1:
+            is_used = current.used >> number & 1
+            if not is_used:
                 earliest.setdefault(self.table.kinds[index], number)
-        self.budget.steps += len(self.indeterminate) // 8  # for the loop above, as in ``_visit``
-        useful = [
-            number for kind, number in earliest.items() if self._step(kind, state) not in (ILLEGAL, state)
-        ]
-        for number in self._most_likely_first(useful, current):
-            index = self.indeterminate[number]
-            position = self._move(current.position, index)
-            used = current.used | 1 << number
-            if self._visit(position, used):
-                displaced = self._displaced(current, position)
-                guesses = current.guesses + 1
-                yield _Configuration(position, used, guesses, displaced, current, self.operations[index])
+        self.budget.steps += len(self.indeterminate) // 8  # for the loop above, as in ``_visit_if_new``
+        return [number for kind, number in earliest.items() if self._changes_state(kind, state)]
 
     def _displaced(self, current: _Configuration, after: _Position) -> tuple[int, ...]:
         """Return the operations that fit before an indeterminate write, but do not fit ``after`` it."""
-        fitted = set(self._changes(current.position))
+        fitted = set(self._state_changing_operations(current.position))
         return tuple(
             number
             for number in after.pending
@@ -386,6 +418,17 @@ class _Searcher:
     def _most_likely_first(self, numbers: list[int], current: _Configuration) -> list[int]:
         """Sort indeterminate operations, given as indexes of ``indeterminate``, the most likely first."""
         position = current.position
+        ordered = self._sort_by_hints(numbers, position)
+        # No successful operation can come next, so prefer the write that explains the most.
+        is_stuck = not current.displaced and next(self._state_changing_operations(position), None) is None
+        if is_stuck and current.guesses < _LOOKAHEAD_GUESSES:
+            ordered.sort(
+                key=lambda number: -self._position_after(position, self.indeterminate[number]).explained
+            )
+        return ordered
+
+    def _sort_by_hints(self, numbers: list[int], position: _Position) -> list[int]:
+        """Sort indeterminate writes by their readers, the operations that seem to have read their values."""
         confirmed: list[int] = []  # the reader fits right after the operation
         with_reader: list[int] = []  # the reader does not fit yet
         without_reader: list[int] = []
@@ -403,31 +446,19 @@ class _Searcher:
         )
         # A store with several keys returns a value long after its write. In a register, a value that cannot
         # be read now belongs to a later revision. Alternate, so that either needs at most two attempts.
-        alternating = [
-            number
-            for pair in zip_longest(with_reader, without_reader)
-            for number in pair
-            if number is not None
-        ]
-        ordered = confirmed + alternating
-        # No successful operation can come next, so prefer the write that explains the most.
-        is_stuck = not current.displaced and next(self._changes(position), None) is None
-        if is_stuck and current.guesses < _LOOKAHEAD_GUESSES:
-            ordered.sort(key=lambda number: -self._move(position, self.indeterminate[number]).explained)
-        return ordered
+        return confirmed + _alternate(with_reader, without_reader)
 
     def _explain(self, furthest: _Configuration) -> tuple[Operation, tuple[Operation, ...]]:
         """Return the operation that blocks a configuration, and the operations that show why."""
-        path = [furthest]
-        while path[-1].parent is not None:
-            path.append(path[-1].parent)
-        path.reverse()
+        path = _path_to(furthest)
         blocked, *other_pending = sorted(furthest.position.pending, key=self.returns.__getitem__)
         context = [self.operations[self.completed[blocked]], *self._conflicts(blocked, path)]
-        # After a duplicate revision, the first operation to return may be a later write.
+        # After a duplicate revision, the first operation to return may be a later write. So also show
+        # other pending operations that fitted a recent state.
+        recent_path = path[-len(other_pending) - 2 :]
         missed = 0
         for number in other_pending:
-            conflicts = self._conflicts(number, path[-len(other_pending) - 2 :])
+            conflicts = self._conflicts(number, recent_path)
             if conflicts and missed < _MISSED_SHOWN:
                 missed += 1
                 context += [self.operations[self.completed[number]], *conflicts[:2]]
@@ -440,14 +471,29 @@ class _Searcher:
         They are the change that ended this state, the one that began it, and the first operation to return
         among those that need a later state.
         """
-        for last in reversed(range(len(path) - 1)):
-            if self._step(self.kinds[number], path[last].position.state) != ILLEGAL:
+        for last_fit in reversed(range(len(path) - 1)):
+            if self._step(self.kinds[number], path[last_fit].position.state) != ILLEGAL:
                 break
         else:
             return []
-        position = path[last].position
-        conflicts = [path[last + 1].change, path[last].change]
-        later = [other for other in position.pending if other not in path[-1].position.pending]
-        if later:
-            conflicts.append(self.operations[self.completed[min(later, key=self.returns.__getitem__)]])
+        conflicts = [path[last_fit + 1].change, path[last_fit].change]
+        still_pending = path[-1].position.pending
+        explained_later = [other for other in path[last_fit].position.pending if other not in still_pending]
+        if explained_later:
+            first_to_return = min(explained_later, key=self.returns.__getitem__)
+            conflicts.append(self.operations[self.completed[first_to_return]])
         return [operation for operation in conflicts if operation is not None]
+
+
+def _path_to(configuration: _Configuration) -> list[_Configuration]:
+    """Return the configurations from the initial one through ``configuration``."""
+    path = [configuration]
+    while path[-1].parent is not None:
+        path.append(path[-1].parent)
+    path.reverse()
+    return path
+
+
+def _alternate(first: list[int], second: list[int]) -> list[int]:
+    """Interleave two lists. For example, [1, 2, 3] and [7] become [1, 7, 2, 3]."""
+    return [number for pair in zip_longest(first, second) for number in pair if number is not None]

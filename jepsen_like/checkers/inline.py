@@ -16,7 +16,8 @@ def is_feature_operation(operation: Operation) -> bool:
 def check_features(history: History) -> Verdict:
     """Return invalid with the first anomaly, or unknown if a feature workload checked nothing.
 
-    The core has the calls that the anomaly names by their invocation times, if any, and then the anomaly.
+    A workload records an anomaly as a successful operation with an ``error``. Its ``key`` names the violated
+    property, and its ``value`` may list the invocation times of the calls that show the violation.
     """
     operations = sorted(
         filter(is_feature_operation, history.operations), key=lambda operation: operation.invoke
@@ -25,7 +26,8 @@ def check_features(history: History) -> Verdict:
     check_counts = dict.fromkeys(history.header.features, 0)
     for position, operation in enumerate(operations):
         feature = operation.f.partition(".")[0]
-        if operation.outcome == "ok" and operation.error:
+        is_anomaly = operation.outcome == "ok" and bool(operation.error)
+        if is_anomaly:
             invocation_times = operation.value if isinstance(operation.value, tuple) else ()
             core = [call for call in operations if call.invoke in invocation_times]
             return Verdict(
@@ -38,6 +40,7 @@ def check_features(history: History) -> Verdict:
                 checked=position,
                 total=total,
             )
+        # The value of this note is the number of checks that the workload has made.
         if operation.f == f"{feature}.checked" and isinstance(operation.value, int):
             check_counts[feature] = check_counts.get(feature, 0) + operation.value
     unchecked = [feature for feature, count in check_counts.items() if not count]

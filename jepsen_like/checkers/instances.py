@@ -33,7 +33,7 @@ def copier(value: Any) -> Callable[[], Any]:
     if _is_immutable(value):
         return lambda: value
     try:
-        return _compile(value, set())
+        return _build_copier(value, set())
     except _NeedsDeepcopy:
         return partial(deepcopy, value)
 
@@ -54,7 +54,7 @@ def _is_plain(cls: type) -> bool:
     return cls.__dictoffset__ != 0 and all(_COPY_HOOKS.isdisjoint(vars(base)) for base in cls.__mro__[:-1])
 
 
-def _compile(value: Any, visited: set[int]) -> Callable[[], Any]:
+def _build_copier(value: Any, visited: set[int]) -> Callable[[], Any]:
     """Return the copier of a mutable value. ``visited`` has the ``id`` of each mutable part seen so far.
 
     Raises ``_NeedsDeepcopy`` for a part that occurs twice, or whose type it cannot copy.
@@ -66,18 +66,18 @@ def _compile(value: Any, visited: set[int]) -> Callable[[], Any]:
     if cls in (list, deque):
         if _are_immutable(value):
             return value.copy  # type: ignore[no-any-return]
-        return _with_copied_items(value, dict(enumerate(value)), visited)
-    if cls in (dict, defaultdict, OrderedDict) and _are_immutable(value):  # this tests the keys
+        return _container_copier(value, dict(enumerate(value)), visited)
+    if cls in (dict, defaultdict, OrderedDict) and _are_immutable(value.keys()):
         if not isinstance(getattr(value, "default_factory", None), type | FunctionType | NoneType):
             raise _NeedsDeepcopy  # a bound method must be bound to the copy
         if _are_immutable(value.values()):
             return value.copy  # type: ignore[no-any-return]
-        return _with_copied_items(value, value, visited)
+        return _container_copier(value, value, visited)
     if cls is set and _are_immutable(value):
         return value.copy  # type: ignore[no-any-return]
     if not _is_plain(cls):
         raise _NeedsDeepcopy
-    copy_attributes = _compile(vars(value), visited)
+    copy_attributes = _build_copier(vars(value), visited)
 
     def copy_instance() -> object:
         instance = object.__new__(cls)
@@ -87,9 +87,9 @@ def _compile(value: Any, visited: set[int]) -> Callable[[], Any]:
     return copy_instance
 
 
-def _with_copied_items(container: Any, items: dict[Any, Any], visited: set[int]) -> Callable[[], Any]:
+def _container_copier(container: Any, items: dict[Any, Any], visited: set[int]) -> Callable[[], Any]:
     """Return a copier that copies a container shallowly, and then replaces its mutable items by copies."""
-    mutable = [(key, _compile(item, visited)) for key, item in items.items() if not _is_immutable(item)]
+    mutable = [(key, _build_copier(item, visited)) for key, item in items.items() if not _is_immutable(item)]
 
     def copy_container() -> object:
         duplicate = container.copy()

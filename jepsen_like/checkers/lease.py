@@ -38,6 +38,9 @@ class _Lease(msgspec.Struct):
     revoked_at: int | None = None  # the invocation of the first revoke, whatever its outcome
     key: str = ""
 
+    def may_be_revoked_before(self, time: int) -> bool:
+        return self.revoked_at is not None and self.revoked_at < time
+
 
 def check_leases(history: History, *, bound_seconds: float = 3.0) -> Verdict:
     """Check the leases of a history. Watches reveal deletions, and reads reveal surviving keys.
@@ -72,7 +75,8 @@ def _leases(history: History) -> dict[int, _Lease]:
         if operation.f == "put":
             lease.key = operation.key
         elif operation.f == "keepalive":
-            if operation.outcome == "ok" and isinstance(operation.result, int) and operation.result > 0:
+            has_time_left = isinstance(operation.result, int) and operation.result > 0  # the returned TTL
+            if operation.outcome == "ok" and has_time_left:
                 lease.renewals.append(operation)
             if operation.outcome != "fail":
                 lease.attempts.append(operation)
@@ -86,20 +90,20 @@ def _early_expiries(history: History, leases: dict[int, _Lease], fast_clocks: fl
     by_key = {lease.key: lease for lease in leases.values() if lease.key}
     for watch, batch, event in _deletions(history):
         lease = by_key.get(event.kv.key)
-        if lease is None or (lease.revoked_at is not None and lease.revoked_at < batch.time):
+        if lease is None or lease.may_be_revoked_before(batch.time):
             continue
         for renewal in lease.renewals:
             assert renewal.returned is not None
             expires_at = renewal.invoke + int(lease.ttl * _SECOND * (1 - fast_clocks))
             if renewal.returned < batch.time < expires_at:
-                early = (expires_at - batch.time) / _SECOND
+                early_seconds = (expires_at - batch.time) / _SECOND
                 deletion = msgspec.structs.replace(batch, events=(event,))
                 yield Verdict(
                     verdict="invalid",
                     checker="lease",
                     property="no early expiry",
-                    reason=f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
-                    f"{lease.ttl} s could expire",
+                    reason=f"the key {event.kv.key!r} was deleted {early_seconds:.3f} s before its lease "
+                    f"of {lease.ttl} s could expire",
                     core=(lease.grant,) if renewal is lease.grant else (lease.grant, renewal),
                     watch=msgspec.structs.replace(watch, batches=(deletion,)),
                     time=batch.time,
@@ -131,12 +135,13 @@ def _expiry_deadline(header: Header, renewed_at: int, wait_ns: int) -> int:
     counting_since = renewed_at
     remaining_ns = wait_ns
     for elected_at in header.elections:
-        if elected_at > counting_since:
-            counted_ns = max(0, elected_at - counting_since - handover_ns)
-            if counted_ns >= remaining_ns:
-                break
-            remaining_ns -= counted_ns
-            counting_since = elected_at
+        if elected_at <= counting_since:
+            continue
+        counted_by_old_leader_ns = max(0, elected_at - counting_since - handover_ns)
+        if counted_by_old_leader_ns >= remaining_ns:
+            break  # the wait was over before this election
+        remaining_ns -= counted_by_old_leader_ns
+        counting_since = elected_at
     return counting_since + handover_ns + remaining_ns
 
 
@@ -158,14 +163,14 @@ def _late_expiries(history: History, leases: dict[int, _Lease], bound_seconds: f
             deadline = _expiry_deadline(history.header, renewed_at, wait_ns)
             if read.invoke > deadline:
                 late = (read.invoke - deadline) / _SECOND
-                last_renewal = lease.attempts[1:][-1:]  # the first attempt is the grant
+                _grant, *keepalives = lease.attempts
                 yield Verdict(
                     verdict="invalid",
                     checker="lease",
                     property="timely expiry",
                     reason=f"the key {kv.key!r} still existed {late:.3f} s after its lease of {lease.ttl} s "
                     f"and the bound of {bound_seconds:g} s had passed",
-                    core=(lease.grant, *last_renewal, read),
+                    core=(lease.grant, *keepalives[-1:], read),
                     time=read.returned or read.invoke,
                     objects=(ObjectId.lease(lease.id), ObjectId.key(kv.key)),
                     expected=f"the lease expires {lease.ttl} s after its last renewal at "

@@ -64,19 +64,15 @@ def check_linearizable(
             valid_until = None
             if core:
                 failing, valid_until = _first_contradiction(partition, model)
-            return _invalid(all_operations, model, failing, _last_return(failing), valid_until)
+            return _invalid(all_operations, model, failing, _culprit_of(failing), valid_until)
         if decision.verdict == "unknown":
             undecided[key] = partition
     key, result = _search_in_rounds(undecided, model, budget)
     if result.verdict == "invalid":
         assert result.frontier is not None
-        frontier = result.frontier
-        if isinstance(model, Counter):  # its pruning looks ahead, so the search stops before the wrong read
-            frontier = _first_invalid_return(undecided[key], model, limits)
-        cut = _cut(undecided[key], frontier, model)
-        culprit = next(call for call in reversed(cut) if call.returned == frontier)
-        failing = tuple(shrink(cut, model, limits) if core else cut)
-        verdict = _invalid(all_operations, model, failing, culprit, frontier)
+        verdict = _explain_failed_search(
+            all_operations, undecided[key], result.frontier, model, limits, minimize=core
+        )
     elif result.verdict == "unknown":
         checked = _returned_before(all_operations, result.frontier)
         verdict = Verdict(
@@ -87,10 +83,30 @@ def check_linearizable(
     return msgspec.structs.replace(verdict, steps=budget.steps, states=budget.states)
 
 
-def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: Budget) -> tuple[str, Search]:
-    """Return the key and the result of an invalid partition, or else of an unknown one.
+def _explain_failed_search(
+    all_operations: list[Operation],
+    partition: list[Operation],
+    frontier: int,
+    model: Model,
+    limits: Limits,
+    *,
+    minimize: bool,
+) -> Verdict:
+    """Return the verdict for a partition whose search could not get past the return at ``frontier``."""
+    if isinstance(model, Counter):  # its pruning looks ahead, so the search stops before the wrong read
+        frontier = _first_invalid_return(partition, model, limits)
+    prefix = _prefix_through(partition, frontier, model)
+    culprit = next(call for call in reversed(prefix) if call.returned == frontier)
+    core = tuple(shrink(prefix, model, limits) if minimize else prefix)
+    return _invalid(all_operations, model, core, culprit, valid_until=frontier)
 
-    If all partitions are valid, the key is "".
+
+def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: Budget) -> tuple[str, Search]:
+    """Search all partitions in rounds, with more steps for each partition in every round.
+
+    Returns:
+        The key and the result of the first invalid partition, or else of one that reached a limit. If all
+        partitions are valid, the key is "".
     """
     pending = {key: prune(part, model) for key, part in parts.items()}
     final_result = ("", Search("valid"))
@@ -122,13 +138,16 @@ def _return_times(operations: Iterable[Operation]) -> list[int]:
 
 
 def _first_invalid_return(part: list[Operation], model: Model, limits: Limits) -> int:
-    """Return the end of the shortest prefix of an invalid partition that is shown invalid within limits."""
+    """Bisect the returns of an invalid partition, and return the time of the first that makes it invalid.
+
+    A prefix whose search reaches a limit counts as valid.
+    """
     returns = _return_times(part)
     budget = Budget(limits)
 
     def is_invalid(time: int) -> bool:
         budget.states = 0
-        return search(*prune(_cut(part, time, model), model), budget).verdict == "invalid"
+        return search(*prune(_prefix_through(part, time, model), model), budget).verdict == "invalid"
 
     # The whole partition is known to be invalid, so the last return needs no search.
     first = bisect_left(returns, True, hi=len(returns) - 1, key=is_invalid)
@@ -143,7 +162,7 @@ def _first_contradiction(part: list[Operation], model: Model) -> tuple[tuple[Ope
     """
 
     def decide_until(time: int) -> Decision:
-        return decide(_cut(part, time, model), model)
+        return decide(_prefix_through(part, time, model), model)
 
     def identity(operation: Operation) -> tuple[object, ...]:
         return operation.process, operation.invoke, operation.f, operation.value
@@ -152,7 +171,7 @@ def _first_contradiction(part: list[Operation], model: Model) -> tuple[tuple[Ope
     first = bisect_left(returns, True, key=lambda time: decide_until(time).verdict == "invalid")
     end = returns[first]
     is_valid_before = decide_until(end - 1).verdict == "valid"
-    # The cut has made the writes that were in flight indeterminate. Show them as they were recorded.
+    # The prefix has made the writes that were in flight indeterminate. Show them as they were recorded.
     recorded = {identity(call): call for call in part if call.invoke <= end}
     core = tuple(
         recorded[identity(call)] if call.returned is None else call for call in decide_until(end).core
@@ -160,7 +179,7 @@ def _first_contradiction(part: list[Operation], model: Model) -> tuple[tuple[Ope
     return core, end if is_valid_before else None
 
 
-def _last_return(core: Sequence[Operation]) -> Operation:
+def _culprit_of(core: Sequence[Operation]) -> Operation:
     """Return the operation that completes the contradiction: the last read, or else the last to return."""
     return max(
         core, key=lambda call: (call.returned is not None, call.f in ("read", "get"), call.returned or 0)
@@ -199,7 +218,7 @@ def _returned_before(operations: Iterable[Operation], time: int | None) -> int:
     return sum(1 for call in operations if call.returned is not None and call.returned < time)
 
 
-def _cut(part: Sequence[Operation], frontier: int, model: Model) -> list[Operation]:
+def _prefix_through(part: Sequence[Operation], frontier: int, model: Model) -> list[Operation]:
     """Return the history through the return at ``frontier``.
 
     Of the operations in flight at that time, reads are dropped and writes become indeterminate.

@@ -47,7 +47,8 @@ def _prune_register(operations: Sequence[Operation]) -> list[Operation]:
     reads = [call for call in operations if call.f == "read" and call.outcome == "ok"]
     observed = {register_state(read.result) for read in reads}
     swaps = [call for call in operations if call.f == "cas"]
-    if any(swap.outcome == "ok" and swap.result is False for swap in swaps):
+    has_failed_swap = any(swap.outcome == "ok" and swap.result is False for swap in swaps)
+    if has_failed_swap:
         # Any write can be the reason why a cas failed. Unobserved ones are interchangeable, though, and the
         # search tries only the earliest of equal indeterminate operations.
         observed.update(_expected(swap) for swap in swaps)
@@ -91,14 +92,17 @@ def _with_unobserved_value(operation: Operation) -> Operation:
 def _prune_strings(operations: Sequence[Operation]) -> tuple[list[Operation], Model]:
     """Drop indeterminate gets, and the indeterminate writes whose values no get has returned."""
     model = _ObservedStrings(operations)
-    text = "\n".join(model.results)
+    all_results = "\n".join(model.results)
 
     def may_be_observed(write: Operation) -> bool:
-        return model.is_prefix(str(write.value)) if write.f == "put" else str(write.value) in text
+        if write.f == "put":
+            return model.is_prefix(str(write.value))
+        return str(write.value) in all_results
 
-    return [
+    kept = [
         call for call in operations if call.outcome == "ok" or (call.f != "get" and may_be_observed(call))
-    ], model
+    ]
+    return kept, model
 
 
 class _ObservedStrings(KeyValue):
@@ -139,6 +143,8 @@ class _GrowingCounter(Counter):
         if operation.f == "read":
             return (value, reads + 1) if (operation.result or 0) == value else IMPOSSIBLE
         value += cast("int", operation.value)
-        if reads < len(self._results) and value > self._results[reads]:
+        # The counter only grows, so the reads are linearized in the order of their results.
+        has_passed_next_read = reads < len(self._results) and value > self._results[reads]
+        if has_passed_next_read:
             return IMPOSSIBLE
         return value, reads

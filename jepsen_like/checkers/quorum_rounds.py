@@ -18,24 +18,24 @@ from typing import Final
 from tercet.sim.objects import Component, ObjectId
 from tercet.sim.violation import Checker, Violation
 
-from ..history.format import History
+from ..history.format import History, Operation
 
 __all__ = ["find_unconfirmed_response"]
 
 #: The operations of the etcd model that need a round, unless they are marked as serializable.
-_ETCD: Final = ("get", "keepalive")
+_ETCD_OPERATIONS: Final = ("get", "keepalive")
 
 
 def find_unconfirmed_response(
     history: History, rounds: Iterable[tuple[int, int]], calls: Iterable[str] = ()
 ) -> Violation | None:
-    """Report the first response without a round.
+    """Return a violation for the first response without a round between its request and itself, or None.
 
     Args:
-        rounds: (requested, confirmed) in ns.
+        rounds: For each ReadIndex round, the times in ns at which it was requested and confirmed.
         calls: The operations of feature workloads that need a round, such as "leases.renew".
     """
-    needing_round = {*calls, *(_ETCD if history.header.model == "etcd" else ())}
+    needing_round = {*calls, *(_ETCD_OPERATIONS if history.header.model == "etcd" else ())}
     ordered = sorted(rounds)
     # At index k: the earliest confirmation of round k or a later one.
     earliest_confirmation = list(accumulate((confirmed for _, confirmed in reversed(ordered)), min))
@@ -43,21 +43,26 @@ def find_unconfirmed_response(
     for call in history.operations:
         if call.f not in needing_round or call.outcome != "ok" or call.serializable or call.returned is None:
             continue
-        first_round = bisect_left(ordered, (call.invoke, 0))  # requested after the invocation
-        if first_round == len(ordered) or earliest_confirmation[first_round] > call.returned:
-            detail = (
-                f"the {call.f} of process {call.process} at {call.invoke / 1e9:.3f} s got a response, but no "
-                "ReadIndex round began after it"
-            )
-            objects = [ObjectId.component(Component.READS)]
-            if call.lease:
-                objects.insert(0, ObjectId.lease(call.lease))
-            elif call.key:
-                objects.insert(0, ObjectId.key(call.key, call.range_end))
-            elif isinstance(call.value, int):  # a feature workload's renewal
-                objects.insert(0, ObjectId.lease(call.value))
-            rule = "confirmed leadership"
-            return Violation(
-                Checker.DRIVER, rule, detail, call.member, call.returned / 1e9, objects=tuple(objects)
-            )
+        first_later_round = bisect_left(ordered, (call.invoke, 0))  # requested after the invocation
+        if first_later_round < len(ordered) and earliest_confirmation[first_later_round] <= call.returned:
+            continue
+        detail = (
+            f"the {call.f} of process {call.process} at {call.invoke / 1e9:.3f} s got a response, but no "
+            "ReadIndex round began after it"
+        )
+        objects = (*_objects_of(call), ObjectId.component(Component.READS))
+        return Violation(
+            Checker.DRIVER, "confirmed leadership", detail, call.member, call.returned / 1e9, objects=objects
+        )
     return None
+
+
+def _objects_of(call: Operation) -> tuple[ObjectId, ...]:
+    """Return the lease or the key that a call is about, if it names one."""
+    if call.lease:
+        return (ObjectId.lease(call.lease),)
+    if call.key:
+        return (ObjectId.key(call.key, call.range_end),)
+    if isinstance(call.value, int):  # a feature workload's renewal has the lease ID as its value
+        return (ObjectId.lease(call.value),)
+    return ()

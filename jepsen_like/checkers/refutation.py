@@ -19,13 +19,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from ..history.format import Operation
 from .verdict import Budget
 from .wgl import ILLEGAL
 
 __all__ = ["refute"]
+
+#: Following this many edges counts as one step of the budget.
+_EDGES_PER_STEP: Final = 4
 
 #: A state, and a bit for each suspected operation that has been linearized.
 _Key: TypeAlias = tuple[int, int]
@@ -81,7 +84,7 @@ class _Refuter:
         self.suspect_bits = {self.operations.index(suspect): 1 << bit for bit, suspect in enumerate(suspects)}
         self.nodes: dict[_Key, _Node] = {(0, 0): _Node(linearized=0, guesses=0)}
         self.invoked = 0  # how many operations have been invoked
-        self.indeterminate = 0  # how many of them are indeterminate
+        self.indeterminate_invoked = 0  # how many of them are indeterminate
         self.open: dict[int, None] = {}  # those that have not returned, ascending
 
     def run(self, until: int) -> Iterator[bool]:
@@ -96,16 +99,19 @@ class _Refuter:
             if has_new_operations:
                 yield from self._apply_open_operations()
             del self.open[number]
-            # Keep only the orders that have linearized the operation by its return.
-            bit = self.suspect_bits.get(number, 0)
-            self.nodes = {
-                (state, suspects): node
-                for (state, suspects), node in self.nodes.items()
-                if node.linearized >> number & 1 and suspects & bit == bit
-            }
+            self._keep_orders_with(number)
             if not self.nodes:
                 yield True
                 return
+
+    def _keep_orders_with(self, number: int) -> None:
+        """Drop the nodes in which no order has linearized an operation, which has now returned."""
+        suspect_bit = self.suspect_bits.get(number, 0)  # 0 if it is no suspect, so that every key passes
+        self.nodes = {
+            (state, suspects): node
+            for (state, suspects), node in self.nodes.items()
+            if node.linearized >> number & 1 and suspects & suspect_bit == suspect_bit
+        }
 
     def _invoke_through(self, time: int) -> bool:
         """Open the operations that were invoked up to ``time``. Return whether there are new ones."""
@@ -113,32 +119,39 @@ class _Refuter:
         while self.invoked < len(self.operations) and self.operations[self.invoked].invoke <= time:
             self.open[self.invoked] = None
             if self.operations[self.invoked].returned is None:
-                self.indeterminate += 1
+                self.indeterminate_invoked += 1
             self.invoked += 1
         return self.invoked > before
 
     def _try_new_operations(self, key: _Key, node: _Node) -> bool:
-        """Add the edges of the operations that the node has not tried. Return whether one of them fits."""
+        """Add the edges of the operations that the node has not tried.
+
+        Returns:
+            Whether the node's orders may now lead somewhere new, so that its edges must be followed again.
+        """
         state, suspects = key
-        fits = False
+        must_follow_edges = False
         for number in reversed(self.open):
             if number < node.tried:
                 break
             is_completed = self.operations[number].returned is not None
+            if not is_completed:
+                must_follow_edges = True  # each order may now use one more indeterminate operation
             after = self.step(self.indexes[number], state)
+            if after == ILLEGAL:
+                continue
+            must_follow_edges = True
             target = (after, suspects | self.suspect_bits.get(number, 0))
-            # Any new indeterminate operation can allow an edge for which none was left.
-            fits = fits or after != ILLEGAL or not is_completed
-            if after != ILLEGAL and target != key:
+            if target != key:
                 node.edges.append((number, target))
-            elif after != ILLEGAL and is_completed:
+            elif is_completed:
                 # The operation leads back to this node, so it needs no edge.
                 node.linearized |= 1 << number
         node.tried = self.invoked
-        return fits
+        return must_follow_edges
 
     def _apply_open_operations(self) -> Iterator[bool]:
-        """Apply the open operations until no node changes."""
+        """Apply the open operations until no node changes. Yield False after each node, to allow a pause."""
         waiting: deque[_Key] = deque()
         for key, node in self.nodes.items():
             if self._try_new_operations(key, node):
@@ -150,7 +163,7 @@ class _Refuter:
             queued.remove(key)
             node = self.nodes[key]
             self._try_new_operations(key, node)
-            self.budget.steps += 1 + len(node.edges) // 4
+            self.budget.steps += 1 + len(node.edges) // _EDGES_PER_STEP
             for number, target in node.edges:
                 if number not in self.open:  # it has returned, so it can no longer take effect
                     continue
@@ -166,7 +179,7 @@ class _Refuter:
         guesses = source.guesses
         if self.operations[number].returned is not None:
             linearized |= 1 << number
-        elif guesses < self.indeterminate:
+        elif guesses < self.indeterminate_invoked:
             guesses += 1
         else:
             return False  # every order has used all indeterminate operations that were invoked so far

@@ -10,6 +10,7 @@ The history records true time. Fast or jumping clocks weaken the guarantees as d
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ import msgspec
 
 from tercet.sim.objects import Component, ObjectId
 
-from ..history.format import History, Kv, Operation, Response, Watch
+from ..history.format import History, Operation, Response, Watch
 from .verdict import Verdict
 
 __all__ = ["check_v2", "validate_v2"]
@@ -104,15 +105,17 @@ def _changes(calls: Iterable[Operation]) -> dict[str, dict[int, _Change]]:
 
 
 def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
-    """Yield the responses whose index is lower than one returned before their invocation."""
-    completed = sorted(calls, key=lambda call: call.returned or 0)
-    newest: Operation | None = None
-    position = 0
+    """Yield the responses whose index is lower than one returned before their invocation.
+
+    ``calls`` must be sorted by invocation.
+    """
+    not_yet_returned = deque(sorted(calls, key=lambda call: call.returned or 0))
+    newest: Operation | None = None  # the call with the highest index among those that have returned
     for call in calls:
-        while position < len(completed) and (completed[position].returned or 0) < call.invoke:
-            if newest is None or _response(completed[position]).revision > _response(newest).revision:
-                newest = completed[position]
-            position += 1
+        while not_yet_returned and (not_yet_returned[0].returned or 0) < call.invoke:
+            earlier = not_yet_returned.popleft()
+            if newest is None or _response(earlier).revision > _response(newest).revision:
+                newest = earlier
         if newest is None:
             continue
         lowest_allowed = _response(newest).revision
@@ -139,30 +142,46 @@ def _wrong_reads(
             continue
         response = _response(call)
         key_changes = changes.get(call.key, {})
-        seen: Kv | None = response.kvs[0] if response.kvs else None
-        if seen is not None and seen.mod_revision in key_changes:
-            change = key_changes[seen.mod_revision]
-            if change.value != seen.value:
+        if response.kvs:
+            seen = response.kvs[0]
+            change = key_changes.get(seen.mod_revision)
+            if change is not None and change.value != seen.value:
                 reason = f"{call.key!r} had {seen.value!r} at index {change.index}, not {change.value!r}"
                 yield _Violation(reason, (change.source, call), call.key)
-        if seen is None:
-            has_ttl = any(change.source.lease for change in key_changes.values())
-            may_be_deleted = any(
-                delete.key == call.key and delete.invoke < (call.returned or 0)
-                for delete in indeterminate_deletes
+            yield from _missed_changes(
+                call, key_changes, seen.mod_revision, f"with index {seen.mod_revision}"
             )
-            if has_ttl or may_be_deleted:
-                continue
-        seen_index = seen.mod_revision if seen is not None else _last_deletion(key_changes, response.revision)
-        for change in key_changes.values():
-            if seen_index < change.index <= response.revision:
-                what = "as absent" if seen is None else f"with index {seen.mod_revision}"
-                yield _Violation(
-                    f"a read at index {response.revision} saw {call.key!r} {what} and missed its change at "
-                    f"index {change.index}",
-                    (change.source, call),
-                    call.key,
-                )
+        elif not _may_have_vanished(call, key_changes, indeterminate_deletes):
+            deleted_at = _last_deletion(key_changes, response.revision)
+            yield from _missed_changes(call, key_changes, deleted_at, "as absent")
+
+
+def _may_have_vanished(
+    read: Operation, key_changes: dict[int, _Change], indeterminate_deletes: list[Operation]
+) -> bool:
+    """Return whether a TTL or an indeterminate deletion can have removed the key before a read returned."""
+    has_ttl = any(change.source.lease for change in key_changes.values())  # ``lease`` holds the TTL
+    return has_ttl or any(
+        delete.key == read.key and delete.invoke < (read.returned or 0) for delete in indeterminate_deletes
+    )
+
+
+def _missed_changes(
+    read: Operation, key_changes: dict[int, _Change], seen_index: int, seen_as: str
+) -> Iterator[_Violation]:
+    """Yield a violation for each change after ``seen_index`` up to the index of the response.
+
+    ``seen_as`` describes the key's state in the response, for the message.
+    """
+    read_index = _response(read).revision
+    for change in key_changes.values():
+        if seen_index < change.index <= read_index:
+            yield _Violation(
+                f"a read at index {read_index} saw {read.key!r} {seen_as} and missed its change at "
+                f"index {change.index}",
+                (change.source, read),
+                read.key,
+            )
 
 
 def _last_deletion(key_changes: dict[int, _Change], index: int) -> int:

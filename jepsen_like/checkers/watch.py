@@ -32,7 +32,7 @@ from tercet.sim.objects import ObjectId
 
 from ..history.etcd_model import execute
 from ..history.etcd_ranges import KeyState, Store, format_state, in_range, state_of
-from ..history.format import History, Operation, Watch, WatchBatch, WatchEvent
+from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
 from .auto_compaction import compactions_of, highest_compacted
 from .etcd import EtcdCheck
 from .etcd_evidence import covered_revision, covered_revisions
@@ -92,8 +92,9 @@ def check_watches(history: History, check: EtcdCheck) -> Verdict:
         comparisons += [(watch, reference._replace(log=certain_log)) for watch in check.doubted]
     is_undecided = False
     if check.watch_limit is not None:
+        # The search gave up, so the log may have the wrong order, and a disagreement with it proves nothing.
         is_undecided = any(any(_violations(watch, reference)) for watch, _ in comparisons)
-        # Without the right order, only the guarantees remain that hold in every order.
+        # Against an empty log, only the guarantees are checked that hold in every order.
         empty = _Reference([], compactions, is_complete=False)
         comparisons = [(watch, empty) for watch in history.watches]
     total = len(history.watches)
@@ -157,7 +158,7 @@ def _violations(watch: Watch, reference: _Reference) -> Iterator[_Violation]:
 
 def _invalid(watch: Watch, violation: _Violation, reference: _Reference) -> Verdict:
     """Return the verdict for a violation, with only the events and the writes that show it."""
-    time = _first_wrong_batch(watch, reference)
+    time = _time_of_first_wrong_batch(watch, reference)
     minimal = _minimal_watch(watch, violation, reference, time)
     if violation.change is not None and violation.change.operation is not None:
         core = [violation.change.operation]
@@ -187,11 +188,15 @@ def _single_events(batch: WatchBatch) -> list[tuple[WatchEvent, ...]]:
 
 
 def _minimal_watch(watch: Watch, violation: _Violation, reference: _Reference, time: int) -> Watch:
-    """Return the watch with only the events that show this violation, and the response at ``time``."""
+    """Return the watch with only the events that show this violation, found by delta debugging.
+
+    The first event of the response at ``time`` is always kept, because that response made the watch invalid.
+    """
     parts = [(batch, events) for batch in watch.batches for events in _single_events(batch)]
     always_kept = [position for position, (batch, _) in enumerate(parts) if batch.time == time][:1]
 
     def with_only(positions: list[int]) -> Watch:
+        """Return the watch with only the parts at these positions, each in its original batch."""
         kept = [parts[position] for position in sorted({*positions, *always_kept})]
         batches = []
         for batch, batch_parts in groupby(kept, key=itemgetter(0)):
@@ -205,7 +210,7 @@ def _minimal_watch(watch: Watch, violation: _Violation, reference: _Reference, t
     return with_only(ddmin(range(len(parts)), attempt))
 
 
-def _first_wrong_batch(watch: Watch, reference: _Reference) -> int:
+def _time_of_first_wrong_batch(watch: Watch, reference: _Reference) -> int:
     """Return the time of the batch that makes the watch invalid, or 0 if it only stops delivering."""
 
     def is_invalid(last: int) -> bool:
@@ -317,9 +322,9 @@ def _wrong_events(watch: Watch, expected: list[Change], reference: _Reference) -
 def _missing_events(watch: Watch, expected: list[Change]) -> Iterator[_Violation]:
     """Yield the expected changes that the watch did not deliver, unless the search only guessed them."""
     revisions = covered_revisions(watch)
-    covered = revisions.stop - 1
+    last_covered = revisions.stop - 1
     delivered = {(event.kv.mod_revision, event.kv.key) for batch in watch.batches for event in batch.events}
-    last = max((revision for revision, _ in delivered), default=0)
+    last_delivered = max((revision for revision, _ in delivered), default=0)
     for change in expected:
         key = change.key
         revision = change.revision
@@ -330,14 +335,14 @@ def _missing_events(watch: Watch, expected: list[Change]) -> Iterator[_Violation
             guarantee = "reliable start"
             text = f"the deletion of {key!r} at revision {revision}, its start revision, is missing"
             seen = "no such event"
-        elif revision > last:
+        elif revision > last_delivered:  # only a progress notification covers it
             guarantee = "bookmarkable"
-            text = _premature_progress(covered, key, revision, "never arrived")
-            seen = f"no such event, but progress up to revision {covered}"
+            text = _premature_progress(last_covered, key, revision, "never arrived")
+            seen = f"no such event, but progress up to revision {last_covered}"
         else:
             guarantee = "reliable"
-            text = f"{key!r} at revision {revision} is missing, but revision {last} was delivered"
-            seen = f"no such event, but one of revision {last}"
+            text = f"{key!r} at revision {revision} is missing, but revision {last_delivered} was delivered"
+            seen = f"no such event, but one of revision {last_delivered}"
         yield _Violation(guarantee, text, revision, key, change, f"an event for {_describe(change)}", seen)
 
 
@@ -354,29 +359,47 @@ def _event_violations(event: WatchEvent, change: Change, *, check_prev: bool) ->
         text += "which is the wrong event type"
         yield _wrong_event(change, "reliable", text, _describe(change), f"a {event.f}")
         return
-    if change.after is not None:
-        if state_of(kv) != change.after:
-            created = kv.create_revision == kv.mod_revision
-            guarantee = "correct is_create" if created != (change.before is None) else "reliable"
-            expected = format_state(change.after)
-            seen = format_state(state_of(kv))
-            yield _wrong_event(
-                change, guarantee, f"{kv.key!r} was delivered as {seen}, expected {expected}", expected, seen
-            )
-    elif state_of(kv) != KeyState("", create_revision=0, mod_revision=kv.mod_revision, version=0, lease=0):
+    if change.after is None:
+        yield from _deletion_violations(kv, change)
+    else:
+        yield from _put_violations(kv, change)
+    if check_prev:
+        yield from _prev_kv_violations(event, change)
+
+
+def _put_violations(kv: Kv, change: Change) -> Iterator[_Violation]:
+    """Yield a violation if the key in a put event differs from its state after the change."""
+    if state_of(kv) == change.after:
+        return
+    claims_creation = kv.create_revision == kv.mod_revision
+    is_creation = change.before is None
+    guarantee = "reliable" if claims_creation == is_creation else "correct is_create"
+    expected = format_state(change.after)
+    seen = format_state(state_of(kv))
+    text = f"{kv.key!r} was delivered as {seen}, expected {expected}"
+    yield _wrong_event(change, guarantee, text, expected, seen)
+
+
+def _deletion_violations(kv: Kv, change: Change) -> Iterator[_Violation]:
+    """Yield a violation if a delete event has more than the key and the revision of the deletion."""
+    if state_of(kv) != KeyState("", create_revision=0, mod_revision=kv.mod_revision, version=0, lease=0):
         seen = format_state(state_of(kv))
         text = f"the deletion of {kv.key!r} was delivered with {seen}"
         yield _wrong_event(change, "reliable", text, "only the key and the revision", seen)
-    if check_prev:
-        delivered = None if event.prev is None else state_of(event.prev)
-        if delivered != change.before:
-            expected = format_state(change.before)
-            seen = format_state(delivered)
-            text = (
-                f"the previous value of {kv.key!r} at revision {kv.mod_revision} was delivered as "
-                f"{seen}, expected {expected}"
-            )
-            yield _wrong_event(change, "correct prev_kv", text, expected, seen)
+
+
+def _prev_kv_violations(event: WatchEvent, change: Change) -> Iterator[_Violation]:
+    """Yield a violation if the previous value in an event differs from the key's state before the change."""
+    delivered = None if event.prev is None else state_of(event.prev)
+    if delivered == change.before:
+        return
+    expected = format_state(change.before)
+    seen = format_state(delivered)
+    text = (
+        f"the previous value of {event.kv.key!r} at revision {event.kv.mod_revision} was delivered as "
+        f"{seen}, expected {expected}"
+    )
+    yield _wrong_event(change, "correct prev_kv", text, expected, seen)
 
 
 def _wrong_event(change: Change, guarantee: str, text: str, expected: str, seen: str) -> _Violation:

@@ -165,8 +165,11 @@ class _Searcher:
         self.indeterminate_kinds = [table.kinds[index] for index in self.indeterminate]
         self.indeterminate_invokes = [operations[index].invoke for index in self.indeterminate]
         # For each window and state, the sets of indeterminate operations with which they were reached.
-        self.seen: dict[tuple[int, int], list[int]] = {(0, 0): [0]}
+        self.used_masks_by_window_and_state: dict[tuple[int, int], list[int]] = {(0, 0): [0]}
+        self._link_entries(operations)
 
+    def _link_entries(self, operations: Sequence[Operation]) -> None:
+        """Build the linked list of the calls and returns of the completed operations, in time order."""
         events: list[tuple[int, bool, int]] = []  # time, whether it is a return, number
         for number, index in enumerate(self.completed):
             returned = operations[index].returned
@@ -191,7 +194,10 @@ class _Searcher:
     def run(self) -> Search:
         """Search depth-first until the list is empty, no choice is left, or the budget is exceeded.
 
-        Each step looks at one entry. This loop is nearly all of the cost, so it works on local variables.
+        Each step looks at one entry. At a call, it tries to linearize that operation. At a return, no later
+        call can come next, so it tries an indeterminate operation, or else backtracks.
+
+        This loop is nearly all of the cost, so it works on local variables.
         """
         budget = self.budget
         rows = self.table.rows
@@ -224,7 +230,7 @@ class _Searcher:
                     entry = following[entry]
                     continue
                 new_mask, new_start = _add_to_window(mask, start, number)
-                if self._visit(new_mask, new_start, after, used):
+                if self._visit_if_new(new_mask, new_start, after, used):
                     stack.append((entry, number, state, mask, start, used))
                     self._lift(entry)
                     state = after
@@ -246,21 +252,33 @@ class _Searcher:
                     used |= 1 << number
                     entry = following[_HEAD]
                     continue
-            while True:  # backtrack to the last choice; a matching read is not a choice
-                if not stack:
-                    budget.steps = steps
-                    return Search("invalid", frontier=self.time[furthest])
-                entry, number, state, mask, start, used = stack.pop()
-                if entry == _HEAD:
-                    first_untried = number + 1
-                    entry = self._first_return()
-                    break
-                self._unlift(entry)
-                if not is_read_only[number]:
-                    entry = following[entry]
-                    break
+            last_choice = self._undo_last_choice(stack)
+            if last_choice is None:
+                budget.steps = steps
+                return Search("invalid", frontier=self.time[furthest])
+            entry, number, state, mask, start, used = last_choice
+            if entry == _HEAD:  # it was an indeterminate operation, so try the next one at the same return
+                first_untried = number + 1
+                entry = self._first_return()
+            else:
+                entry = following[entry]
         budget.steps = steps
         return Search("valid", order=self._order(stack))
+
+    def _undo_last_choice(self, stack: list[_Frame]) -> _Frame | None:
+        """Undo operations through the last one that has an alternative, and return its frame, or None.
+
+        A read that matched the state has no alternative, because linearizing it first is always right.
+        """
+        while stack:
+            frame = stack.pop()
+            entry = frame[0]
+            if entry == _HEAD:
+                return frame
+            self._unlift(entry)
+            if not self.is_read_only[self.number_of[entry]]:
+                return frame
+        return None
 
     def _order(self, stack: list[_Frame]) -> tuple[int, ...]:
         """Return the indexes of the linearized operations."""
@@ -295,15 +313,16 @@ class _Searcher:
             entry = self.next[entry]
         return entry
 
-    def _visit(self, mask: int, start: int, state: int, used: int) -> bool:
+    def _visit_if_new(self, mask: int, start: int, state: int, used: int) -> bool:
         """Cache a configuration and return True, unless it was reached with a subset of ``used`` before."""
         key = (mask << _WINDOW_START_BITS | start, state)
-        earlier_visits = self.seen.get(key)
+        earlier_visits = self.used_masks_by_window_and_state.get(key)
         if earlier_visits is None:
-            self.seen[key] = [used]
+            self.used_masks_by_window_and_state[key] = [used]
         else:
             for earlier_used in earlier_visits:
-                if earlier_used & ~used == 0:
+                is_subset = earlier_used & ~used == 0
+                if is_subset:
                     return False
             earlier_visits.append(used)
         self.budget.states += 1
@@ -321,7 +340,8 @@ class _Searcher:
         for number, kind in enumerate(self.indeterminate_kinds):
             if self.indeterminate_invokes[number] > deadline:
                 return None
-            if used >> number & 1 or kinds_seen >> kind & 1:
+            is_used = used >> number & 1
+            if is_used or kinds_seen >> kind & 1:
                 continue
             kinds_seen |= 1 << kind  # the earliest unused operation represents its kind
             if number < first_untried:
@@ -329,6 +349,10 @@ class _Searcher:
             after = self.table.rows[kind].get(state)
             if after is None:
                 after = self.table.compute(kind, state)
-            if after != ILLEGAL and after != state and self._visit(mask, start, after, used | 1 << number):
+            if (
+                after != ILLEGAL
+                and after != state
+                and self._visit_if_new(mask, start, after, used | 1 << number)
+            ):
                 return number, after
         return None

@@ -87,7 +87,7 @@ class _StringSources:
                 self._puts.setdefault(operation.value, []).append((position, _BLIND))
             elif operation.f == "append" and operation.value:
                 self._appends.setdefault(str(operation.value), []).append(position)
-        self._lengths = sorted(set(map(len, self._appends)))
+        self._append_lengths = sorted(set(map(len, self._appends)))
 
     def __call__(self, state: State) -> list[_Source]:
         """Return the writes that can have produced a string. More than one means that it is ambiguous."""
@@ -96,12 +96,7 @@ class _StringSources:
             text = pending.pop()
             if text in self._sources_by_text:
                 continue
-            # Each way to see the text as a prefix and an appended suffix, with the appends of that suffix.
-            splits = [
-                (text[:-length], self._appends[text[-length:]])
-                for length in self._lengths
-                if length <= len(text) and text[-length:] in self._appends
-            ]
+            splits = self._splits(text)
             unresolved = [prefix for prefix, _ in splits if prefix not in self._sources_by_text]
             if unresolved:
                 pending += (text, *unresolved)  # come back to the text after its prefixes
@@ -113,6 +108,17 @@ class _StringSources:
                     sources += [(append, prefix) for append in appends[:2]]
             self._sources_by_text[text] = sources
         return self._sources_by_text[str(state)]
+
+    def _splits(self, text: str) -> list[tuple[str, list[int]]]:
+        """Return each prefix that an append can have extended to ``text``, with those appends' positions.
+
+        For example, if the operation at position 7 appends "c", the result for "abc" contains ("ab", [7]).
+        """
+        return [
+            (text[:-length], self._appends[text[-length:]])
+            for length in self._append_lengths
+            if length <= len(text) and text[-length:] in self._appends
+        ]
 
 
 class _Zone(NamedTuple):
@@ -145,20 +151,21 @@ class _Clusters:
             *(inf if call.returned is None else call.returned for call in operations),
             -inf,
         ]
-        self._reads: dict[int, list[int]] = {_INITIAL: []}  # for each write that took effect
+        self._reads_by_write: dict[int, list[int]] = {_INITIAL: []}  # for each write that took effect
         self._continued_by: dict[int, int] = {}  # the write that continues a write
         self._observed_write: dict[int, int] = {}  # the write that a read or a continuing write observed
-        self._replaced: dict[int, State] = {}  # by write, once it has been observed or is known
-        self._witness: dict[int, int] = {}  # the completed operation that revealed that state
+        self._replaced_state: dict[int, State] = {}  # by write, once it has been observed or is known
+        self._revealed_by: dict[int, int] = {}  # the completed operation that revealed that state
 
     def check(self) -> None:
         """Raise ``_Contradiction`` if the unambiguous observations have no linearization."""
         for position, operation in enumerate(self._operations):
             if operation.outcome == "ok":
                 self._add(position, operation)
-        zones = [self._zone(write) for write in self._reads if write not in self._observed_write]
+        blind_writes = [write for write in self._reads_by_write if write not in self._observed_write]
+        zones = [self._zone(write) for write in blind_writes]
         placed = {member for zone in zones for member in zone.members}
-        cycle = [write for write in self._reads if write not in placed]
+        cycle = [write for write in self._reads_by_write if write not in placed]
         if cycle:
             raise _Contradiction(*cycle)  # each of these writes continues another one of them
         self._check_zones(zones)
@@ -173,12 +180,12 @@ class _Clusters:
             self.is_exact = False
         elif operation.f != "append" or operation.value:  # an empty append has no effect
             # An append that no get shows acts like a blind write: the next observed state follows a put.
-            self._reads.setdefault(position, [])
+            self._reads_by_write.setdefault(position, [])
             # ``_observe`` has already linked this cas if an earlier operation in the list saw its value.
-            if operation.f == "cas" and position not in self._replaced:
+            if operation.f == "cas" and position not in self._replaced_state:
                 expected, _ = cas_pair(operation)
-                self._replaced[position] = expected
-                self._witness[position] = position
+                self._replaced_state[position] = expected
+                self._revealed_by[position] = position
                 self._observe(position, expected)
 
     def _observe(self, witness: int, state: State) -> None:
@@ -196,23 +203,31 @@ class _Clusters:
             if len(sources) > 1:
                 self.is_exact = False
                 return
-            write, state = sources[0]  # from here on, ``state`` is the one that the write replaced
-            self._observed_write[observer] = write
-            reads = self._reads.setdefault(write, [])
-            observer_writes = observer in self._reads
-            if observer_writes:
-                successor = self._continued_by.setdefault(write, observer)
-                if successor != observer:
-                    raise _Contradiction(successor, observer)  # both replaced the same value
-            else:
-                reads.append(observer)
-            if write in self._replaced:
-                if self._replaced[write] != state:
-                    raise _Contradiction(self._witness[write], witness)  # one append, after two prefixes
+            write, replaced_state = sources[0]
+            self._link(observer, write)
+            if write in self._replaced_state:
+                if self._replaced_state[write] != replaced_state:
+                    raise _Contradiction(self._revealed_by[write], witness)  # one append, after two prefixes
                 return
-            self._replaced[write] = state
-            self._witness[write] = witness
+            self._replaced_state[write] = replaced_state
+            self._revealed_by[write] = witness
             observer = write
+            state = replaced_state
+
+    def _link(self, observer: int, write: int) -> None:
+        """Record that an operation saw the value of a write, either as a read or as the write's successor.
+
+        Raises ``_Contradiction`` if the write already has another successor.
+        """
+        self._observed_write[observer] = write
+        reads = self._reads_by_write.setdefault(write, [])
+        observer_is_write = observer in self._reads_by_write
+        if not observer_is_write:
+            reads.append(observer)
+            return
+        successor = self._continued_by.setdefault(write, observer)
+        if successor != observer:
+            raise _Contradiction(successor, observer)  # both replaced the same value
 
     def _zone(self, head: int) -> _Zone:
         """Check the order within the cluster that starts with a blind write, and return its zone."""
@@ -222,7 +237,8 @@ class _Clusters:
         latest = head  # the member that was invoked last
         write: int | None = head
         while write is not None:
-            for concurrent in ([write], self._reads[write]):  # the reads of one value may be in any order
+            # The write comes first, and then its reads in any order.
+            for concurrent in ([write], self._reads_by_write[write]):
                 for member in concurrent:
                     if returned[member] < invoke[latest]:
                         raise _Contradiction(member, latest)
@@ -244,12 +260,18 @@ class _Clusters:
                 continue
             other = latest_invoked[predecessors - 1]
             if other.last_invoke > zone.first_return:  # it must also follow this one
-                # A stale read overlaps many clusters. Show the pair that takes the fewest operations.
-                overlaps = [
-                    *islice(self._overlaps(zone, zones), _OVERLAPS_COMPARED),
-                    *islice(self._overlaps(other, zones), _OVERLAPS_COMPARED),
-                ]
-                raise _Contradiction(*min(overlaps, key=lambda positions: len(self.core(*positions))))
+                raise _Contradiction(*self._smallest_overlap(zone, other, zones))
+
+    def _smallest_overlap(self, zone: _Zone, other: _Zone, zones: list[_Zone]) -> tuple[int, ...]:
+        """Return the operations of the overlap with the smallest core, among those of two given zones.
+
+        A stale read overlaps many clusters, and some of those pairs are easier to explain than others.
+        """
+        overlaps = [
+            *islice(self._overlaps(zone, zones), _OVERLAPS_COMPARED),
+            *islice(self._overlaps(other, zones), _OVERLAPS_COMPARED),
+        ]
+        return min(overlaps, key=lambda positions: len(self.core(*positions)))
 
     def _overlaps(self, zone: _Zone, zones: list[_Zone]) -> Iterator[tuple[int, ...]]:
         """For each cluster that overlaps the zone, yield the operations that order the two both ways."""
@@ -260,20 +282,30 @@ class _Clusters:
                 yield *self._precedence(zone, other), *self._precedence(other, zone)
 
     def _precedence(self, first: _Zone, second: _Zone) -> tuple[int, int]:
-        """Return a member of ``first`` that returned before one of ``second`` began. Prefer blind writes."""
+        """Return a member of ``first``, and a member of ``second`` that was invoked after it had returned.
+
+        For the second one, the blind write is preferred, and then a read.
+        """
         earlier = next(member for member in first.members if self._return[member] < second.last_invoke)
         later = [member for member in second.members if self._invoke[member] > self._return[earlier]]
-        # Prefer the blind write of ``second``, and then a read. Only writes are keys of ``_reads``.
-        return earlier, min(later, key=lambda member: (member != second.members[0], member in self._reads))
+        blind_write = second.members[0]
+        if blind_write in later:
+            return earlier, blind_write
+        reads = [member for member in later if member not in self._reads_by_write]
+        return earlier, (reads or later)[0]
 
     def core(self, *positions: int) -> tuple[Operation, ...]:
-        """Return these operations with the writes that they saw, and the reads that revealed such writes."""
+        """Return the operations at these positions with the context that makes them a contradiction.
+
+        A read or a cas needs the write that it saw. An indeterminate write, or an append that is linked to an
+        earlier write, needs the completed operation that revealed it.
+        """
         shown = set(positions)
         for position in set(positions) - {_INITIAL}:
             operation = self._operations[position]
             if operation.f in ("read", "cas"):  # the result of a get names its writes
                 shown.add(self._observed_write.get(position, position))
             if operation.outcome == "info" or (operation.f == "append" and position in self._observed_write):
-                shown.add(self._witness.get(position, position))
+                shown.add(self._revealed_by.get(position, position))
         operations = [self._operations[position] for position in shown - {_INITIAL}]
         return tuple(sorted(operations, key=lambda operation: operation.invoke))
