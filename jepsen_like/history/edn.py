@@ -61,7 +61,7 @@ def parse(text: str, first_line: int = 1) -> list[Form]:
     Raises:
         ValueError: the text is not EDN or ends inside a form. The message starts with the line.
     """
-    return _forms(_tokens(text, first_line), None, 0)
+    return _forms(_tokens(text, first_line), opening=None, depth=0)
 
 
 def to_text(form: Form) -> str:
@@ -96,14 +96,16 @@ def _tokens(text: str, line: int) -> Iterator[_Token]:
             line += text.count("\n", token_start, token.lexpos)
             token_start = token.lexpos
             next_character = text[lexer.lexpos : lexer.lexpos + 1]
-            if token.type == "MAP_START" and (flat := _FLAT_MAP.match(text, token_start)):
-                entries = _ENTRY.findall(flat[0])
+            flat_map = _FLAT_MAP.match(text, token_start) if token.type == "MAP_START" else None
+            if flat_map is not None:
+                entries = _ENTRY.findall(flat_map[0])
                 fields = {key: _simple_value(value) for key, value in entries}
                 if len(fields) == len(entries):  # otherwise the general path reports the duplicate key
-                    lexer.lexpos = flat.end()
+                    lexer.lexpos = flat_map.end()
                     yield _Token("FLAT_MAP", Map(fields, line), line)
                     continue
-            if token.type not in _PUNCTUATION and next_character and next_character not in _DELIMITERS:
+            is_delimited = not next_character or next_character in _DELIMITERS
+            if token.type not in _PUNCTUATION and not is_delimited:
                 raise ValueError  # the lexer would split "007" or "1x" into several values
             yield _Token(token.type, token.value, line)
     except (EDNDecodeError, ValueError, ArithmeticError):
@@ -135,7 +137,7 @@ def _forms(tokens: Iterator[_Token], opening: _Token | None, depth: int) -> list
         if opening is not None and token.kind == _CLOSING[opening.kind]:
             return forms
         if token.kind == "DISCARD_TAG":
-            _form(tokens, _token_after(tokens, token), depth + 1)
+            _form(tokens, _token_after(tokens, token), depth + 1)  # "#_" comments out the next form
         else:
             forms.append(_form(tokens, token, depth + 1))
     if opening is not None:

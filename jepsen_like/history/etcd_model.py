@@ -84,12 +84,12 @@ def execute(
 class _Execution:
     """The execution of one request. Each step sees the writes of earlier steps."""
 
-    __slots__ = ("before", "effects", "past", "store")
+    __slots__ = ("effects", "revision_before", "store", "store_at")
 
     def __init__(self, store: Store, before: int, past: StoreAt | None) -> None:
         self.store = store
-        self.before = before
-        self.past = past
+        self.revision_before = before
+        self.store_at = past
         self.effects: Effects = []
 
     def step(self, request: Request, response: Response | None, *, in_txn: bool) -> str:
@@ -97,16 +97,17 @@ class _Execution:
         f = request.f
         if f == "txn":
             assert request.txn is not None
-            return self._branch(request.txn, response, self.store)
+            return self._txn(request.txn, response, self.store)
         if f == "get":
             mismatch = self._get(request, response, in_txn=in_txn)
         elif f == "put":
             mismatch = self._put(request, response, in_txn=in_txn)
         else:
             mismatch = self._delete(request, response, in_txn=in_txn)
-        # If a step's response has a revision, it must be the new one from the transaction's first write on.
+        # A step's response may have a revision. It is the old one until the transaction has written
+        # something, and the new one from then on.
         if not mismatch and in_txn and response is not None and response.revision:
-            revision = self.before + 1 if self.effects else self.before
+            revision = self.revision_before + 1 if self.effects else self.revision_before
             if response.revision != revision:
                 return f"its {f} returned revision {response.revision}, expected {revision}"
         return mismatch
@@ -116,9 +117,9 @@ class _Execution:
             return ""
         store = self.store
         if in_txn and request.at:
-            if self.past is None:
+            if self.store_at is None:
                 return ""
-            store = self.past(request.at)
+            store = self.store_at(request.at)
         return check_get(store, request, response)
 
     def _put(self, request: Request, response: Response | None, *, in_txn: bool) -> str:
@@ -130,7 +131,7 @@ class _Execution:
         if response is not None:
             expected_keys = [key] if request.prev_kv and exists else []
             mismatch = compare_kvs(self.store, expected_keys, response.kvs)
-        revision = self.before + 1
+        revision = self.revision_before + 1
         new = KeyState(
             value=old.value if request.keep in ("value", "both") else request.value,
             create_revision=old.create_revision if exists else revision,
@@ -155,7 +156,8 @@ class _Execution:
     def _write(self, effects: Effects, *, in_txn: bool) -> None:
         """Record effects. In a transaction, also apply them to a copy of the store, for the later steps."""
         if in_txn and effects:
-            if not self.effects:  # the first write
+            is_first_write = not self.effects
+            if is_first_write:
                 self.store = dict(self.store)
             for key, state in effects:
                 if state is None:
@@ -164,9 +166,9 @@ class _Execution:
                     self.store[key] = state
         self.effects += effects
 
-    def _branch(self, txn: Txn, response: Response | None, initial: Store) -> str:
+    def _txn(self, txn: Txn, response: Response | None, store_before: Store) -> str:
         """Execute a transaction. All comparisons, including nested ones, see the store before any write."""
-        holds = all(_holds(comparison, initial) for comparison in txn.compare)
+        holds = all(_holds(comparison, store_before) for comparison in txn.compare)
         if response is not None and response.succeeded is not holds:
             verb = "hold" if holds else "do not hold"
             return f"its comparisons {verb}, but it returned succeeded={response.succeeded}"
@@ -178,7 +180,7 @@ class _Execution:
             return f"it has {len(responses)} responses for {len(steps)} steps"
         for step, step_response in zip(steps, responses, strict=True):
             if step.txn is not None:
-                mismatch = self._branch(step.txn, step_response, initial)
+                mismatch = self._txn(step.txn, step_response, store_before)
             else:
                 mismatch = self.step(step, step_response, in_txn=True)
             if mismatch:

@@ -77,7 +77,7 @@ def check_get(store: Store, request: Request, response: Response) -> str:
         if response.more:
             return "it returned more=true, expected false"
         return compare_kvs(store, keys, response.kvs)
-    selected = _selected(store, keys, view)
+    selected = _filter_and_sort(store, keys, view)
     has_more = 0 < view.limit < len(selected)
     if response.more is not has_more:
         return f"it wrongly reported that there are {'' if response.more else 'no '}more keys"
@@ -88,13 +88,13 @@ def check_get(store: Store, request: Request, response: Response) -> str:
     return _compare_sorted(store, selected, response.kvs, view)
 
 
-def _selected(store: Store, keys: list[str], view: View) -> list[str]:
+def _filter_and_sort(store: Store, keys: list[str], view: View) -> list[str]:
     """Return the keys of the response in order, before the limit is applied."""
     if view.count_only:
         return []
-    bounds = (view.min_mod, view.max_mod, view.min_create, view.max_create)
-    if any(bounds):
-        keys = [key for key in keys if _within(store[key], view)]
+    has_revision_filter = any((view.min_mod, view.max_mod, view.min_create, view.max_create))
+    if has_revision_filter:
+        keys = [key for key in keys if _passes_revision_filters(store[key], view)]
     elif view.limit and not view.order:  # etcd applies the limit first and then sorts the remainder
         keys = keys[: view.limit + 1]  # the extra key shows that there are more
     if view.target in _SORT_VALUES:
@@ -103,8 +103,8 @@ def _selected(store: Store, keys: list[str], view: View) -> list[str]:
     return keys[::-1] if view.order == "descend" else keys
 
 
-def _within(state: KeyState, view: View) -> bool:
-    """Return whether a key passes the revision filters of a get."""
+def _passes_revision_filters(state: KeyState, view: View) -> bool:
+    """Return whether a key is within the revision bounds of a get. A maximum of 0 means no bound."""
     return (
         view.min_mod <= state.mod_revision
         and (not view.max_mod or state.mod_revision <= view.max_mod)

@@ -338,7 +338,10 @@ def _current_name(match: re.Match[bytes]) -> bytes:
 def _assemble(
     items: Iterable[tuple[int, Header | Operation | Watch]], unit: str, validate: Validator | None
 ) -> History:
-    """Build a history from numbered items; ``unit`` is what the numbers count in error messages."""
+    """Build a history from numbered items. Only the first one may be a header.
+
+    The message of a ``ValueError`` starts with ``unit`` and the number of the invalid item, as in "line 7".
+    """
     operations: list[Operation] = []
     watches: list[Watch] = []
     header = Header()

@@ -137,40 +137,62 @@ def _require_decodable(events: list[_Event], text: str) -> None:
 
 def _read_log(text: str, validate: Validator | None) -> History:
     """Read a Jepsen log. Other log messages are skipped, unless one of them may have been an event."""
-    events: list[_Event] = []
-    nemesis: list[NemesisEvent] = []
-    skipped_lines: list[int] = []
-    crash_lines: dict[int, int] = {}  # by process
-    in_error = False  # the last column of history.txt may continue in this line
-    values: dict[str, Form] = {}
     lines = text.split("\n")
-    has_logger = _has_logger(text)
+    reader = _LogReader(has_logger=_has_logger(text))
     for number, line in enumerate(lines, 1):
+        reader.read_line(number, line)
+    events = reader.events + _crash_completions(reader.events, reader.crash_lines)
+    _require_decodable(events, text)
+    history = _history(events, validate)
+    _require_no_lost_completion(events, reader.skipped_lines)
+    if reader.events:
+        _require_whole_last_read(reader.events[-1], lines, reader.values_by_text)
+    return replace(history, nemesis=tuple(reader.nemesis))
+
+
+class _LogReader:
+    """Sorts the lines of a Jepsen log into events and other messages.
+
+    Args:
+        has_logger: Whether the events follow a logger's prefix, as in jepsen.log but not in history.txt.
+    """
+
+    def __init__(self, *, has_logger: bool) -> None:
+        self.events: list[_Event] = []
+        self.nemesis: list[NemesisEvent] = []
+        self.skipped_lines: list[int] = []
+        self.crash_lines: dict[int, int] = {}  # by process
+        self.values_by_text: dict[str, Form] = {}
+        self._has_logger = has_logger
+        self._last_event_has_error = False
+
+    def read_line(self, number: int, line: str) -> None:
         match = _LOG_EVENT.fullmatch(line)
         # Either all events of a file follow a logger's prefix, or none does.
-        if match is not None and bool(match["prefix"]) == has_logger and not _hides_event(match):
-            events += _log_event(number, match, values)
-            if match["process"] == _NEMESIS.text:
-                nemesis.append(_nemesis_event(len(events), match["f"], match["rest"]))
-            in_error = match["type"] in (":fail", ":info")
-            continue
-        if not line.strip():
-            continue
-        may_be_message = has_logger or in_error
+        if match is not None and bool(match["prefix"]) == self._has_logger and not _hides_event(match):
+            self._add_event(number, match)
+        elif line.strip():
+            self._skip_message(number, line)
+
+    def _add_event(self, number: int, match: re.Match[str]) -> None:
+        self.events += _log_event(number, match, self.values_by_text)
+        if match["process"] == _NEMESIS.text:
+            self.nemesis.append(_nemesis_event(len(self.events), match["f"], match["rest"]))
+        self._last_event_has_error = match["type"] in (":fail", ":info")
+
+    def _skip_message(self, number: int, line: str) -> None:
+        """Skip a line that is not an event. Raise ``ValueError`` if that could change the history."""
+        # history.txt has no log messages, but the error in its last column may have several lines.
+        may_be_message = self._has_logger or self._last_event_has_error
         if not may_be_message or _LOG_REMAINS.search(line):
             raise ValueError(f"line {number}: cannot read the operation in {line.strip()[:200]!r}")
-        if events and _LOG_TEST_START.search(line):
+        if self.events and _LOG_TEST_START.search(line):
             raise ValueError(f"line {number}: a second test starts here; check each test's log separately")
-        skipped_lines.append(number)
-        if crash := _LOG_CRASH.search(line):
-            crash_lines[int(crash[1])] = number
-    completed_events = events + _crash_completions(events, crash_lines)
-    _require_decodable(completed_events, text)
-    history = _history(completed_events, validate)
-    _require_no_lost_completion(completed_events, skipped_lines)
-    if events:
-        _require_whole_last_read(events[-1], lines, values)
-    return replace(history, nemesis=tuple(nemesis))
+        self.skipped_lines.append(number)
+        crash = _LOG_CRASH.search(line)
+        if crash is not None:
+            process = int(crash[1])
+            self.crash_lines[process] = number
 
 
 def _last_events(events: list[_Event]) -> list[_Event]:
@@ -277,7 +299,10 @@ def _read_edn(text: str, validate: Validator | None) -> History:
 
 
 def _client_event(line: int, process: Form, type_: Form, f: Form, fields: dict[str, Form]) -> list[_Event]:
-    """Validate one event and return it, or nothing for the nemesis."""
+    """Validate one event, and return it in a list. The list is empty for an event of the nemesis.
+
+    ``fields`` is the event's EDN map, from which only :value and :key are taken.
+    """
     kind = _keyword(type_)
     name = _keyword(f)
     if kind not in _TYPES:
@@ -288,7 +313,8 @@ def _client_event(line: int, process: Form, type_: Form, f: Form, fields: dict[s
         raise ValueError(f"line {line}: a client's :process must be an integer, got {to_text(process)}")
     if name not in _MODELS:
         raise ValueError(f"line {line}: unknown :f {to_text(f)}; supported: {', '.join(_MODELS)}")
-    if ":value" not in fields and (kind == "ok" or (kind == "invoke" and name not in _READS)):
+    needs_value = kind == "ok" or (kind == "invoke" and name not in _READS)
+    if needs_value and ":value" not in fields:
         raise ValueError(f"line {line}: :{kind} :{name} has no :value")
     return [_Event(line, process, kind, name, fields.get(":value"), fields.get(":key"))]
 
@@ -300,14 +326,13 @@ def _keyword(form: Form) -> str:
 
 def _history(events: list[_Event], validate: Validator | None) -> History:
     """Pair invocations with completions. Operations are in completion order; incomplete ones come last."""
-    # Registers and counters both have :read, so another operation decides.
-    header = Header(model=next((_MODELS[event.f] for event in events if event.f != "read"), "cas-register"))
+    header = Header(model=_model_of(events))
     events = _with_independent_keys(events)
     keys = _key_names(events)
     operations: list[Operation] = []
     pending: dict[int, tuple[_Event, Operation]] = {}
 
-    def add(line: int, operation: Operation) -> None:
+    def validate_and_add(line: int, operation: Operation) -> None:
         try:
             if validate is not None:
                 validate(header, operation)
@@ -330,16 +355,26 @@ def _history(events: list[_Event], validate: Validator | None) -> History:
             invocation, operation = pending.pop(event.process)
             if not _completes(event, invocation):
                 raise ValueError(f"{where} completes a different operation than in line {invocation.line}")
-            if event.type == "ok":
-                result = scalar(event.value) if event.f in _READS else None
-                add(event.line, replace(operation, returned=time, outcome="ok", result=result))
-            elif event.type == "fail":
-                add(invocation.line, replace(operation, returned=time, outcome="fail"))
-            else:
-                add(invocation.line, operation)
+            line = event.line if event.type == "ok" else invocation.line  # only an :ok repeats the value
+            validate_and_add(line, _with_outcome(operation, event, time))
     for invocation, operation in pending.values():
-        add(invocation.line, replace(operation, error=f"{INCOMPLETE} in line {invocation.line}"))
+        validate_and_add(invocation.line, replace(operation, error=f"{INCOMPLETE} in line {invocation.line}"))
     return History(tuple(operations), header=header)
+
+
+def _model_of(events: list[_Event]) -> str:
+    """Return the model of the first operation other than :read, which registers and counters both have."""
+    return next((_MODELS[event.f] for event in events if event.f != "read"), "cas-register")
+
+
+def _with_outcome(operation: Operation, completion: _Event, time: int) -> Operation:
+    """Return an invoked operation with the outcome of its completion. After :info, it stays indeterminate."""
+    if completion.type == "ok":
+        result = scalar(completion.value) if completion.f in _READS else None
+        return replace(operation, returned=time, outcome="ok", result=result)
+    if completion.type == "fail":
+        return replace(operation, returned=time, outcome="fail")
+    return operation
 
 
 def _completes(completion: _Event, invocation: _Event) -> bool:
@@ -396,18 +431,21 @@ def _with_independent_keys(events: list[_Event]) -> list[_Event]:
             if event.f in _READS:
                 raise ValueError(f"line {event.line}: {to_text(event.value)} may be a value or [key value]")
         return events
-    split = []
-    for event in events:
-        if event.type in ("invoke", "ok"):
-            pair = _pair(event.value)
-            if pair is None or event.key is not None:
-                raise ValueError(
-                    f"line {event.line}: need [key value] as in line {evidence.line}, and no :key; "
-                    f"got {to_text(event.value)}"
-                )
-            event = event._replace(key=pair[0], value=pair[1])
-        split.append(event)
-    return split
+    return [_split_key_from_value(event, evidence.line) for event in events]
+
+
+def _split_key_from_value(event: _Event, example_line: int) -> _Event:
+    """Move the key of a value [key value] into its own field. ``example_line`` is for the error message."""
+    if event.type not in ("invoke", "ok"):
+        return event  # the values of :fail and :info are not used
+    pair = _pair(event.value)
+    if pair is None or event.key is not None:
+        raise ValueError(
+            f"line {event.line}: need [key value] as in line {example_line}, and no :key; "
+            f"got {to_text(event.value)}"
+        )
+    key, value = pair
+    return event._replace(key=key, value=value)
 
 
 def _key_names(events: list[_Event]) -> dict[str, str]:

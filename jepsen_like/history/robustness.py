@@ -202,9 +202,19 @@ def read_report(directory: Path) -> tuple[History, int | None]:
             the report is older than etcd 3.6.
         OSError: A file cannot be read.
     """
+    calls, watches, watch_clients = _read_clients(directory)
+    _require_versions(calls, watches)
+    converter = _Converter(calls, watches)
+    operations = tuple(operation for call in calls for operation in converter.operations(call))
+    history = History(operations, tuple(map(converter.watch, watch_clients, watches)))
+    return history, converter.first_unobserved_revision
+
+
+def _read_clients(directory: Path) -> tuple[list[_Call], list[_Watch], list[int]]:
+    """Return the calls and the watches of all clients, and the number of each watch's client."""
     calls = list[_Call]()
     watches = list[_Watch]()
-    watch_clients = list[int]()  # the client of each watch
+    watch_clients = list[int]()
     for path in sorted(path for client in directory.glob("client-*") for path in client.iterdir()):
         if path.name == "operations.json":
             calls += _read(path, _Call)
@@ -214,11 +224,7 @@ def read_report(directory: Path) -> tuple[History, int | None]:
                 watch_clients.append(int(path.parent.name.removeprefix("client-")))
         elif not path.name.startswith("."):
             raise ValueError(f"{path.parent.name}/{path.name} is not part of a robustness report")
-    _require_versions(calls, watches)
-    converter = _Converter(calls, watches)
-    operations = tuple(operation for call in calls for operation in converter.operations(call))
-    history = History(operations, tuple(map(converter.watch, watch_clients, watches)))
-    return history, converter.unobserved
+    return calls, watches, watch_clients
 
 
 def _read(path: Path, kind: type[T]) -> Iterator[T]:
@@ -263,7 +269,7 @@ def _incomplete(call: _Call) -> ValueError:
     return ValueError(f"the {call.input.type} of client {call.client_id} at {call.call} ns is incomplete")
 
 
-def _present(value: T | None, call: _Call) -> T:
+def _required_field(value: T | None, call: _Call) -> T:
     """Return a field that the type of the call requires. Raise ``ValueError`` if it is missing."""
     if value is None:
         raise _incomplete(call)
@@ -272,13 +278,20 @@ def _present(value: T | None, call: _Call) -> T:
 
 def _executed(call: _Call) -> list[tuple[_Step, _Result]]:
     """Return the steps that a completed transaction executed, with their results."""
-    txn = _present(call.input.txn, call)
-    result = _present(call.output.txn, call)
+    txn = _required_field(call.input.txn, call)
+    result = _required_field(call.output.txn, call)
     steps = (txn.operations_on_failure if result.failure else txn.operations_on_success) or []
     results = result.results or []
     if len(steps) != len(results):
         raise _incomplete(call)
     return list(zip(steps, results, strict=True))
+
+
+def _prefix_end(prefix: str) -> str:
+    """Return the ``range_end`` that selects all keys with a prefix."""
+    if not prefix:
+        return "\0"
+    return prefix[:-1] + chr(ord(prefix[-1]) + 1)
 
 
 def _get(get: _Range) -> Request:
@@ -329,11 +342,58 @@ class _Derived(NamedTuple):
     version: int = 0
 
 
+def _derive_fields(changes: dict[int, dict[str, bool]]) -> dict[tuple[str, int], _Derived]:
+    """Replay the result of ``_changes``, and return the fields after each put, by key and mod revision."""
+    derived = {}
+    store: dict[str, _Derived] = {}
+    for revision in sorted(changes):
+        for key, is_put in changes[revision].items():
+            if is_put:
+                old = store.get(key, _Derived(create_revision=revision, version=0))
+                store[key] = _Derived(old.create_revision, old.version + 1)
+                derived[key, revision] = store[key]
+            else:
+                store.pop(key, None)
+    return derived
+
+
+def _leases_by_put(calls: list[_Call]) -> dict[tuple[str, str], int]:
+    """Return the lease of every requested put that has one, by key and value."""
+    txns = (_txn(call.input.txn) for call in calls if call.input.txn)
+    steps = (step for txn in txns for step in (*txn.then, *txn.otherwise))
+    return {(step.key, step.value): step.lease for step in steps if step.lease}
+
+
+def _revoke_operations(call: _Call, template: Operation) -> Iterator[Operation]:
+    """Yield a lease's revocation and, if it succeeded, a transaction that checks its effect.
+
+    The checker does not use the revision of a revoke. The transaction asserts that no key has the lease at
+    that revision.
+    """
+    lease = _required_field(call.input.lease_revoke, call).lease
+    yield replace(template, f="revoke", lease=lease)
+    if not call.output.error:
+        no_key_has_lease = Txn((Comparison("", "lease", "!=", lease, range_end="\0"),))
+        response = Response(call.output.revision, succeeded=True)
+        yield replace(template, f="txn", value=no_key_has_lease, result=response)
+
+
+def _compact_operations(call: _Call, template: Operation) -> Iterator[Operation]:
+    """Yield a compaction, unless its revision is not positive. A client error makes it a definite failure."""
+    revision = _required_field(call.input.compact, call).revision
+    if revision <= 0:
+        return
+    if call.output.client_error:
+        template = replace(template, outcome="fail", error=f"etcdserver: {call.output.client_error}")
+    result = Response(revision) if template.outcome == "ok" else None
+    yield replace(template, f="compact", at=revision, result=result)
+
+
 class _Converter:
     """Converts calls and watches, and fills in the fields that a report omits."""
 
     def __init__(self, calls: list[_Call], watches: list[_Watch]) -> None:
-        """Replay the known changes to derive each key's create revision, version and lease.
+        """Derive each key's create revision, version and lease, and find the first revision without changes.
 
         Raises ``ValueError`` if the report has more revisions than requests.
         """
@@ -344,20 +404,11 @@ class _Converter:
             raise ValueError(
                 f"{len(calls)} requests cannot reach revision {last_revision}: the report is incomplete"
             )
-        self.unobserved = next(
+        self.first_unobserved_revision = next(
             (revision for revision in range(2, last_revision + 1) if revision not in changes), None
         )
-        self._derived: dict[tuple[str, int], _Derived] = {}  # by key and mod revision
-        store: dict[str, _Derived] = {}
-        for revision in sorted(changes):
-            for key, is_put in changes[revision].items():
-                old = store.pop(key, _Derived(create_revision=revision))
-                if is_put:
-                    store[key] = _Derived(old.create_revision, old.version + 1)
-                    self._derived[key, revision] = store[key]
-        txns = (_txn(call.input.txn) for call in calls if call.input.txn)
-        steps = (step for txn in txns for step in (*txn.then, *txn.otherwise))
-        self._leases = {(step.key, step.value): step.lease for step in steps if step.lease}
+        self._derived = _derive_fields(changes)
+        self._leases = _leases_by_put(calls)
 
     def operations(self, call: _Call) -> Iterator[Operation]:
         """Yield the operations of a call. Grants and defragmentations do not affect keys."""
@@ -365,43 +416,33 @@ class _Converter:
         output = call.output
         if output.persisted or (output.client_error and request.type != "compact"):
             raise ValueError(f"the {request.type} of client {call.client_id} has an unsupported outcome")
+        # The fields that all operations of the call share. After an error, the outcome stays indeterminate.
         template = Operation(call.client_id, "", call.call, member=output.member, error=output.error)
         if not output.error:
             template = replace(template, returned=call.returned, outcome="ok")
         if request.type in ("range", "txn"):
             yield self._key_value(call, template)
         elif request.type == "leaseRevoke":
-            lease = _present(request.lease_revoke, call).lease
-            yield replace(template, f="revoke", lease=lease)
-            if not output.error:  # the response asserts that no key has the lease at its revision
-                no_keys = Txn((Comparison("", "lease", "!=", lease, range_end="\0"),))
-                yield replace(
-                    template, f="txn", value=no_keys, result=Response(output.revision, succeeded=True)
-                )
+            yield from _revoke_operations(call, template)
         elif request.type == "compact":
-            at = _present(request.compact, call).revision
-            if at <= 0:
-                return
-            if output.client_error:
-                template = replace(template, outcome="fail", error=f"etcdserver: {output.client_error}")
-            result = Response(at) if template.outcome == "ok" else None
-            yield replace(template, f="compact", at=at, result=result)
+            yield from _compact_operations(call, template)
 
     def _key_value(self, call: _Call, template: Operation) -> Operation:
         """Convert a range or a transaction. A report stores a put or a delete as a transaction."""
         output = call.output
         response = None
         if call.input.type == "range":
-            request = _get(_present(call.input.range, call))
+            request = _get(_required_field(call.input.range, call))
             if not output.error:
-                response = self._response(request, _present(output.range, call))
+                response = self._response(request, _required_field(output.range, call))
         else:
-            txn = _txn(_present(call.input.txn, call))
+            txn = _txn(_required_field(call.input.txn, call))
             request = Request("txn", txn=txn)
             if not output.error:
                 parts = tuple(self._response(_request(step), result) for step, result in _executed(call))
-                response = Response(succeeded=not _present(output.txn, call).failure, responses=parts)
-            if len(txn.then) == 1 and not txn.compare and (response is None or response.succeeded):
+                response = Response(succeeded=not _required_field(output.txn, call).failure, responses=parts)
+            is_single_request = len(txn.then) == 1 and not txn.compare
+            if is_single_request and (response is None or response.succeeded):
                 request = txn.then[0]
                 response = None if response is None else response.responses[0]
         return replace(
@@ -436,8 +477,8 @@ class _Converter:
             for response in watch.responses
             if response.events or response.is_progress_notify
         )
-        first = batches[0] if batches else WatchBatch(0, 0)
-        prefix_end = request.key[:-1] + chr(ord(request.key[-1]) + 1) if request.key else "\0"
+        first = batches[0] if batches else WatchBatch(time=0, revision=0)
+        prefix_end = _prefix_end(request.key)
         created_revision = first.events[0].kv.mod_revision - 1 if first.events else first.revision
         return Watch(
             client,

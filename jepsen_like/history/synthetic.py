@@ -18,6 +18,9 @@ from .format import Comparison, Header, History, Kv, Operation, Request, Respons
 
 __all__ = ["ANOMALIES", "etcd_history"]
 
+#: The fraction of operations that are deletes, transactions or puts. The others are gets.
+_WRITE_FRACTION: Final = 0.55
+
 
 def etcd_history(
     operations: int,
@@ -42,57 +45,72 @@ def etcd_history(
     return History(generator.run(operations), header=Header(seed=seed, closed=closed))
 
 
+class _Timing(NamedTuple):
+    """When an operation takes effect, is invoked and returns. Timings sort by the time of the effect."""
+
+    effect: int
+    invoke: int
+    returned: int
+    process: int
+
+
 class _Generator:
+    """An in-memory store and its random clients. See ``etcd_history`` for the arguments."""
+
     def __init__(
         self, rng: random.Random, processes: int, keys: int, lost: float, deletes: float, txns: float
     ) -> None:
         self.rng = rng
         self.processes = processes
-        self.lost = lost
-        self.deletes = deletes
-        self.txns = txns
+        self.lost_fraction = lost
+        self.delete_fraction = deletes
+        self.txn_fraction = txns
         self.keys = [f"k{number}" for number in range(keys)]
         self.store: dict[str, Kv] = {}
         self.revision = 1
-        self.serial = 0
+        self.values_generated = 0
 
     def run(self, count: int) -> tuple[Operation, ...]:
         """Generate ``count`` operations. Each takes effect at one instant between invocation and return."""
+        operations: list[Operation] = []
+        # The store executes the operations in the order of their effects.
+        for number, timing in enumerate(sorted(self._generate_timings(count))):
+            # Make all times distinct by putting the operation's number in the low digits.
+            invoke = (timing.invoke * count + number) * 2
+            returned = (timing.returned * count + number) * 2 + 1
+            operations.append(self._call(timing.process, invoke, returned))
+        operations.sort(key=lambda operation: operation.returned or operation.invoke)
+        return tuple(operations)
+
+    def _generate_timings(self, count: int) -> list[_Timing]:
+        """Return ``count`` timings. Each belongs to the process that becomes idle first."""
         rng = self.rng
         idle_at = [rng.randrange(1, 1000) for _ in range(self.processes)]
-        timings: list[tuple[int, int, int, int]] = []  # effect, invocation, return, process
+        timings = []
         for _ in range(count):
             process = min(range(self.processes), key=idle_at.__getitem__)
             invoke = idle_at[process]
             effect = invoke + rng.randrange(1, 1000)
             returned = effect + rng.randrange(1, 1000)
-            timings.append((effect, invoke, returned, process))
+            timings.append(_Timing(effect, invoke, returned, process))
             idle_at[process] = returned + rng.randrange(1, 200)
-        timings.sort()  # the store executes the operations in the order of their effects
-        operations: list[Operation] = []
-        for number, (_, invoke, returned, process) in enumerate(timings):
-            # Make all times distinct by putting the operation's number in the low digits.
-            start = (invoke * count + number) * 2
-            end = (returned * count + number) * 2 + 1
-            operations.append(self._call(process, start, end))
-        operations.sort(key=lambda operation: operation.returned or operation.invoke)
-        return tuple(operations)
+        return timings
 
     def _call(self, process: int, invoke: int, returned: int) -> Operation:
         """Execute a random operation and return its record. If it is lost, it may not have been applied."""
         rng = self.rng
         key = self.rng.choice(self.keys)
-        lost = rng.random() < self.lost
+        lost = rng.random() < self.lost_fraction
         applied = not lost or rng.random() < 0.5
-        kind = rng.random()
-        self.serial += 1
-        value = f"v{self.serial}"
-        if kind < self.deletes:
+        roll = rng.random()
+        self.values_generated += 1
+        value = f"v{self.values_generated}"
+        if roll < self.delete_fraction:
             operation = Operation(process, "delete", invoke, key=key)
             response = self._delete(key) if applied else Response()
-        elif kind < self.deletes + self.txns:
+        elif roll < self.delete_fraction + self.txn_fraction:
             operation, response = self._txn(process, invoke, key, value, applied=applied)
-        elif kind < 0.55:
+        elif roll < _WRITE_FRACTION:
             operation = Operation(process, "put", invoke, key=key, value=value)
             response = self._put(key, value) if applied else Response()
         else:
@@ -128,7 +146,7 @@ class _Generator:
     ) -> tuple[Operation, Response]:
         """Generate a compare-and-swap on the key's mod revision, and execute it if ``applied``."""
         old = self.store.get(key)
-        if old and self.rng.random() < 0.7:
+        if old and self.rng.random() < 0.7:  # most comparisons hold
             expected = old.mod_revision
         else:
             expected = self.rng.randrange(self.revision + 1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from .format import Comparison, Kv, Operation, Request, Response, Txn, Watch, WatchBatch, WatchEvent
 
@@ -40,26 +40,34 @@ def describe(operation: Operation) -> str:
         parts.append(" to ".join(map(shown, operation.value)))
     elif operation.value is not None:
         parts.append(shown(operation.value))
+    return " ".join([*parts, *_options(operation), *_outcome(operation)])
+
+
+def _options(operation: Operation) -> Iterator[str]:
+    """Yield the options that an operation sets, each in parentheses."""
     if operation.lease:
-        parts.append(f"(lease {operation.lease})")
+        yield f"(lease {operation.lease})"
     if operation.keep:
-        parts.append(f"(keep {operation.keep})")
+        yield f"(keep {operation.keep})"
     if operation.at:
-        parts.append(f"(at revision {operation.at})")
+        yield f"(at revision {operation.at})"
     if operation.serializable:
-        parts.append("(serializable)")
+        yield "(serializable)"
+
+
+def _outcome(operation: Operation) -> Iterator[str]:
+    """Yield an arrow with the outcome or the result. A successful write without a result yields nothing."""
     if operation.outcome == "fail":
-        parts.append("-> failed")
+        yield "-> failed"
     elif operation.outcome == "info":
-        parts.append("-> unknown")
+        yield "-> unknown"
     elif isinstance(operation.result, Response):
         previous = "previous " if operation.prev_kv and operation.result.kvs else ""
-        parts.append(f"-> {previous}{_response(operation.result)}")
+        yield f"-> {previous}{_response(operation.result)}"
     elif operation.f == "client" and operation.result:  # a user workload's own description
-        parts.append(f"-> {operation.result}")
+        yield f"-> {operation.result}"
     elif operation.f in ("read", "get") or operation.result is not None:
-        parts.append(f"-> {shown(operation.result)}")
-    return " ".join(parts)
+        yield f"-> {shown(operation.result)}"
 
 
 def describe_watch(watch: Watch) -> str:
@@ -72,7 +80,8 @@ def describe_batch(batch: WatchBatch) -> str:
     """Describe one response of a watch, with the first and last of its events."""
     events = [_event(event) for event in batch.events]
     if len(events) > _EVENTS_MAX:
-        events[_EVENTS_MAX - 1 : -1] = [f"... {len(events) - _EVENTS_MAX} more"]
+        omitted = len(events) - _EVENTS_MAX
+        events = [*events[: _EVENTS_MAX - 1], f"... {omitted} more", events[-1]]
     return ", ".join(events) or f"progress notification at revision {batch.revision}"
 
 
