@@ -70,15 +70,17 @@ class ProcessDisk:
         size = sizes[path]
         if kind == "cut-tail":
             os.truncate(path, rng.randrange(size // 2, size))
-            return True
-        with path.open("r+b") as file:
-            offset = rng.randrange(size // 4, size)
-            file.seek(offset)
-            (byte,) = file.read(1)
-            file.seek(offset)
-            bit = 1 << rng.randrange(8)
-            file.write(bytes([byte ^ bit]))
+        else:
+            _flip_bit(path, offset=rng.randrange(size // 4, size), bit=rng.randrange(8))
         return True
+
+
+def _flip_bit(path: Path, *, offset: int, bit: int) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        (byte,) = file.read(1)
+        file.seek(offset)
+        file.write(bytes([byte ^ (1 << bit)]))
 
 
 def _written_bytes(path: Path) -> int:

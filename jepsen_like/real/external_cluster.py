@@ -12,7 +12,7 @@ from __future__ import annotations
 import secrets
 import tempfile
 import time
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -162,13 +162,27 @@ async def _observe(plan: Plan, credentials: Credentials) -> tuple[RunResult, Rec
                 f"seed {plan.seed} has no verdict, and may have left keys under {prefix.decode()}, because "
                 f"the cluster can no longer be used: {_explain(error)}"
             ) from None
-    elapsed_seconds = (time.monotonic_ns() - began_ns) / 1e9
-    result = Result(
+    result = _result_without_faults(
+        plan,
+        workload,
+        violations,
+        elapsed_seconds=(time.monotonic_ns() - began_ns) / 1e9,
+        cpu_seconds=time.process_time() - began_cpu_seconds,
+    )
+    outcome, record = check_run(plan, workload, result)
+    return msgspec.structs.replace(outcome, version=version), record
+
+
+def _result_without_faults(
+    plan: Plan, workload: Clients, violations: list[Violation], *, elapsed_seconds: float, cpu_seconds: float
+) -> Result:
+    """Return a run's result. The fields that describe faults or the inside of a simulation stay empty."""
+    return Result(
         seed=plan.seed,
         nodes=len(plan.endpoints),
         digest="",
         virtual_seconds=elapsed_seconds,
-        cpu_seconds=time.process_time() - began_cpu_seconds,
+        cpu_seconds=cpu_seconds,
         operations=workload.operations,
         events=0,
         faults_fired={},
@@ -178,8 +192,6 @@ async def _observe(plan: Plan, credentials: Credentials) -> tuple[RunResult, Rec
         timeline=[],
         compactions=[],
     )
-    outcome, record = check_run(plan, workload, result)
-    return msgspec.structs.replace(outcome, version=version), record
 
 
 def _direct_client(urls: tuple[str, ...], credentials: Credentials) -> RpcClient:
@@ -247,13 +259,7 @@ async def _run_clients(
         async with trio.open_nursery() as proxies:
             urls = tuple(f"unix://{directory}/{number}" for number in range(len(plan.endpoints)))
             for url, endpoint in zip(urls, plan.endpoints, strict=True):
-                config = ProxyConfig(
-                    endpoints=(endpoint,),
-                    tls=credentials.tls,
-                    shares_identity=True,
-                    namespace=prefix,
-                    front=MemberConfig(listen_client_urls=(url,)),
-                )
+                config = _proxy_config(url, endpoint, credentials, prefix)
                 await proxies.start(run_proxy, real_world("proxy", write_log=lambda line: None), config)
             stop = trio.Event()
             async with trio.open_nursery() as clients:
@@ -266,6 +272,17 @@ async def _run_clients(
                 stop.set()
                 clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
             proxies.cancel_scope.cancel()
+
+
+def _proxy_config(listen_url: str, endpoint: str, credentials: Credentials, prefix: bytes) -> ProxyConfig:
+    """Return the configuration of a proxy to one endpoint that adds ``prefix`` to every key."""
+    return ProxyConfig(
+        endpoints=(endpoint,),
+        tls=credentials.tls,
+        shares_identity=True,
+        namespace=prefix,
+        front=MemberConfig(listen_client_urls=(listen_url,)),
+    )
 
 
 async def _delete_keys(client: RpcClient, prefix: bytes) -> None:
@@ -301,15 +318,7 @@ async def _compare_hashes(client: RpcClient, prefix: bytes, credentials: Credent
     hashes: dict[str, _MemberHash] = {}
     for _ in range(_HASH_COMPARISONS):
         revision = (await client.get(prefix)).header.revision
-        hashes = {}
-        for url in client.endpoints:
-            async with member_client(url) as member:
-                try:
-                    request = rpc.HashKVRequest(revision=revision)
-                    response = await member.call(_HASH_KV, request, rpc.HashKVResponse.FromString)
-                except TercetError:
-                    continue  # the member lags, or permission is denied
-                hashes[url] = _MemberHash(response.compact_revision, response.hash)
+        hashes = await _request_hashes(client.endpoints, member_client, revision)
         are_comparable = len({reported.compact_revision for reported in hashes.values()}) == 1
         are_equal = len(set(hashes.values())) == 1
         if not are_comparable or are_equal:
@@ -319,3 +328,19 @@ async def _compare_hashes(client: RpcClient, prefix: bytes, credentials: Credent
     keys = await differing_keys({url: member_client(url) for url in hashes}, revision)
     detail = f"data differ at revision {revision}: {summary}{keys}"
     return [Violation(Checker.DIVERGENCE, "convergence", detail)]
+
+
+async def _request_hashes(
+    urls: Iterable[str], member_client: Callable[[str], RpcClient], revision: int
+) -> dict[str, _MemberHash]:
+    """Return the hash of each member at a revision, by URL. A member that returns an error is left out."""
+    hashes = {}
+    for url in urls:
+        async with member_client(url) as member:
+            try:
+                request = rpc.HashKVRequest(revision=revision)
+                response = await member.call(_HASH_KV, request, rpc.HashKVResponse.FromString)
+            except TercetError:
+                continue  # the member lags, or permission is denied
+            hashes[url] = _MemberHash(response.compact_revision, response.hash)
+    return hashes

@@ -193,10 +193,16 @@ class _LinkFilter:
         await self._wait_for_delivery(link, len(data))
         if self._is_snapshot and direction is Direction.TO_SERVER:
             self._snapshot_chunks += 1
-            chunks_max = 0 if link.proxy is None else link.proxy.snapshot_frames  # 0: no limit
-            if chunks_max and self._snapshot_chunks > chunks_max:
+            if self._exceeds_snapshot_limit(link):
                 return Admission.CUT_CONNECTION
         return Admission.FORWARD
+
+    def _exceeds_snapshot_limit(self, link: Link) -> bool:
+        """Return whether a ``cut-snapshot`` fault on the link allows fewer chunks than have been sent."""
+        if link.proxy is None or not link.proxy.snapshot_frames:
+            return False
+        chunks_max: int = link.proxy.snapshot_frames
+        return self._snapshot_chunks > chunks_max
 
     async def _wait_for_delivery(self, link: Link, size: int) -> None:
         """Wait until the link carries traffic, and then until ``size`` bytes would have arrived."""

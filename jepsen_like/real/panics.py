@@ -86,7 +86,10 @@ def _go_frames(lines: Sequence[str]) -> list[str]:
 
 
 def _failure_at_the_end(lines: Sequence[str]) -> Panic | None:
-    """Return the failure in the last log line or after it. The process has survived any earlier one."""
+    """Return the traceback after the last JSON log line, or else the failure that this line reports.
+
+    An earlier traceback or error cannot have ended the process, because the process has logged again.
+    """
     for position in reversed(range(len(lines))):
         try:
             logged = msgspec.json.decode(lines[position], type=_LogLine)

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import trio
 
@@ -58,6 +58,7 @@ async def require_whole_api(client: RpcClient, workload: str, prefix: bytes = b"
     if workload not in WORKLOADS or is_limited(workload):
         return
     try:
+        # Kubernetes' subset of the API lacks DeleteRange. No workload uses this key, so nothing is deleted.
         await client.delete(prefix + b"nothing")
     except RpcRejected as error:
         if error.code == Status.UNIMPLEMENTED:
@@ -110,7 +111,7 @@ class ProcessCluster:
         #: The latest process of each member that has been started.
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._initial_clusters: dict[str, _InitialCluster] = {}
-        self._log_offsets: dict[str, int] = {}  # at which the output of the latest process begins
+        self._latest_output_offsets: dict[str, int] = {}  # where in its log a member's last start begins
 
     def __enter__(self) -> ProcessCluster:
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -163,7 +164,7 @@ class ProcessCluster:
         state = "existing" if existing else "new"
         argv = [*self.program, *identity, "--initial-cluster-state", state, *self._flags, *flags]
         log_path = self.log_path(name)
-        self._log_offsets[name] = log_path.stat().st_size if log_path.exists() else 0
+        self._latest_output_offsets[name] = log_path.stat().st_size if log_path.exists() else 0
         self.processes[name] = spawn(argv, log_path, environment())
 
     def restart(self, name: str, flags: Sequence[str] = ()) -> None:
@@ -213,7 +214,8 @@ class ProcessCluster:
                     return
                 except TercetError as error:
                     reason = str(error)
-                if self.processes[name].poll() is not None:
+                has_exited = self.processes[name].poll() is not None
+                if has_exited:
                     break
                 await trio.sleep(_POLL_SECONDS)
         raise ClusterFailed(f"{name} is not serving: {reason}\n{self.panic(name) or self.tail(name)}")
@@ -260,7 +262,7 @@ class ProcessCluster:
         unchanged_since = trio.current_time()
         with trio.move_on_after(seconds):
             while True:
-                hashes = {}
+                hashes = {}  # filled in place, so that a timeout still reports those that have arrived
                 for name in names or self.running():
                     with suppress(TercetError):
                         hashes[name] = await self._hash(name)
@@ -276,6 +278,10 @@ class ProcessCluster:
                     elif trio.current_time() - unchanged_since > _DIFFER_SECONDS:
                         break
                 await trio.sleep(0.1)
+        await self._raise_not_converged(hashes)
+
+    async def _raise_not_converged(self, hashes: dict[str, _StoreHash]) -> NoReturn:
+        """Raise ``Diverged`` with the hashes and the differing keys, or ``ClusterFailed`` without any."""
         keys = await differing_keys({name: self.client(name) for name in hashes})
         if not hashes:
             raise ClusterFailed("no member responded")
@@ -316,7 +322,7 @@ class ProcessCluster:
         path = self.log_path(name)
         with path.open("rb") as log:
             tail_offset = path.stat().st_size - _LOG_BYTES
-            log.seek(max(self._log_offsets[name], tail_offset))
+            log.seek(max(self._latest_output_offsets[name], tail_offset))
             return find_panic(log.read().decode(errors="replace"))
 
     def tail(self, name: str) -> str:

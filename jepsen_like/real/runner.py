@@ -69,8 +69,8 @@ SUPPORTED_FAULTS: Final = tuple(name for name, kind in KINDS.items() if Trait.RE
 _BACKGROUND_WORKLOAD: Final = "heavy-writes"  # keeps members busy while they are killed
 #: ``MemberConfig`` fields for which every etcd has a flag. Feature workloads may need only these.
 _ETCD_OPTIONS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})
-_KILLS: Final = (1, 4)  # extra kills in a run with all faults enabled
-_DOWN_MS: Final = (100, 1000)
+_EXTRA_KILLS_RANGE: Final = (1, 4)  # in a run with all faults enabled
+_DOWN_MS_RANGE: Final = (100, 1000)
 _PAUSE_MS: Final = 200  # maximum pause of a client between operations; real time is costly
 _FINISH_SECONDS: Final = 30.0  # for clients to finish their last operations
 _SETTLE_SECONDS: Final = 90.0  # for the operator to undo its changes; adding a member can be slow
@@ -111,7 +111,8 @@ def require_supported(plan: Plan) -> None:
             raise ValueError(f"--workload {name} runs only in the simulator: omit --against")
     options = workload_for(_supported_plan(plan)).options
     names = ",".join(plan.workloads)
-    if not options.keys() <= _ETCD_OPTIONS | {"machines"}:
+    unsupported_options = options.keys() - _ETCD_OPTIONS - {"machines"}
+    if unsupported_options:
         raise ValueError(f"--workload {names} needs member options that --against does not support")
     if not _supports_options(parse_program(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
@@ -146,16 +147,13 @@ def _supported_kinds(plan: Plan) -> tuple[str, ...]:
 
 def _supported_plan(plan: Plan) -> Plan:
     """Return the fully specified plan, restricted to faults that real processes support."""
-    schedule = _generate_schedule(plan) if plan.schedule is None else plan.schedule
     workloads = plan.workloads or (
         _BACKGROUND_WORKLOAD,
         _pick_feature(plan.seed, parse_program(plan.against)),
     )
-    if plan.schedule is None:  # a given schedule is played unchanged
-        if plan.faults == "all":
-            with_workload_faults = faults_for(workloads, schedule, plan.seconds)
-            schedule = tuple(fault for fault in with_workload_faults if fault.kind in SUPPORTED_FAULTS)
-        schedule = without_impossible_faults(msgspec.structs.replace(plan, schedule=schedule)).all_faults
+    schedule = plan.schedule  # a given schedule is played unchanged
+    if schedule is None:
+        schedule = _schedule_for(plan, workloads)
     knobs = plan.knobs
     if knobs is None:
         knobs = generate_flags(plan.seed, parse_program(plan.against))
@@ -169,6 +167,15 @@ def _supported_plan(plan: Plan) -> Plan:
     return resolve_plan(restricted)
 
 
+def _schedule_for(plan: Plan, workloads: tuple[str, ...]) -> Schedule:
+    """Generate a schedule, adapt it to the workloads, and drop the faults that cannot take effect."""
+    schedule = _generate_schedule(plan)
+    if plan.faults == "all":
+        with_workload_faults = faults_for(workloads, schedule, plan.seconds)
+        schedule = tuple(fault for fault in with_workload_faults if fault.kind in SUPPORTED_FAULTS)
+    return without_impossible_faults(msgspec.structs.replace(plan, schedule=schedule)).all_faults
+
+
 def _generate_schedule(plan: Plan) -> Schedule:
     """Generate a schedule as for the simulator. With all faults, add kills, the most realistic fault here."""
     kinds = _supported_kinds(plan)
@@ -178,9 +185,9 @@ def _generate_schedule(plan: Plan) -> Schedule:
         return schedule
     rng = stream(plan.seed, "against/kills")
     kills = []
-    for _ in range(rng.randint(*_KILLS)):
+    for _ in range(rng.randint(*_EXTRA_KILLS_RANGE)):
         start_ms = rng.randrange(round(plan.seconds * 1000))
-        down_ms = rng.randint(*_DOWN_MS)
+        down_ms = rng.randint(*_DOWN_MS_RANGE)
         target = rng.choice((LEADER, *nodes))
         kills.append(Fault(start_ms, "kill", down_ms, (target,)))
     return tuple(sorted((*schedule, *kills)))
@@ -281,10 +288,10 @@ class _Run:
                 await self._run_faults()
                 await self._check_final_state(cluster)
             except NeverStarted as error:
-                self.never_started = error
+                self.never_started = error  # raising it here would wrap it in an exception group
             except ClusterFailed as error:
                 self._record_failure(error)
-            self._check_exits()
+            self._record_unexpected_exits()
             nursery.cancel_scope.cancel()
 
     async def _probe_server(self, cluster: ProcessCluster) -> None:
@@ -313,11 +320,11 @@ class _Run:
             self.progress(f"{len(self.plan.schedule or ())} faults in {self.plan.seconds:g} s")
             self.nemesis.play(self.plan.schedule or ())
             await trio.sleep(self.plan.seconds)
-            self._check_exits()
+            self._record_unexpected_exits()
             self.progress("healing all faults")
             self.nemesis.heal()
             await self._restart_after_late_exits()
-            await self._settle()
+            await self._wait_for_operator()
             stop.set()
             clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
 
@@ -337,7 +344,7 @@ class _Run:
         if isinstance(error, Diverged):  # first, because it may be the cause of the other violations
             self.violations.insert(0, Violation(Checker.DIVERGENCE, "convergence", detail))
         else:
-            self._check_exits()
+            self._record_unexpected_exits()
             self.violations.append(Violation(Checker.LIVENESS, "availability", detail))
 
     def _client_context(self, number: int, stop: trio.Event, began_ns: int) -> RealClientContext:
@@ -345,7 +352,7 @@ class _Run:
             lambda: self.members.endpoints, number, self.plan.clients, stop, began_ns, self.nemesis
         )
 
-    def _check_exits(self) -> None:
+    def _record_unexpected_exits(self) -> None:
         """Record a violation for each member that has exited unexpectedly."""
         for name in self.members.names:
             self.world.check_exit(name)
@@ -366,7 +373,7 @@ class _Run:
                 if self.world.host(name).disk.failed:
                     nursery.start_soon(restart_if_it_exits, name)
 
-    async def _settle(self) -> None:
+    async def _wait_for_operator(self) -> None:
         """Wait for the operator to undo its changes. After a timeout, record a violation and stop it."""
         with trio.move_on_after(_SETTLE_SECONDS):
             while self.operator.busy:  # noqa: ASYNC110 - jobs have no event

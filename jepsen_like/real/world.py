@@ -146,9 +146,15 @@ class Processes:
 
     def check_exit(self, name: str) -> None:
         """Record a failure if a member has exited without being killed and without a disk fault."""
-        if name in self.processes.running() or name in self._explained_exits or self.host(name).disk.failed:
+        if name in self.processes.running():
             return
-        self._explained_exits[name] = None
+        if name in self._explained_exits or self.host(name).disk.failed:
+            return
+        self._explained_exits[name] = None  # so that this exit is recorded only once
+        self._record_unexpected_exit(name)
+
+    def _record_unexpected_exit(self, name: str) -> None:
+        """Record a violation with the member's panic or, without one, its last line of output."""
         panic = self.processes.panic(name)
         if panic is None:
             exited_at = self.now
@@ -182,7 +188,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     """A member's latest reported status."""
 
     persisted_index: int  # approximated by its applied index
-    term: int  # 0 unless it is the leader
+    leader_term: int  # its term if it is the leader, and otherwise 0
     received_at: float  # on Trio's clock
 
 
@@ -205,7 +211,7 @@ class Members:
         self._world = world
         self._processes = world.processes
         self._nursery = nursery
-        self._retained = retained
+        self._retained_entries = retained
         self.names = self._processes.names
         self.states: dict[str, MemberStatus] = {}
         self.nodes: dict[str, int] = {}  # the process ID of each member that has responded
@@ -318,9 +324,11 @@ class Members:
         """Return the member that recently reported leadership in the highest term, or None."""
         fresh_after = trio.current_time() - _FRESH_SECONDS
         leaders = [
-            name for name, status in self.states.items() if status.term and status.received_at > fresh_after
+            name
+            for name, status in self.states.items()
+            if status.leader_term and status.received_at > fresh_after
         ]
-        return max(leaders, key=lambda name: (self.states[name].term, name), default=None)
+        return max(leaders, key=lambda name: (self.states[name].leader_term, name), default=None)
 
     def left_behind(self, name: str) -> bool:
         """Return whether the leader may have compacted log entries that the member lacks."""
@@ -328,7 +336,7 @@ class Members:
         status = self.states.get(name)
         if leader is None or status is None:
             return False
-        return self.states[leader].persisted_index - status.persisted_index > self._retained
+        return self.states[leader].persisted_index - status.persisted_index > self._retained_entries
 
     async def _poll_status(self, name: str) -> None:
         """Poll a member's status until cancelled, bypassing its relay."""
@@ -347,7 +355,7 @@ class Members:
                 return
             self.version = status.version
             is_leader = status.leader == status.header.member_id
-            term = status.raft_term if is_leader else 0
-            self.states[name] = MemberStatus(status.raft_applied_index, term, trio.current_time())
+            leader_term = status.raft_term if is_leader else 0
+            self.states[name] = MemberStatus(status.raft_applied_index, leader_term, trio.current_time())
             self.nodes[name] = self._processes.pid(name)
             await trio.sleep(_STATUS_SECONDS)
