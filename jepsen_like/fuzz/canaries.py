@@ -43,7 +43,7 @@ class Canaries:
             key=b"secret/", end=b"secret0", lease=_LEASE, user="busy", role="secret-reader", has_auth=True
         )
         self.identity = ANONYMOUS
-        self._before: tuple[object, ...] = ()
+        self._protected_at_start: tuple[object, ...] = ()
 
     def leaks(self, data: bytes) -> bool:
         """Return whether ``data`` contains the marker, literally or in base64."""
@@ -58,7 +58,7 @@ class Canaries:
     async def fill(self, open_client: Callable[..., RpcClient]) -> None:
         """Create the users, roles and secrets, enable authentication, and obtain the fuzzer's tokens."""
         async with open_client() as client:
-            await self._make_users(client)
+            await self._create_users(client)
             grant = rpc.LeaseGrantRequest(ID=self.target.lease, TTL=_LEASE_SECONDS)
             await _call(client, "/etcdserverpb.Lease/LeaseGrant", grant, rpc.LeaseGrantResponse)
             await client.put(self.key, f"value-{self._marker}".encode(), lease=self.target.lease)
@@ -72,9 +72,9 @@ class Canaries:
         self.identity = FuzzIdentity(target=self.target, tokens=tuple(tokens))
         async with open_client(login=self.login) as client:
             await client.log_in()
-            self._before = await _protected_state(client)
+            self._protected_at_start = await _protected_state(client)
 
-    async def _make_users(self, client: RpcClient) -> None:
+    async def _create_users(self, client: RpcClient) -> None:
         """Create root, the fuzzer's two users and a secret one, with their roles and permissions."""
         _, secret = self.login
         passwords = {_ROOT: secret, "idle": "idle", "busy": "busy", f"user-{self._marker}": secret}
@@ -98,7 +98,7 @@ class Canaries:
         after = await _protected_state(client)
         return [
             f"unauthorized change: {old!r} became {new!r}"
-            for old, new in zip(self._before, after, strict=True)
+            for old, new in zip(self._protected_at_start, after, strict=True)
             if old != new
         ]
 

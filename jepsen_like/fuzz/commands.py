@@ -72,10 +72,11 @@ class _Members:
         for path in self._logs.values():
             for line in path.read_text("utf-8", errors="replace").splitlines():
                 if _ERROR_LINE.search(line) or (canaries is not None and canaries.leaks_in_log(line)):
-                    counts[re.sub(r"\d+", "#", line)[:300]] += 1
+                    without_numbers = re.sub(r"\d+", "#", line)  # so that repetitions count as one line
+                    counts[without_numbers[:300]] += 1
         return [f"{count} times in the log: {line}" for line, count in sorted(counts.items())]
 
-    def entries(self) -> int:
+    def committed_entries(self) -> int:
         """Return the number of committed log entries."""
         host, port = self.endpoints[0].client
         variables, _ = _get_json(host, port, "/debug/vars")
@@ -100,7 +101,7 @@ def _get_json(host: str, port: int, path: str) -> tuple[Any, http.client.HTTPMes
         connection.close()
 
 
-def _target(peer: tuple[str, int]) -> PeerTarget:
+def _query_peer_target(peer: tuple[str, int]) -> PeerTarget:
     """Query a peer port for the cluster ID and the member IDs."""
     host, port = peer
     members, headers = _get_json(host, port, "/members")
@@ -129,11 +130,12 @@ def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str])
     These get a long election timeout, so a failed request is caused by the fuzzer and not by a busy host.
     """
     if clients:
-        addresses: list[tuple[str, int] | None] = [_address(text) for text in peers]
-        addresses = addresses or [None] * len(clients)
+        peer_addresses: list[tuple[str, int] | None] = [_address(text) for text in peers]
+        if not peers:
+            peer_addresses = [None] * len(clients)
         endpoints = [
-            Endpoint(_address(client), peer, _target(peer) if peer else None)
-            for client, peer in zip(clients, addresses, strict=True)
+            Endpoint(_address(client), peer, _query_peer_target(peer) if peer else None)
+            for client, peer in zip(clients, peer_addresses, strict=True)
         ]
         yield _Members(endpoints)
         return
@@ -142,7 +144,10 @@ def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str])
         local = stack.enter_context(Target("tercet", 3, directory, (*flags, _LONG_ELECTION_TIMEOUT))).cluster
         ports = zip(local.client_ports.values(), local.peer_ports.values(), strict=True)
         yield _Members(
-            [Endpoint((_HOST, client), (_HOST, peer), _target((_HOST, peer))) for client, peer in ports],
+            [
+                Endpoint((_HOST, client), (_HOST, peer), _query_peer_target((_HOST, peer)))
+                for client, peer in ports
+            ],
             local,
         )
 
@@ -207,7 +212,7 @@ def _run(
 ) -> dict[str, Any]:
     """Run the fuzzer and return the report as plain values."""
     rss_before = members.rss_bytes()
-    entries_before = members.entries()
+    entries_before = members.committed_entries()
     began = time.monotonic()
 
     async def main() -> None:
@@ -229,12 +234,9 @@ def _run(
         totals.add_finding(line)
     has_exited = bool(members.exit_report())
     rss_after = [] if has_exited else members.rss_bytes()
-    entries = 0 if has_exited else members.entries() - entries_before
+    entries = 0 if has_exited else members.committed_entries() - entries_before
     growth_max = GROWTH_BYTES + GROWTH_BYTES_PER_ENTRY * entries
-    for number, (bytes_before, bytes_after) in enumerate(zip(rss_before, rss_after, strict=False)):
-        growth = bytes_after - bytes_before
-        if growth > growth_max:
-            totals.add_finding(f"member {number} grew by {_mb(growth)} MB; the limit is {_mb(growth_max)} MB")
+    _check_memory_growth(rss_before, rss_after, growth_max, totals)
     return {
         "seed": seed,
         "auth": canaries is not None,
@@ -254,6 +256,18 @@ def _run(
         "rss_mb_growth_allowed": _mb(growth_max),
         "findings": totals.findings,
     }
+
+
+def _check_memory_growth(
+    rss_before: list[int], rss_after: list[int], growth_max_bytes: int, totals: FuzzTotals
+) -> None:
+    """Record a finding for each member that has grown too much. ``rss_after`` is empty after an exit."""
+    for number, (bytes_before, bytes_after) in enumerate(zip(rss_before, rss_after, strict=False)):
+        growth = bytes_after - bytes_before
+        if growth > growth_max_bytes:
+            totals.add_finding(
+                f"member {number} grew by {_mb(growth)} MB; the limit is {_mb(growth_max_bytes)} MB"
+            )
 
 
 def _mb(size: int) -> float:

@@ -66,23 +66,26 @@ class _Member:
         self._target = Target("tercet", 1, Path(tempfile.mkdtemp(dir=self._directory)), _FLAGS).__enter__()
         self._pid = self._target.cluster.processes["n1"].pid
         self._probe = http.client.HTTPConnection("127.0.0.1", self._target.leader_port, timeout=120)
-        self._revision = 0
-        self._overhead = min(self._send(b"").total for _ in range(3))  # of the health checks
+        self._filled_revision = 0
+        self._idle_cpu_seconds = min(self._send(b"").total for _ in range(3))  # for health checks
 
     def close(self) -> None:
         self._probe.close()
         self._target.cluster.__exit__()
 
     def measure(self, data: bytes) -> _Cost:
-        """Send ``data`` on a new connection, and wait until the member is idle again."""
-        if self._target.revision() != self._revision:
+        """Send ``data`` on a new connection, and return its cost once the member is idle again.
+
+        The test data is written first if the revision has changed. A member that stays busy is replaced.
+        """
+        if self._target.revision() != self._filled_revision:
             self._fill()
         cost = self._send(data)
         aftermath = self._send(b"")  # shows whether the member is still busy with the input
         if aftermath.total > CPU_SECONDS_MAX:
             self.close()
             self._start()
-        return _Cost(max(0.0, cost.total - self._overhead), max(cost.stall, aftermath.stall))
+        return _Cost(max(0.0, cost.total - self._idle_cpu_seconds), max(cost.stall, aftermath.stall))
 
     def _fill(self) -> None:
         """Write the test data: a lease, and ``_KEYS`` keys that are attached to it."""
@@ -95,38 +98,55 @@ class _Member:
         for path, requests in (("Lease/LeaseGrant", [grant]), ("KV/Txn", txns)):
             streams = [frame_message(request.SerializeToString()) for request in requests]
             self._send(grpc_session(f"/etcdserverpb.{path}", streams))
-        self._revision = self._target.revision()
+        self._filled_revision = self._target.revision()
 
     def _send(self, data: bytes) -> _Cost:
-        """Send while discarding responses and checking health, until the member is idle or out of time."""
+        """Send ``data`` on a new connection, and measure the member's CPU time until it is idle.
+
+        Each poll sends as much as the socket accepts, measures a stall, and discards the responses. The
+        measurement also ends after ``CPU_SECONDS_MAX``.
+        """
         unsent = memoryview(data)
         idle_polls = 0
         stall = 0.0
         total = 0.0
-        threads = thread_cpu_seconds(self._pid)
+        cpu_by_thread = thread_cpu_seconds(self._pid)
         with socket.create_connection(("127.0.0.1", self._target.leader_port)) as sock:
             sock.setblocking(False)
             while idle_polls < _IDLE_POLLS and total < CPU_SECONDS_MAX:
                 with suppress(OSError):  # the buffer is full, or the member has closed the connection
                     unsent = unsent[sock.send(unsent) :]
-                stall = max(stall, self._check_health())
+                stall = max(stall, self._stall_during_health_check())
                 time.sleep(_POLL_SECONDS)
-                with suppress(OSError):  # nothing more has arrived
-                    while sock.recv(1 << 20):
-                        pass
-                previous_threads = threads
-                threads = thread_cpu_seconds(self._pid)
-                used = sum(seconds - previous_threads.get(thread, 0.0) for thread, seconds in threads.items())
+                _discard_received(sock)
+                previous_cpu_by_thread = cpu_by_thread
+                cpu_by_thread = thread_cpu_seconds(self._pid)
+                used = _cpu_seconds_between(previous_cpu_by_thread, cpu_by_thread)
                 idle_polls = idle_polls + 1 if used < _IDLE_SECONDS else 0
                 total += used
         return _Cost(total, stall)
 
-    def _check_health(self) -> float:
-        """Return the CPU time that the loop spends before it responds."""
+    def _stall_during_health_check(self) -> float:
+        """Send a request, and return the CPU seconds that the event loop spends before it responds.
+
+        The event loop runs in the main thread, whose ID is the process ID.
+        """
         self._probe.request("GET", "/version")
         before = thread_cpu_seconds(self._pid)[self._pid]
         self._probe.getresponse().read()
         return thread_cpu_seconds(self._pid)[self._pid] - before
+
+
+def _discard_received(sock: socket.socket) -> None:
+    """Read and drop everything that has arrived on a non-blocking socket."""
+    with suppress(OSError):  # nothing more has arrived
+        while sock.recv(1 << 20):
+            pass
+
+
+def _cpu_seconds_between(earlier: dict[int, float], later: dict[int, float]) -> float:
+    """Return the CPU time used between two readings of ``thread_cpu_seconds``."""
+    return sum(seconds - earlier.get(thread, 0.0) for thread, seconds in later.items())
 
 
 def costliest(
@@ -213,7 +233,7 @@ def _search(member: _Member, seed: int, examples: int, keep: int) -> list[tuple[
 
 
 def _scaled_stall_ms(member: _Member, pattern: Pattern, limit_ms: float) -> float:
-    """Scale a pattern up and return its stall. If that exceeds the limit, return the lower of two."""
+    """Scale a pattern up and return its stall. Above the limit, measure again and return the lower one."""
     data = pattern.build(SCALED_BYTES)
     stall_ms = member.measure(data).stall * 1000
     if stall_ms > limit_ms:

@@ -45,6 +45,8 @@ _PAGES: Final = (
     "/v2/keys/?recursive=true", "/v2/keys/a?wait=true",
 )  # fmt: skip
 _JSON_UNITS: Final = ("1,", "1.5,", "{},", "[],", '"",', '"\\u00e9",', '"a":1,', "{}", " ", "\n", "9", "=")
+#: The text before and after the repeated units in the value of a field.
+_JSON_ENCLOSURES: Final = (("[", "{}]}"), ("{", '"a":1}}'), ('"', '"}'), ("null}", ""), ("[", ""))
 _TEXT_UNITS: Final = ("a", "a/", "/", "../", "%41", "%ff", "+", "a&", "a=%41&", ",", "\r\na: b")
 
 
@@ -112,8 +114,12 @@ def _messages(message_class: Any, depth: int = 3) -> st.SearchStrategy[Message]:
 
 
 def _tree(leaf: Message, size: int) -> rpc.TxnRequest:
-    """Nest copies of a transaction, because a member limits the length of each list."""
-    nodes = [rpc.RequestOp(request_txn=leaf)] * max(1, size // (leaf.ByteSize() + 6))  # type: ignore[arg-type]
+    """Return a transaction of about ``size`` bytes that contains copies of the transaction ``leaf``.
+
+    A member limits the length of each list of steps, so the copies form a tree of nested transactions.
+    """
+    copies = max(1, size // (leaf.ByteSize() + 6))  # with room for the tags and lengths around each copy
+    nodes = [rpc.RequestOp(request_txn=leaf)] * copies  # type: ignore[arg-type]
     while len(nodes) > _TXN_WIDTH:
         groups = (nodes[first : first + _TXN_WIDTH] for first in range(0, len(nodes), _TXN_WIDTH))
         nodes = [rpc.RequestOp(request_txn=rpc.TxnRequest(success=group)) for group in groups]
@@ -136,11 +142,14 @@ def _grpc(path: str, message: Message) -> st.SearchStrategy[Pattern]:
         builders["gRPC nesting"] = lambda size: [
             frame_message(_tree(message, min(size, _MESSAGE_BYTES_MAX)).SerializeToString())
         ]
-    return st.sampled_from(sorted(builders)).map(
-        lambda family: Pattern(
-            family, f"{path} {to_json(message)}", lambda size: grpc_session(path, builders[family](size))
+
+    def pattern_of(family: str) -> Pattern:
+        build_streams = builders[family]
+        return Pattern(
+            family, f"{path} {to_json(message)}", lambda size: grpc_session(path, build_streams(size))
         )
-    )
+
+    return st.sampled_from(sorted(builders)).map(pattern_of)
 
 
 def _calls(paths: st.SearchStrategy[str]) -> st.SearchStrategy[Pattern]:
@@ -153,25 +162,25 @@ def _json(draw: st.DrawFn) -> Pattern:
     route = draw(st.sampled_from([route for route, path in ROUTES.items() if path in _PATHS]))
     request = METHODS[ROUTES[route]].request
     if draw(st.booleans()):
-        body = to_json(draw(_messages(request)))
-        return Pattern(
-            "JSON requests",
-            f"{route} {body}",
-            partial(_repeated, _http("POST", f"/v3{route}", body.encode())),
-        )
+        return _repeated_json_request(route, to_json(draw(_messages(request))))
     name = draw(st.sampled_from([field.name for field in request.DESCRIPTOR.fields] + ["unknown"]))
-    head, tail = draw(
-        st.sampled_from((("[", "{}]}"), ("{", '"a":1}}'), ('"', '"}'), ("null}", ""), ("[", "")))
-    )
-    head = f'{{"{name}":{head}'
+    opening, closing = draw(st.sampled_from(_JSON_ENCLOSURES))
     unit = draw(st.sampled_from(_JSON_UNITS))
-    return Pattern(
-        "JSON tokens",
-        f"{route} {head} {unit!r}... {tail}",
-        lambda size: _http(
-            "POST", f"/v3{route}", head.encode() + _repeated(unit.encode(), size) + tail.encode()
-        ),
-    )
+    return _repeated_json_token(route, f'{{"{name}":{opening}', unit, closing)
+
+
+def _repeated_json_request(route: str, body: str) -> Pattern:
+    request = _http("POST", f"/v3{route}", body.encode())
+    return Pattern("JSON requests", f"{route} {body}", partial(_repeated, request))
+
+
+def _repeated_json_token(route: str, head: str, unit: str, tail: str) -> Pattern:
+    """Return the pattern of one request whose body is ``head``, many times ``unit``, and ``tail``."""
+
+    def build(size: int) -> bytes:
+        return _http("POST", f"/v3{route}", head.encode() + _repeated(unit.encode(), size) + tail.encode())
+
+    return Pattern("JSON tokens", f"{route} {head} {unit!r}... {tail}", build)
 
 
 def _http_text(part: str, unit: str) -> Pattern:

@@ -13,6 +13,8 @@ from typing import Final
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 
+from .weights import choose_weighted
+
 __all__ = ["PREFIX", "destructive_request", "garbage", "safe_request"]
 
 PREFIX: Final = b"fuzz/"
@@ -21,6 +23,7 @@ _LEASE = "/etcdserverpb.Lease/"
 # Protobuf's wire types.
 _VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
+_START_GROUP: Final = 3
 
 #: Methods that could affect other clients' keys or the cluster. They never receive malformed messages.
 _DANGEROUS: Final = frozenset({
@@ -48,30 +51,30 @@ def _key(rng: random.Random) -> bytes:
 
 def safe_request(rng: random.Random) -> tuple[str, bytes]:
     """Return the path and message of a valid request."""
-    choice = rng.randrange(9)
-    if choice < 2:
+    kind = choose_weighted(rng, {"put": 2, "range": 3, "txn": 1, "grant": 1, "watch": 1, "keepalive": 1})
+    if kind == "put":
         value = rng.randbytes(rng.choice((0, 3, 10, 300)))
         put = rpc.PutRequest(
             key=_key(rng), value=value, lease=rng.choice((0, 0, 0, 7)), prev_kv=rng.random() < 0.3
         )
         return _KV + "Put", put.SerializeToString()
-    if choice < 5:
+    if kind == "range":
         get = rpc.RangeRequest(
             key=_key(rng), limit=rng.randrange(5), revision=rng.choice((0, 0, 1, 2**62)),
             serializable=rng.random() < 0.5,
         )  # fmt: skip
         return _KV + "Range", get.SerializeToString()
-    if choice == 5:
+    if kind == "txn":
         txn = rpc.TxnRequest(
             compare=[rpc.Compare(key=_key(rng), result=rpc.Compare.GREATER, version=0)],
             success=[rpc.RequestOp(request_range=rpc.RangeRequest(key=_key(rng)))],
             failure=[rpc.RequestOp(request_put=rpc.PutRequest(key=_key(rng), value=b"t"))],
         )
         return _KV + "Txn", txn.SerializeToString()
-    if choice == 6:
+    if kind == "grant":
         grant = rpc.LeaseGrantRequest(TTL=rng.choice((0, 5, -1, 2**40)), ID=rng.choice((0, 7, 8)))
         return _LEASE + "LeaseGrant", grant.SerializeToString()
-    if choice == 7:
+    if kind == "watch":
         create = rpc.WatchCreateRequest(
             key=_key(rng), start_revision=rng.choice((0, 1, 2**61)), progress_notify=True,
             watch_id=rng.choice((0, 0, 5, -1)),
@@ -82,13 +85,13 @@ def safe_request(rng: random.Random) -> tuple[str, bytes]:
 
 def destructive_request(rng: random.Random) -> tuple[str, bytes]:
     """Return a valid request that deletes the fuzzer's keys, compacts an early revision, or lists alarms."""
-    choice = rng.randrange(4)
-    if choice == 0:
+    kind = rng.choice(("delete key", "delete prefix", "compact", "list alarms"))
+    if kind == "delete key":
         return _KV + "DeleteRange", rpc.DeleteRangeRequest(key=_key(rng)).SerializeToString()
-    if choice == 1:
+    if kind == "delete prefix":
         whole = rpc.DeleteRangeRequest(key=PREFIX, range_end=b"fuzz0", prev_kv=True)
         return _KV + "DeleteRange", whole.SerializeToString()
-    if choice == 2:
+    if kind == "compact":
         return _KV + "Compact", rpc.CompactionRequest(revision=rng.choice((1, 2, 3, -1))).SerializeToString()
     alarms = rpc.AlarmRequest(action=rpc.AlarmRequest.GET)
     return "/etcdserverpb.Maintenance/Alarm", alarms.SerializeToString()
@@ -133,21 +136,25 @@ def _nest(field: int, depth: int) -> bytes:
     return inner
 
 
+def _nested_txn(depth: int) -> bytes:
+    """Return a transaction whose success branch has another transaction, and so on for ``depth`` levels."""
+    txn = b""
+    for _ in range(depth):
+        request_op = _embedded(rpc.RequestOp.REQUEST_TXN_FIELD_NUMBER, txn)
+        txn = _embedded(rpc.TxnRequest.SUCCESS_FIELD_NUMBER, request_op)
+    return txn
+
+
 def garbage(rng: random.Random, *, has_auth: bool = False) -> tuple[str, bytes]:
     """Return a path and a message that is almost certainly invalid. ``has_auth``: authentication is on."""
-    choice = rng.randrange(5)
+    kind = rng.choice(("random bytes", "random fields", "nested txn", "nested field", "open groups"))
     path = rng.choice(_GARBAGE_PATHS_WITH_AUTH if has_auth else _GARBAGE_PATHS)
-    if choice == 0:
+    if kind == "random bytes":
         return path, rng.randbytes(rng.randrange(60))
-    if choice == 1:
+    if kind == "random fields":
         return path, b"".join(_field(rng) for _ in range(rng.randrange(1, 8)))
-    if choice == 2:  # success -> request_txn -> success ...
-        depth = rng.choice((3, 30, 99, 101, 2000))
-        inner = b""
-        for _ in range(depth):
-            request_op = _embedded(rpc.RequestOp.REQUEST_TXN_FIELD_NUMBER, inner)
-            inner = _embedded(rpc.TxnRequest.SUCCESS_FIELD_NUMBER, request_op)
-        return _KV + "Txn", inner
-    if choice == 3:
+    if kind == "nested txn":
+        return _KV + "Txn", _nested_txn(depth=rng.choice((3, 30, 99, 101, 2000)))
+    if kind == "nested field":
         return path, _nest(rng.randrange(1, 6), rng.choice((5, 99, 101, 2000)))
-    return path, b"\x0b" * rng.choice((3, 120, 20_000))  # groups that are never closed
+    return path, _tag(1, _START_GROUP) * rng.choice((3, 120, 20_000))

@@ -13,6 +13,7 @@ from .grpc_requests import PREFIX
 from .mutate import mutate_bytes
 from .seed_corpus import FuzzIdentity, corpus_json_request
 from .v2 import v2_requests
+from .weights import choose_weighted
 
 __all__ = ["http1_stream"]
 
@@ -117,17 +118,24 @@ def _plain_request(rng: random.Random) -> bytes:
 
 def http1_stream(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
     """Return the kind and the bytes of one connection's requests."""
-    choice = rng.randrange(16)
-    if choice >= 14:
+    kind = choose_weighted(
+        rng, {"page": 3, "invalid JSON": 2, "deep txn": 1, "corpus": 4, "mutated": 4, "v2": 2}
+    )
+    if kind == "v2":
         return "http1/v2", v2_requests(rng)
-    if choice < 3:
+    if kind == "page":
         return "http1/page", b"".join(_plain_request(rng) for _ in range(rng.choice((1, 1, 1, 3))))
-    if choice < 6:
-        path, text = _invalid_json(rng, identity) if choice < 5 else _deep_txn(rng)
+    if kind in ("invalid JSON", "deep txn"):
+        path, text = _invalid_json(rng, identity) if kind == "invalid JSON" else _deep_txn(rng)
         return "http1/json", _post(rng, path, text.encode("utf-8", "surrogatepass"), identity.token(rng))
-    if choice < 10:
+    if kind == "corpus":
         path, text = corpus_json_request(rng, identity.target)
         return "http1/every", _post(rng, path, text.encode(), identity.token(rng))
+    return _mutated_requests(rng, identity)
+
+
+def _mutated_requests(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
+    """Return the kind and the bytes of one or two valid gateway requests with a random mutation."""
     requests = b""
     for _ in range(rng.choice((1, 1, 2))):
         path, text = _valid_json(rng)

@@ -14,6 +14,7 @@ from tercet.core.wire.http2.frames import FRAME, PREFACE, Flag, FrameType, Setti
 from .grpc_requests import destructive_request, garbage, safe_request
 from .mutate import mutate_bytes, mutate_pieces
 from .seed_corpus import FuzzIdentity, corpus_request
+from .weights import choose_weighted
 
 __all__ = ["frame", "http2_stream"]
 
@@ -64,21 +65,25 @@ def _request(
 
     block = _header_block(rng, encoder, path, token)
     data = frame_message(message)
-    variant = rng.randrange(10)
-    if variant == 0 or len(block) > _PAYLOAD_BYTES:
+    variant = choose_weighted(
+        rng, {"split headers": 1, "split data": 1, "padded": 1, "wrong length": 1, "reset": 1, "plain": 5}
+    )
+    if variant == "split headers" or len(block) > _PAYLOAD_BYTES:
         frames = _continued_headers(stream_id, block)
     else:
         frames = [frame(FrameType.HEADERS, Flag.END_HEADERS, stream_id, block)]
-    if variant == 1:
+    if variant == "split data":
         half = len(data) // 2
         frames += [data_frame(data[:half]), data_frame(data[half:], Flag.END_STREAM)]
-    elif variant == 2:
-        frames.append(data_frame(b"\x04" + data + bytes(4), Flag.PADDED | Flag.END_STREAM))
-    elif variant == 3:  # a wrong length prefix, sometimes with the compressed flag
-        claimed = rng.choice((0, 1, len(message) + 1, 2**21 + 1, 2**31, 2**32 - 1))
-        prefix = struct.pack(">BI", rng.choice((0, 0, 1, 9)), claimed)
+    elif variant == "padded":
+        padding = bytes(4)
+        frames.append(data_frame(bytes([len(padding)]) + data + padding, Flag.PADDED | Flag.END_STREAM))
+    elif variant == "wrong length":
+        claimed_length = rng.choice((0, 1, len(message) + 1, 2**21 + 1, 2**31, 2**32 - 1))
+        compressed_flag = rng.choice((0, 0, 1, 9))
+        prefix = struct.pack(">BI", compressed_flag, claimed_length)
         frames.append(data_frame(prefix + message, Flag.END_STREAM))
-    elif variant == 4:
+    elif variant == "reset":
         frames += [data_frame(data), frame(FrameType.RST_STREAM, 0, stream_id, bytes(4))]
     else:
         for start in range(0, len(data), _PAYLOAD_BYTES):
@@ -157,7 +162,8 @@ def _rapid_reset(rng: random.Random) -> list[bytes]:
 def _table_bomb(rng: random.Random) -> list[bytes]:
     """Return an HPACK bomb: one large table entry that is referenced many times."""
     stored = b"\x40\x01b\x7f\x81\x1e" + b"v" * 4000  # literal with indexing, name "b", 4000 bytes
-    block = stored + b"\xbe" * rng.choice((10, 1000, 9000))
+    reference = b"\xbe"  # the indexed field 62, which is the first entry of the dynamic table
+    block = stored + reference * rng.choice((10, 1000, 9000))
     frames = [frame(FrameType.HEADERS, 0, 1, block[:9000])]
     frames.append(frame(FrameType.CONTINUATION, Flag.END_HEADERS, 1, block[9000:]))
     return [PREFACE, settings_frame(()), *frames]
@@ -169,29 +175,48 @@ def _random_frame(rng: random.Random) -> bytes:
     )
 
 
+_SESSION_WEIGHTS: Final = {
+    "random bytes": 1,
+    "random frames": 1,
+    "flood": 1,
+    "rapid reset or destructive": 1,
+    "table bomb": 1,
+    "destructive": 2,
+    "garbage": 4,
+    "corpus": 6,
+    "mutated": 9,
+}
+
+
 def http2_stream(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
     """Return the kind and the bytes of one session."""
-    choice = rng.randrange(26)
-    if choice == 0:
+    kind = choose_weighted(rng, _SESSION_WEIGHTS)
+    if kind == "random bytes":
         return "http2/random", PREFACE + settings_frame(()) + rng.randbytes(rng.randrange(400))
-    if choice == 1:
+    if kind == "random frames":
         frames = [_random_frame(rng) for _ in range(rng.randrange(1, 30))]
         return "http2/frames", PREFACE + settings_frame(()) + b"".join(frames)
-    if choice == 2:
+    if kind == "flood":
         return "http2/flood", b"".join(_flood(rng))
-    if choice == 3 and rng.random() < 0.2:
+    if kind == "rapid reset or destructive" and rng.random() < 0.2:
         return "http2/rapid-reset", b"".join(_rapid_reset(rng))
-    if choice == 4:
+    if kind == "table bomb":
         return "http2/table-bomb", b"".join(_table_bomb(rng))
-    if choice < 7:
+    if kind in ("destructive", "rapid reset or destructive"):
         return "http2/change", b"".join(_session(rng, "destructive", identity))  # never mutated
-    if choice < 11:
+    if kind == "garbage":
         return "http2/garbage", b"".join(_session(rng, "garbage", identity))
-    if choice < 17:
+    if kind == "corpus":
         return "http2/every", b"".join(_session(rng, "corpus", identity))  # never mutated
+    return _mutated_session(rng, identity)
+
+
+def _mutated_session(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
+    """Return the kind and the bytes of a session of safe requests. Its frames and bytes may be mutated."""
     pieces = _session(rng, "safe", identity)
     mutation = mutate_pieces(rng, pieces, first=1) if rng.random() < 0.5 else "whole"
     data = b"".join(pieces)
     if rng.random() < 0.7:
-        mutation, data = mutate_bytes(rng, data, first=rng.choice((0, 24, 24, 24)))  # 24 spares the preface
+        first_mutable = choose_weighted(rng, {0: 1, len(PREFACE): 3})  # usually spare the preface
+        mutation, data = mutate_bytes(rng, data, first=first_mutable)
     return f"http2/{mutation}", data

@@ -25,6 +25,7 @@ from tercet.core.wire.peer import (
 )
 
 from .mutate import mutate_bytes
+from .weights import choose_weighted
 
 __all__ = ["PeerTarget", "peer_stream"]
 
@@ -46,14 +47,17 @@ def _framed(payload: bytes) -> bytes:
 
 
 def _hello(rng: random.Random, target: PeerTarget) -> Hello:
-    """Return a handshake with an unknown sender or another invalid field."""
-    wrong_field = rng.randrange(5)
+    """Return a handshake that no member of the cluster sends.
+
+    Its sender is unknown, or is the receiver itself. With an unknown sender, another field may be wrong too.
+    """
+    wrong_field = rng.choice(("version", "cluster", "sender", "receiver", None))
     unknown_id = rng.getrandbits(64)
     return Hello(
-        2**31 if wrong_field == 0 else FORMAT_VERSION,
-        rng.getrandbits(64) if wrong_field == 1 else target.cluster_id,
-        target.member_id if wrong_field == 2 else unknown_id,
-        rng.getrandbits(64) if wrong_field == 3 else target.member_id,
+        2**31 if wrong_field == "version" else FORMAT_VERSION,
+        rng.getrandbits(64) if wrong_field == "cluster" else target.cluster_id,
+        target.member_id if wrong_field == "sender" else unknown_id,
+        rng.getrandbits(64) if wrong_field == "receiver" else target.member_id,
     )
 
 
@@ -74,16 +78,16 @@ def _stale_frames(rng: random.Random, sender: int, target: PeerTarget) -> list[b
 
 def _implausible(rng: random.Random, sender: int, to: int) -> bytes:
     """Return a well-formed message that no member sends. If it were accepted, it would stop every member."""
-    entries = (Entry(0, rng.choice((0, 2, 9))), Entry(0, 3))
-    short = (rng.randbytes(rng.randrange(17)),)
+    misnumbered_entries = (Entry(0, rng.choice((0, 2, 9))), Entry(0, 3))
+    too_short_proposals = (rng.randbytes(rng.randrange(17)),)
     messages: tuple[Message, ...] = (
-        *[ProposeRequest(sender=sender, to=to, term=rng.randrange(5), entries=short)] * 3,
+        *[ProposeRequest(sender=sender, to=to, term=rng.randrange(5), entries=too_short_proposals)] * 3,
         HeartbeatRequest(sender=sender, to=to, term=-1, leader_commit=0),
         HeartbeatRequest(sender=sender, to=to, term=0, leader_commit=-5),
         AppendRequest(sender=sender, to=to, term=0, prev_log_index=-1, prev_log_term=0, entries=(),
                       leader_commit=0),
-        AppendRequest(sender=sender, to=to, term=0, prev_log_index=0, prev_log_term=0, entries=entries,
-                      leader_commit=0),
+        AppendRequest(sender=sender, to=to, term=0, prev_log_index=0, prev_log_term=0,
+                      entries=misnumbered_entries, leader_commit=0),
     )  # fmt: skip
     return encode(Batch((rng.choice(messages),)))
 
@@ -91,24 +95,27 @@ def _implausible(rng: random.Random, sender: int, to: int) -> bytes:
 def _bad_payload_frame(rng: random.Random, target: PeerTarget) -> bytes:
     """Return a frame with a correct checksum whose payload is invalid or unexpected."""
     pack = msgspec.msgpack.encode
-    foreign: list[Frame] = [HelloAck(1), CallResponse(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
-    choice = rng.randrange(7)
-    if choice == 0:
+    kind = rng.choice((
+        "random bytes", "nested arrays", "malformed batch", "mistyped fields",
+        "unknown sender", "random call", "unexpected frame",
+    ))  # fmt: skip
+    if kind == "random bytes":
         return _framed(rng.randbytes(rng.randrange(200)))
-    if choice == 1:
-        return _framed(b"\x91" * rng.choice((10, 500, 100_000)))  # nested arrays
-    if choice == 2:
+    if kind == "nested arrays":
+        return _framed(b"\x91" * rng.choice((10, 500, 100_000)))  # 0x91 starts an array of one item
+    if kind == "malformed batch":
         return _framed(pack(["Batch", rng.choice(([1], [["Unknown"]], [[]], "x", None, {}))]))
-    if choice == 3:
+    if kind == "mistyped fields":
         return _framed(pack(["Batch", [["HeartbeatRequest", "a", "b", -1, []]]]))
-    if choice == 4:
+    if kind == "unknown sender":
         strange = HeartbeatRequest(sender=rng.getrandbits(63), to=target.member_id, term=0, leader_commit=0)
         return encode(Batch((strange,)))
-    if choice == 5:
+    if kind == "random call":
         return encode(
             Call(rng.getrandbits(63), rng.choice(("", "lease/renew", "\x00" * 99)), rng.randbytes(50))
         )
-    return encode(rng.choice(foreign))
+    unexpected: list[Frame] = [HelloAck(1), CallResponse(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
+    return encode(rng.choice(unexpected))
 
 
 def _bad_length_frame(rng: random.Random) -> bytes:
@@ -117,26 +124,36 @@ def _bad_length_frame(rng: random.Random) -> bytes:
     return struct.pack(">II", length, rng.getrandbits(32)) + rng.randbytes(rng.choice((0, 100, 5000)))
 
 
+def _http_request(rng: random.Random) -> bytes:
+    """Return an HTTP/1.1 request for a peer port. Half of them are mutated."""
+    path = rng.choice(("/members", "/version", "/v3/kv/put", "/raft"))
+    method = rng.choice(("GET", "HEAD", "CONNECT", "POST"))
+    request = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{{}}".encode()
+    if rng.random() < 0.5:
+        return request
+    _, mutated = mutate_bytes(rng, request)
+    return mutated
+
+
 def peer_stream(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
     """Return the kind and the bytes of one connection."""
-    choice = rng.randrange(10)
+    kind = choose_weighted(
+        rng, {"random": 1, "magic": 1, "http": 1, "giant": 1, "unframed": 1, "stranger": 2, "hello": 3}
+    )
     if rng.random() < IMPOSTORS and target.others:
         return _impostor(rng, target)
-    if choice == 0:
+    if kind == "random":
         return "random", rng.randbytes(rng.choice((0, 1, 7, 8, 300, 5000)))
-    if choice == 1:
+    if kind == "magic":
         return "magic", MAGIC + rng.randbytes(rng.randrange(300))
-    if choice == 2:
-        path = rng.choice(("/members", "/version", "/v3/kv/put", "/raft"))
-        method = rng.choice(("GET", "HEAD", "CONNECT", "POST"))
-        head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{{}}".encode()
-        return "http", head if rng.random() < 0.5 else mutate_bytes(rng, head)[1]
-    if choice == 3:
+    if kind == "http":
+        return "http", _http_request(rng)
+    if kind == "giant":
         return "giant", MAGIC + _bad_length_frame(rng)
-    if choice == 4:
+    if kind == "unframed":
         return "unframed", MAGIC + _bad_payload_frame(rng, target)
     hello = encode(_hello(rng, target))
-    if choice < 7:
+    if kind == "stranger":
         return "stranger", MAGIC + hello + b"".join(_stale_frames(rng, rng.getrandbits(63), target))
     mutation, data = mutate_bytes(rng, MAGIC + hello, first=rng.choice((0, len(MAGIC))))
     return f"hello-{mutation}", data

@@ -40,6 +40,7 @@ WAIT_SECONDS: Final = 0.05
 WITNESS_SECONDS: Final = 0.02  # between two rounds of a witness
 WITNESS_KEYS: Final = 100
 FINDINGS_MAX: Final = 50
+_STREAMS_PER_EXIT_CHECK: Final = 50
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
@@ -50,6 +51,11 @@ class Endpoint:
     client: tuple[str, int]
     peer: tuple[str, int] | None = None
     target: PeerTarget | None = None
+
+    @property
+    def client_url(self) -> str:
+        host, port = self.client
+        return f"http://{host}:{port}"
 
 
 @dataclass(slots=True)
@@ -125,7 +131,10 @@ class _Sender:
                 ended_by = "port closed"
             elif not isinstance(error, ConnectionError):
                 self._totals.add_finding(f"stream {stream.number} ({stream.kind}): {error}")
-        response = b"".join(received)
+        self._check_and_count(stream, b"".join(received), ended_by)
+
+    def _check_and_count(self, stream: ByteStream, response: bytes, ended_by: str) -> None:
+        """Record a malformed response or a leaked secret as a finding, and add the stream to the totals."""
         sent = b"".join(stream.chunks)
         # Only a response that the member has ended itself must be complete.
         if ended_by == "member" and not is_well_formed(stream.port, sent, response):
@@ -199,7 +208,7 @@ class _Witness:
     ) -> None:
         self._world = world
         self._login = login
-        self._url = f"http://{endpoint.client[0]}:{endpoint.client[1]}"
+        self._url = endpoint.client_url
         self._prefix = b"witness/%d/" % number
         self._totals = totals
         self._number = number
@@ -241,8 +250,8 @@ class _Witness:
             totals.add_finding(f"member {self._number}: expected {value!r} for {key!r}, got {response.kvs!r}")
         totals.slowest_seconds = max(totals.slowest_seconds, trio.current_time() - began)
 
-    async def check(self) -> None:
-        """Check that every acknowledged write is present."""
+    async def check_acknowledged_writes(self) -> None:
+        """Record a finding for each key that lacks its last acknowledged value."""
         async with self.client() as client:
             if not await self.try_log_in(client):
                 return
@@ -274,6 +283,14 @@ class _Witness:
         return True
 
 
+def _peer_targets(endpoints: Sequence[Endpoint]) -> tuple[PeerTarget, ...]:
+    """Return the peer identity of every member. If one has no known peer port, no peer port is fuzzed."""
+    targets = tuple(
+        endpoint.target for endpoint in endpoints if endpoint.target is not None and endpoint.peer is not None
+    )
+    return targets if len(targets) == len(endpoints) else ()
+
+
 async def fuzz(
     endpoints: Sequence[Endpoint],
     *,
@@ -292,15 +309,11 @@ async def fuzz(
         canaries: The canaries to plant before authentication is enabled. None: authentication stays off.
         exit_report: Called periodically. Returns "", or a description of a dead member, which ends the run.
     """
-    targets = tuple(
-        endpoint.target for endpoint in endpoints if endpoint.target is not None and endpoint.peer is not None
-    )
-    if len(targets) != len(endpoints):  # fuzz the peer ports of all members or of none
-        targets = ()
+    targets = _peer_targets(endpoints)
     sender = _Sender(endpoints, totals, canaries)
     world = real_world("fuzz", write_log=lambda line: None, environment={})
     if canaries is not None:
-        urls = [f"http://{endpoint.client[0]}:{endpoint.client[1]}" for endpoint in endpoints]
+        urls = [endpoint.client_url for endpoint in endpoints]
         await canaries.fill(partial(RpcClient, world, urls, request_timeout=10.0))
     identity = ANONYMOUS if canaries is None else canaries.identity
     login = None if canaries is None else canaries.login
@@ -318,7 +331,7 @@ async def fuzz(
                 stream = msgspec.structs.replace(stream, member=number % len(endpoints))
             await sender.send(stream)
             progress(totals.streams)
-            is_check_due = totals.streams % 50 == 0 or totals.ends["port closed"] > 0
+            is_check_due = totals.streams % _STREAMS_PER_EXIT_CHECK == 0 or totals.ends["port closed"] > 0
             if is_check_due and (report := exit_report()):
                 if not workers.cancel_scope.cancel_called:  # only the first worker reports it
                     totals.add_finding(f"near stream {number}: {report}")
@@ -337,9 +350,16 @@ async def fuzz(
         if not is_exit_reported:
             totals.add_finding(report)
         return
+    await _check_final_state(witnesses, totals, canaries)
+
+
+async def _check_final_state(
+    witnesses: list[_Witness], totals: FuzzTotals, canaries: Canaries | None
+) -> None:
+    """Record the refused connections, the lost writes and the unauthorized changes of running members."""
     if totals.ends["port closed"]:
         totals.add_finding(f"a port refused {totals.ends['port closed']} connections")
     for witness in witnesses:
-        await witness.check()
+        await witness.check_acknowledged_writes()
         if canaries is not None:
             await witness.check_canaries(canaries)

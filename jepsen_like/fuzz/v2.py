@@ -8,11 +8,9 @@ from typing import Final
 __all__ = ["v2_requests"]
 
 _METHODS: Final = ("GET", "PUT", "POST", "DELETE", "HEAD", "PATCH")
+_PLAIN_PARTS: Final = ("a", "b", "_hidden", "0")
 _PARTS: Final = (
-    "a",
-    "b",
-    "_hidden",
-    "0",
+    *_PLAIN_PARTS,
     "%2F",
     "%00",
     "%ff",
@@ -88,7 +86,8 @@ def _request(rng: random.Random) -> bytes:
     if rng.random() < 0.1:
         return f"GET {rng.choice(_PATHS)} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     levels = rng.choice((1, 2, 3, 3, 300))
-    parts = _PARTS[:4] if levels > 3 else _PARTS
+    is_deep = levels > 3
+    parts = _PLAIN_PARTS if is_deep else _PARTS
     path = "/v2/keys/fuzz/" + "/".join(rng.choice(parts) for _ in range(levels))
     form = "&".join(f"{rng.choice(_FIELDS)}={rng.choice(_VALUES)}" for _ in range(rng.randrange(4)))
     method = rng.choice(_METHODS)
