@@ -25,6 +25,9 @@ from .targets import Target
 
 __all__ = ["Row", "compare"]
 
+_REQUESTS_PER_STREAM_MIN = 4
+_REQUESTS_MAX = 2_000_000
+
 
 @dataclass(frozen=True, slots=True)
 class Row:
@@ -69,8 +72,9 @@ _Samples: TypeAlias = dict[tuple[str, Load, str], list[_Sample]]
 
 def _request_count(seconds: float, load: Load, operation: Operation, speed: float) -> int:
     """Return how many requests take about ``seconds`` at ``speed`` requests per second, within limits."""
-    parallel = load.connections * load.streams
-    return max(parallel * 4, min(int(seconds * speed * operation.weight), 2_000_000))
+    requests_min = _REQUESTS_PER_STREAM_MIN * load.connections * load.streams
+    estimate = int(seconds * speed * operation.weight)
+    return max(requests_min, min(estimate, _REQUESTS_MAX))
 
 
 def _measure(target: Target, operation: Operation, load: Load, requests: int) -> _Sample:
@@ -100,6 +104,7 @@ def _write_key(target: Target, operations: Sequence[Operation]) -> None:
 
 #: Estimated requests per second. It affects only the duration of a run.
 _EXPECTED_SPEEDS = {Load(1, 1): 2_500.0}
+_EXPECTED_SPEED_OF_OTHER_LOADS = 20_000.0
 
 
 def compare(
@@ -153,7 +158,8 @@ def _round(
         for target in targets:
             _write_key(target, operations)
         for operation in operations:
-            requests = _request_count(seconds, load, operation, _EXPECTED_SPEEDS.get(load, 20_000.0))
+            speed = _EXPECTED_SPEEDS.get(load, _EXPECTED_SPEED_OF_OTHER_LOADS)
+            requests = _request_count(seconds, load, operation, speed)
             for target in targets:
                 progress(f"{members} member(s), {load}, {operation.name}, {target.name}")
                 sample = _measure(target, operation, load, requests)
@@ -174,17 +180,21 @@ def _rows(
             reference_samples = samples[reference, load, operation.name]
             for name in names:
                 target_samples = samples[name, load, operation.name]
-                pairs = zip(target_samples, reference_samples, strict=True)
-                ratios = [ours.measured.throughput / theirs.measured.throughput for ours, theirs in pairs]
+                throughputs = [sample.measured.throughput for sample in target_samples]
+                ratio = _median_ratio(target_samples, reference_samples)
                 yield Row(
                     target=name,
                     members=members,
                     load=str(load),
                     operation=operation.name,
-                    throughput=round(
-                        statistics.median(sample.measured.throughput for sample in target_samples), 1
-                    ),
+                    throughput=round(statistics.median(throughputs), 1),
                     latencies=merged([sample.measured.latencies for sample in target_samples]),
                     cpu_us=round(statistics.median(sample.cpu_us for sample in target_samples), 1),
-                    ratio=None if name == reference else round(statistics.median(ratios), 2),
+                    ratio=None if name == reference else round(ratio, 2),
                 )
+
+
+def _median_ratio(samples: list[_Sample], reference_samples: list[_Sample]) -> float:
+    """Return the median, over the rounds, of a target's throughput divided by the reference's."""
+    pairs = zip(samples, reference_samples, strict=True)
+    return statistics.median(ours.measured.throughput / theirs.measured.throughput for ours, theirs in pairs)

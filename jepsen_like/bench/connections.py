@@ -36,11 +36,8 @@ def connection_figures(
         seconds = sorted(trio.run(_connect_all, target, connections) for _ in range(_ROUNDS))
         what = f"{connections:,} simultaneous connections"
         yield Figure(f"{what}: time to accept all, median", "ms", seconds[_ROUNDS // 2] * 1e3)
-        yield Figure(
-            f"{what}: CPU per connection",
-            "µs",
-            (target.cpu_seconds() - cpu_before) / _ROUNDS / connections * 1e6,
-        )
+        cpu_seconds_per_round = (target.cpu_seconds() - cpu_before) / _ROUNDS
+        yield Figure(f"{what}: CPU per connection", "µs", cpu_seconds_per_round / connections * 1e6)
 
 
 async def _connect_all(target: Target, connections: int) -> float:

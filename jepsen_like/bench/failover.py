@@ -49,15 +49,15 @@ def measure_failover(
             for position, name in enumerate(names)
         ]
         for what, signal_number in (("leader killed", signal.SIGKILL), ("leader frozen", signal.SIGSTOP)):
-            samples: list[list[float]] = [[], []]
+            samples_by_target: list[list[float]] = [[], []]
             for _ in range(rounds):
-                for target, seconds in zip(targets, samples, strict=True):
+                for target, samples in zip(targets, samples_by_target, strict=True):
                     progress(f"{target.name}: {what}")
                     try:
-                        seconds.append(trio.run(_trial, target, signal_number))
+                        samples.append(trio.run(_trial, target, signal_number))
                     except ClusterFailed as error:
                         raise TargetFailed(f"{target.name}: {error}") from error
-            ours, theirs = (statistics.median(seconds) * 1000 for seconds in samples)
+            ours, theirs = (statistics.median(samples) * 1000 for samples in samples_by_target)
             yield ScaleRow(f"{what}: time to the next write", "ms", (ours, theirs))
 
 
@@ -75,18 +75,19 @@ async def _trial(target: Target, signal_number: signal.Signals) -> float:
             written.set()
 
     async with AsyncExitStack() as stack:
-        clients = []
+        follower_clients = []
         for name in cluster.names:
             if name != leader:
-                clients.append(await stack.enter_async_context(cluster.client(name)))
-                await clients[-1].put(b"/failover", b"")  # connects before the measurement
+                client = await stack.enter_async_context(cluster.client(name))
+                await client.put(b"/failover", b"")  # connects before the measurement
+                follower_clients.append(client)
         cluster.kill(leader, signal_number)
         began = time.monotonic()
         async with trio.open_nursery() as nursery:
             while not written.is_set() and time.monotonic() < began + _TIMEOUT_SECONDS:
                 with trio.move_on_after(_PUT_INTERVAL_SECONDS):
                     await written.wait()
-                for client in clients:
+                for client in follower_clients:
                     nursery.start_soon(put, client)
             seconds = time.monotonic() - began
             nursery.cancel_scope.cancel()

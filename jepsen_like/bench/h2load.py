@@ -63,6 +63,7 @@ def run_h2load(
     """Send ``requests`` gRPC calls with ``body`` to ``url`` and measure them.
 
     Args:
+        window_bits: The HTTP/2 flow-control window of a stream is 2 to the power of this.
         http1: The method and content type for HTTP/1.1, with one request at a time per connection. None:
             gRPC.
 
@@ -77,30 +78,31 @@ def run_h2load(
         log_file = Path(directory, "log")
         body_file.write_bytes(body)
         command = [
-            program, "-n", str(requests), "-c", str(load.connections), "-m", str(load.streams), "-t", "1",
-            "-w", str(window_bits), "-W", str(max(24, window_bits)), f"--log-file={log_file}",
+            program,
+            "-n", str(requests),
+            "-c", str(load.connections),
+            "-m", str(load.streams),
+            "-t", "1",  # threads
+            "-w", str(window_bits),  # the window of a stream
+            "-W", str(max(24, window_bits)),  # the window of a connection
+            f"--log-file={log_file}",
         ]  # fmt: skip
         if body:
             command += ["-d", str(body_file)]
-        if http1 is not None:
-            method, content_type = http1
-            command += [
-                "--h1",
-                "-m",
-                "1",
-                "-H",
-                f":method: {method}",
-                "-H",
-                f"content-type: {content_type}",
-                url,
-            ]
-        else:
-            command += ["-H", "content-type: application/grpc", "-H", "te: trailers", url]
+        command += [*_protocol_arguments(http1), url]
         try:
             process = subprocess.run(command, capture_output=True, text=True, timeout=timeout_seconds)
         except subprocess.TimeoutExpired:
             raise LoadFailed(f"h2load timed out after {timeout_seconds:.0f} s at {url}") from None
         return _parse_results(process.stdout, log_file, requests)
+
+
+def _protocol_arguments(http1: tuple[str, str] | None) -> list[str]:
+    """Return h2load's arguments for gRPC, or for HTTP/1.1 with this method and content type."""
+    if http1 is None:
+        return ["-H", "content-type: application/grpc", "-H", "te: trailers"]
+    method, content_type = http1
+    return ["--h1", "-m", "1", "-H", f":method: {method}", "-H", f"content-type: {content_type}"]
 
 
 def _parse_results(output: str, log: Path, requests: int) -> Measurement:

@@ -40,7 +40,13 @@ __all__ = ["KubernetesRow", "measure_kubernetes"]
 _RESOURCES: Final = 57
 _RENEWALS_PER_SECOND: Final = 30
 _WRITERS: Final = 16
-_LARGE_LISTS: Final = {2: 13_000_000, 3: 19_000_000}  # bytes by resource; the writes use resources 0 and 1
+_NODES: Final = 30
+_LEASE_BYTES: Final = 460
+# The numbers of the resources that the two write loads use.
+_LEASE_RESOURCE: Final = 0
+_OBJECT_RESOURCE: Final = 1
+_LARGE_LISTS: Final = {2: 13_000_000, 3: 19_000_000}  # bytes by resource
+_PUTS_PER_TXN: Final = 100  # while storing the large lists
 _OBJECT_BYTES: Final = 6_000  # in a large list
 _TIMEOUT_SECONDS: Final = 600.0  # of one round; allows for a busy host
 
@@ -74,10 +80,16 @@ def measure_kubernetes(
         order.reverse()
     loads = samples[0][0].keys()
     for load in loads:
-        times = [[sample[load] for sample in target] for target in samples]
-        ratios = [ours / max(theirs, 1e-9) for ours, theirs in zip(times[0], times[-1], strict=True)]
-        medians = tuple(round(statistics.median(target) * 1e3, 3) for target in times)
-        yield KubernetesRow(load, medians, round(statistics.median(ratios), 2))
+        cpu_by_target = [[sample[load] for sample in target_samples] for target_samples in samples]
+        yield _row(load, cpu_by_target)
+
+
+def _row(load: str, cpu_by_target: list[list[float]]) -> KubernetesRow:
+    """Summarize the CPU seconds that each target needed for one operation in each round."""
+    first_and_last = zip(cpu_by_target[0], cpu_by_target[-1], strict=True)
+    ratios = [ours / max(theirs, 1e-9) for ours, theirs in first_and_last]  # the CPU time can be 0
+    medians_ms = tuple(round(statistics.median(seconds) * 1e3, 3) for seconds in cpu_by_target)
+    return KubernetesRow(load, medians_ms, round(statistics.median(ratios), 2))
 
 
 def _round(name: str, seconds: float) -> dict[str, float]:
@@ -143,7 +155,7 @@ class _ApiServer:
         self._rng = random.Random(0)
         self._connections: list[GrpcConnection] = []  # by resource
         self._revisions: dict[bytes, int] = {}  # the mod revision of each written key
-        self._undelivered = 0  # writes whose event has not arrived
+        self._undelivered_events = 0
 
     async def run(self, seconds: float) -> dict[str, float]:
         """Return the server's CPU seconds per operation, by load."""
@@ -159,7 +171,7 @@ class _ApiServer:
                 for name, load in loads.items():
                     before = self._target.cpu_seconds()
                     operations = await load(seconds)
-                    while self._undelivered:  # noqa: ASYNC110 - polling keeps the watches simple
+                    while self._undelivered_events:  # noqa: ASYNC110 - polling keeps the watches simple
                         await trio.sleep(0.01)
                     results[name] = (self._target.cpu_seconds() - before) / operations
                 nursery.cancel_scope.cancel()
@@ -172,12 +184,20 @@ class _ApiServer:
             connection = GrpcConnection(self._world, transport, HOST, framing=_ProbingFraming)
             self._connections.append(connection)
             nursery.start_soon(connection.run)
-        for resource, size in _LARGE_LISTS.items():
-            for batch in range(round(size / _OBJECT_BYTES / 100)):
-                puts = [
-                    self._put(_prefix(resource) + b"%d-%d" % (batch, n), _OBJECT_BYTES) for n in range(100)
-                ]
+        await self._store_large_lists()
+        await self._start_watches(nursery)
+        nursery.start_soon(self._probe)
+        await trio.sleep(1.0)  # let the member commit the objects
+
+    async def _store_large_lists(self) -> None:
+        for resource, list_bytes in _LARGE_LISTS.items():
+            for batch in range(round(list_bytes / _OBJECT_BYTES / _PUTS_PER_TXN)):
+                keys = [_prefix(resource) + b"%d-%d" % (batch, number) for number in range(_PUTS_PER_TXN)]
+                puts = [self._put(key, _OBJECT_BYTES) for key in keys]
                 await self._call(resource, "Txn", rpc.TxnRequest(success=puts))
+
+    async def _start_watches(self, nursery: trio.Nursery) -> None:
+        """Watch each resource on its own connection, and count the events in ``nursery``."""
         for resource, connection in enumerate(self._connections):
             key = _prefix(resource)
             create = rpc.WatchCreateRequest(
@@ -185,14 +205,12 @@ class _ApiServer:
             )
             watch = connection.start("/etcdserverpb.Watch/Watch", (("hasleader", "true"),))
             watch.send(rpc.WatchRequest(create_request=create).SerializeToString())
-            await watch.receive()
+            await watch.receive()  # the confirmation
             nursery.start_soon(self._count_events, watch)
-        nursery.start_soon(self._probe)
-        await trio.sleep(1.0)  # let the member commit the objects
 
     async def _count_events(self, watch: Call) -> None:
         while (message := await watch.receive()) is not None:
-            self._undelivered -= len(rpc.WatchResponse.FromString(message).events)
+            self._undelivered_events -= len(rpc.WatchResponse.FromString(message).events)
 
     async def _probe(self) -> None:
         while True:
@@ -207,7 +225,7 @@ class _ApiServer:
         start = trio.current_time()
         for number in range(count):
             await trio.sleep_until(start + number / _RENEWALS_PER_SECOND)
-            await self._write(0, b"node%d" % (number % 30), 460)
+            await self._write(_LEASE_RESOURCE, b"node%d" % (number % _NODES), _LEASE_BYTES)
         return count
 
     async def _write_objects(self, seconds: float) -> int:
@@ -217,9 +235,10 @@ class _ApiServer:
         async def write(writer: int) -> None:
             for number in range(count):
                 name = b"%d-%d" % (writer, number * 2 // 3)  # two creations per update
-                await self._write(1, name, self._rng.randint(2_000, 10_000))
+                await self._write(_OBJECT_RESOURCE, name, self._rng.randint(2_000, 10_000))
                 if number % 6 == 5:
-                    await self._call(1, "Range", rpc.RangeRequest(key=_prefix(1) + name, limit=1))
+                    get = rpc.RangeRequest(key=_prefix(_OBJECT_RESOURCE) + name, limit=1)
+                    await self._call(_OBJECT_RESOURCE, "Range", get)
 
         async with trio.open_nursery() as nursery:
             for writer in range(_WRITERS):
@@ -227,10 +246,13 @@ class _ApiServer:
         return count * _WRITERS
 
     async def _list_all(self, seconds: float) -> int:
+        """List all resources concurrently, several times. Return how many times."""
         count = max(1, round(3 * seconds))
+        # The size of ``_OBJECT_RESOURCE`` depends on ``seconds``, so its list would not be comparable.
+        resources = [resource for resource in range(_RESOURCES) if resource != _OBJECT_RESOURCE]
         for _ in range(count):
             async with trio.open_nursery() as nursery:
-                for resource in (0, *range(2, _RESOURCES)):  # the size of resource 1 depends on ``seconds``
+                for resource in resources:
                     key = _prefix(resource)
                     request = rpc.RangeRequest(key=key, range_end=key + b"\xff", limit=10_000)
                     nursery.start_soon(self._call, resource, "Range", request)
@@ -248,7 +270,7 @@ class _ApiServer:
             success=[self._put(key, size)],
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))] if revision else [],
         )
-        self._undelivered += 1
+        self._undelivered_events += 1
         response = rpc.TxnResponse.FromString(await self._call(resource, "Txn", request))
         if not response.succeeded:
             raise TercetError(f"the comparison of {key!r} with revision {revision} failed")

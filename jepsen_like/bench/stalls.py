@@ -83,7 +83,8 @@ async def fill(endpoint: str, prefix: bytes, numbers: Sequence[int], lease: int 
     """Write the key of each number, 100 per transaction, from several concurrent tasks."""
 
     async def write_share(client: RpcClient, filler: int) -> None:
-        for start in range(filler * _PUTS_PER_TXN, len(numbers), _FILLERS * _PUTS_PER_TXN):
+        batch_starts = range(0, len(numbers), _PUTS_PER_TXN)
+        for start in batch_starts[filler::_FILLERS]:
             batch = dict.fromkeys(numbers[start : start + _PUTS_PER_TXN])  # a transaction puts a key once
             await client.txn(success=[Put(_key(prefix, number), _VALUE, lease) for number in batch])
 
@@ -102,7 +103,7 @@ async def _timed_put(client: RpcClient) -> float:
 
 async def slowest_put_during(endpoint: str, work: Callable[[], object]) -> float:
     """Return the latency of the slowest put, in seconds, while ``work`` runs in a thread."""
-    longest = 0.0
+    slowest_seconds = 0.0
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
         await client.put(_PROBE_KEY, b"")  # establishes the connection
         work_finished = trio.Event()
@@ -113,8 +114,8 @@ async def slowest_put_during(endpoint: str, work: Callable[[], object]) -> float
 
         nursery.start_soon(run)
         while not work_finished.is_set():
-            longest = max(longest, await _timed_put(client))
-    return longest
+            slowest_seconds = max(slowest_seconds, await _timed_put(client))
+    return slowest_seconds
 
 
 async def cost_figures(target: Target, what: str, work: Callable[[], Awaitable[None]]) -> list[Figure]:
@@ -123,27 +124,30 @@ async def cost_figures(target: Target, what: str, work: Callable[[], Awaitable[N
     Raises:
         LoadFailed: A request failed, or ``work`` timed out.
     """
-    longest = 0.0
+    slowest_seconds = 0.0
     is_done = False
 
     async def write() -> None:
-        nonlocal longest
+        nonlocal slowest_seconds
         while not is_done:
-            longest = max(longest, await _timed_put(client))
+            slowest_seconds = max(slowest_seconds, await _timed_put(client))
             await trio.sleep(_PUT_INTERVAL_SECONDS)
 
     try:
         async with scale_client(target.url("")) as client, trio.open_nursery() as nursery:
             await client.put(_PROBE_KEY, b"")  # establishes the connection
             nursery.start_soon(write)
-            before = target.cpu_seconds()
+            cpu_before = target.cpu_seconds()
             with trio.fail_after(_TIMEOUT_SECONDS):
                 await work()
-            seconds = target.cpu_seconds() - before
+            cpu_seconds = target.cpu_seconds() - cpu_before
             is_done = True
     except* (LoadFailed, TercetError, trio.TooSlowError) as errors:
         raise LoadFailed(f"{target.name}: {what}: {only_leaf(errors)!r}") from errors
-    return [Figure(f"{what}, CPU", "s", seconds), Figure(f"{what}, slowest put", "ms", longest * 1e3)]
+    return [
+        Figure(f"{what}, CPU", "s", cpu_seconds),
+        Figure(f"{what}, slowest put", "ms", slowest_seconds * 1e3),
+    ]
 
 
 def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
@@ -168,7 +172,8 @@ def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
 def deletion_figures(target: Target, prefix: bytes, leased: int) -> Iterator[Figure]:
     """Measure stalls while a lease with ``leased`` keys is revoked, and while all keys are deleted."""
     grant = rpc.LeaseGrantRequest(ID=_LEASE_ID, TTL=3600).SerializeToString()
-    large_request(target.url("/etcdserverpb.Lease/LeaseGrant"), grant)()
+    send_grant = large_request(target.url("/etcdserverpb.Lease/LeaseGrant"), grant)
+    send_grant()
     trio.run(fill, target.url(""), b"/leased/", range(leased), _LEASE_ID)
     revoke = rpc.LeaseRevokeRequest(ID=_LEASE_ID).SerializeToString()
     url = target.url("/etcdserverpb.Lease/LeaseRevoke")

@@ -97,15 +97,20 @@ def measure_machines(
                 progress(f"round {number}: {what}")
                 arguments = (str(in_flight), str(seconds), str(directory))
                 samples.setdefault(what, []).append(_measure_embedded(program, arguments, seconds))
-        variants.reverse()
+        variants.reverse()  # so that the same variant does not always run first
     for what in samples:
-        pairs = zip(samples[what], samples["Put"], strict=True)
-        yield MachineRow(
-            what,
-            round(statistics.median(sample.throughput for sample in samples[what])),
-            round(statistics.median(sample.throughput / put.throughput for sample, put in pairs), 2),
-            round(statistics.median(sample.cpu_us for sample in samples[what]), 1),
-        )
+        yield _median_row(what, samples[what], put_samples=samples["Put"])
+
+
+def _median_row(what: str, samples: list[_Sample], put_samples: list[_Sample]) -> MachineRow:
+    """Return the medians of one sample per round. Each ratio compares the samples of the same round."""
+    pairs = zip(samples, put_samples, strict=True)
+    return MachineRow(
+        what,
+        throughput=round(statistics.median(sample.throughput for sample in samples)),
+        ratio=round(statistics.median(sample.throughput / put.throughput for sample, put in pairs), 2),
+        cpu_us=round(statistics.median(sample.cpu_us for sample in samples), 1),
+    )
 
 
 def _measure_variant(target: Target, variant: _Variant, load: Load, calls: int) -> _Sample:
@@ -125,7 +130,7 @@ def _put(target: Target, load: Load, calls: int) -> _Sample:
 def _add(target: Target, load: Load, calls: int) -> _Sample:
     request = rpc.CallRequest(machine="counter", method="add", arguments="[1]")
     body = grpc_frame(request.SerializeToString())
-    with _counting(target, calls):
+    with _expect_counter_to_advance(target, calls):
         return _Sample(run_h2load(target.url(_PATH), body, load, calls).throughput, cpu_us=0.0)
 
 
@@ -139,7 +144,7 @@ def _call(target: Target, load: Load, calls: int) -> _Sample:
     endpoint = f"127.0.0.1:{target.leader_port}"
     argv = [sys.executable, "-m", "tercet.jepsen_like.bench.counter_clients", endpoint]
     argv += map(str, (load.connections, load.streams, calls))
-    with _counting(target, calls):
+    with _expect_counter_to_advance(target, calls):
         process = subprocess.run(argv, capture_output=True, text=True, timeout=_CALLS_TIMEOUT_SECONDS)
     if process.returncode:
         raise LoadFailed(f"the Python client failed: {process.stderr}")
@@ -147,7 +152,7 @@ def _call(target: Target, load: Load, calls: int) -> _Sample:
 
 
 @contextmanager
-def _counting(target: Target, calls: int) -> Iterator[None]:
+def _expect_counter_to_advance(target: Target, calls: int) -> Iterator[None]:
     """Raise ``LoadFailed`` unless the counter advances by ``calls`` during the block."""
     before = _read_counter(target)
     yield
@@ -192,16 +197,16 @@ def _measure_embedded(program: Sequence[str], arguments: Sequence[str], seconds:
             stack.callback(_kill, process)
             selector.register(process.stdout, selectors.EVENT_READ)  # type: ignore[arg-type]
             members.append(process)
-        _next_number(selector)  # wait for the start signal
+        _next_printed_number(selector)  # wait for the start signal
         cpu_before = sum(cpu_seconds(process.pid) for process in members)
-        throughput = _next_number(selector)
+        throughput = _next_printed_number(selector)
         if not throughput:
             raise TargetFailed(f"no embedded call finished in {seconds:g} s: use a higher --seconds")
         spent = sum(cpu_seconds(process.pid) for process in members) - cpu_before
         return _Sample(throughput, spent / (throughput * seconds) * 1e6)
 
 
-def _next_number(selector: selectors.BaseSelector) -> float:
+def _next_printed_number(selector: selectors.BaseSelector) -> float:
     """Return the next number that the leader prints."""
     ready = selector.select(_TIMEOUT_SECONDS)
     if not ready:

@@ -46,12 +46,12 @@ def watcher_figures(
     """
     with Target(name, 1, directory) as target:
         progress(f"{name}: {watchers:,} watchers")
-        before = target.memory_bytes()
+        memory_before = target.memory_bytes()
         watcher_set = _WatcherSet(watchers)
         trio.run(watcher_set.watch, target)
         what = f"{watchers:,} watchers of one prefix"
         yield Figure(f"{what}: all created", "s", watcher_set.created_seconds)
-        yield Figure(f"{what}: memory", "MB", (watcher_set.memory_bytes - before) / 1e6)
+        yield Figure(f"{what}: memory", "MB", (watcher_set.memory_bytes - memory_before) / 1e6)
         yield Figure(
             f"{what}: put to last delivery, median", "ms", statistics.median(watcher_set.delays) * 1e3
         )
@@ -86,7 +86,7 @@ class _WatcherSet:
             cpu_before = target.cpu_seconds()
             for number in range(_EVENTS):
                 began = time.monotonic()
-                self._expect(self._watchers)
+                self._expect_responses(self._watchers)
                 await putting.put(_PREFIX + b"%d" % number, b"v" * VALUE_BYTES)
                 await self._all_arrived.wait()
                 self.delays.append(time.monotonic() - began)
@@ -97,7 +97,7 @@ class _WatcherSet:
         """Create all watchers, and wait until the server has confirmed each."""
         create = rpc.WatchCreateRequest(key=_PREFIX, range_end=prefix_end(_PREFIX))
         request = rpc.WatchRequest(create_request=create).SerializeToString()
-        self._expect(self._watchers)
+        self._expect_responses(self._watchers)
         connection = await client.connection()
         for first in range(0, self._watchers, _WATCHERS_PER_STREAM):
             call = connection.start("/etcdserverpb.Watch/Watch")
@@ -107,7 +107,7 @@ class _WatcherSet:
             await trio.lowlevel.checkpoint()
         await self._all_arrived.wait()
 
-    def _expect(self, responses: int) -> None:
+    def _expect_responses(self, responses: int) -> None:
         """Replace ``_all_arrived`` by an event that is set after this many further responses."""
         self._expected_responses = self._responses + responses
         self._all_arrived = trio.Event()
@@ -129,11 +129,11 @@ def lease_figures(
     """
     with Target(name, 1, directory) as target:
         progress(f"{name}: {leases:,} leases")
-        before = target.memory_bytes()
+        memory_before = target.memory_bytes()
         body = grpc_frame(rpc.LeaseGrantRequest(TTL=_LEASE_SECONDS).SerializeToString())
         granted = run_h2load(target.url("/etcdserverpb.Lease/LeaseGrant"), body, Load(16, 16), leases)
         yield Figure(f"{leases:,} leases: granted in", "s", granted.seconds)
-        yield Figure(f"{leases:,} leases: memory", "MB", (target.memory_bytes() - before) / 1e6)
+        yield Figure(f"{leases:,} leases: memory", "MB", (target.memory_bytes() - memory_before) / 1e6)
         listed = run_h2load(target.url("/etcdserverpb.Lease/LeaseLeases"), grpc_frame(b""), Load(1, 1), 1)
         yield Figure(f"{leases:,} leases: listed in", "ms", listed.seconds * 1e3)
         yield from trio.run(renewal_figures, target)
