@@ -7,7 +7,7 @@ that the client retries exactly what is safe to retry, and that it classifies it
 from __future__ import annotations
 
 import operator
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -24,21 +24,37 @@ from tercet.sim.objects import ObjectId
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
-from .model import NAMES, Change, Keys, Rows, applied, as_type_of, listed
-from .session import READS, WRITES, abandon, open_session
+from .model import NAMES, Change, Keys, Rows, as_type_of, expected_entry, expected_listing, rows_after
+from .session import READS, WRITES, abandon_iteration, open_session
 from .transactions import check_transaction
 
 __all__ = ["run_client_api"]
 
-_STEPS: Final = (8, 18)
+_STEPS_MIN: Final = 8  # of an iteration
+_STEPS_MAX: Final = 17
+_LATEST_REVISION: Final = 0  # as the ``revision`` argument of a read
+_NO_LIMIT: Final = 0  # as its ``limit`` argument
 _RELATIONS: Final = (operator.eq, operator.ne, operator.lt, operator.gt)
 #: A read at an old revision finds it compacted, or, if serializable, a member that has not reached it.
 _NO_SUCH_REVISION: Final = (rpc_errors.COMPACTED, rpc_errors.FUTURE_REVISION)
 #: The faults for the retries of an idempotent write whose first response was lost.
-_AT_RETRY: Final = ((), (CallFault.REJECT,), (CallFault.REFUSE, CallFault.REJECT), (CallFault.REFUSE,) * 40)
+_FAULTS_FOR_RETRIES: Final = (
+    (),
+    (CallFault.REJECT,),
+    (CallFault.REFUSE, CallFault.REJECT),
+    (CallFault.REFUSE,) * 40,
+)
 _CONCURRENT_WRITES: Final = 5
 _CONCURRENT_FAULTS: Final = (*BEFORE_REQUEST, CallFault.DRAIN, CallFault.CLOSE, *[CallFault.FAIL] * 12)
-_FAILOVER_CALLS: Final = 3  # a client may be paused during one call, and must not be during all
+#: A fault may pause the client during one call, so it gets several calls in which to try another endpoint.
+_FAILOVER_CALLS: Final = 3
+
+
+class _Condition(NamedTuple):
+    """A condition of a txn, and whether it holds in the model."""
+
+    compare: Compare
+    holds: bool
 
 
 class _TxnStep(NamedTuple):
@@ -46,7 +62,7 @@ class _TxnStep(NamedTuple):
 
     operation: TxnOp
     change: Change | None  # None for a read
-    result_on: Callable[[Rows], object]  # returns its result, given the keys before it
+    expected_result: Callable[[Rows], object]  # returns its result, given the keys before it
 
 
 @feature_workload(
@@ -70,6 +86,7 @@ async def run_client_api(feature: FeatureClient) -> None:
         keys = Keys(session)
         iteration = _Iteration(keys)
         transaction = partial(check_transaction, keys)
+        # A step that is listed several times can be taken that often.
         steps: list[Callable[[], Awaitable[None]]] = [
             iteration.put,
             *[iteration.write_concurrently] * 2,
@@ -84,14 +101,19 @@ async def run_client_api(feature: FeatureClient) -> None:
             iteration.describe_cluster,
             iteration.fail_over,
         ]
-        await iteration.fill()
-        for step in feature.rng.sample(steps, feature.rng.randrange(*_STEPS)):
+        await iteration.put_most_keys()
+        step_count = feature.rng.randint(_STEPS_MIN, _STEPS_MAX)
+        for step in feature.rng.sample(steps, step_count):
             await step()
         feature.deferred_check = partial(keys.verify, "an iteration")
 
 
 class _Iteration:
-    """The steps of an iteration. Each one leaves the model up to date."""
+    """The steps of an iteration. Each one leaves the model up to date.
+
+    A step calls the client under test, and compares the result with the model in ``keys``. The witness is a
+    second client, which bypasses the proxy and its faults.
+    """
 
     def __init__(self, keys: Keys) -> None:
         self.keys = keys  # the model
@@ -100,274 +122,342 @@ class _Iteration:
         self.feature = keys.feature  # checks the results
         self.rng = keys.rng  # draws the arguments
 
-    async def fill(self) -> None:
-        """Put most keys."""
+    async def put_most_keys(self) -> None:
+        """Put a random two thirds of the keys as the witness, so that later steps find keys to work on."""
         names = self.rng.sample(NAMES, len(NAMES) * 2 // 3)
-        await self.keys.write_as_witness(
-            *(Change(self.keys.prefix + name, self.keys.value()) for name in names)
-        )
+        puts = [Change(self.keys.prefix + name, self.keys.new_value()) for name in names]
+        await self.keys.write_as_witness(*puts)
 
     # -- writes -----------------------------------------------------------------------------------
 
     async def put(self) -> None:
         """Put a key."""
-        key = self.keys.key()
-        value = self.keys.value()
-        call = partial(self.db.put, self.keys.argument(key), self.keys.argument(value))
-        revision = await self.keys.write("put", call, [Change(key, value)])
+        key = self.keys.random_key()
+        value = self.keys.new_value()
+        call = partial(self.db.put, self.keys.as_str_or_bytes(key), self.keys.as_str_or_bytes(value))
+        revision = await self.keys.write_with_faults("put", call, [Change(key, value)])
         if revision is not None:
-            self.keys.commit([Change(key, value)], revision)
+            self.keys.apply_to_model([Change(key, value)], revision)
             await self.keys.verify("put")
 
     async def put_if(self) -> None:
-        """Put a key if it has a revision. The client must ignore ``idempotent``."""
-        key = self.keys.key()
-        value = self.keys.value()
+        """Put a key with ``if_revision``, which must succeed only if that is the key's ``mod_revision``.
+
+        The client must not retry such a put after a lost response, even if the caller passes ``idempotent``.
+        """
+        key = self.keys.random_key()
+        value = self.keys.new_value()
         row = self.keys.rows.get(key)
-        mod_revision = row.mod_revision if row else 0
+        mod_revision = row.mod_revision if row else 0  # a missing key has the revision 0
         create_revision = row.create_revision if row else 0
-        required_revision = self.rng.choice(
-            (mod_revision, mod_revision, mod_revision, 0, mod_revision + 1, create_revision)
-        )
-        call = partial(
-            self.db.put, key, value, if_revision=required_revision, idempotent=self.rng.random() < 0.7
-        )
-        if required_revision != mod_revision:
+        likely_wrong_revisions = (0, mod_revision + 1, create_revision)
+        if_revision = self.rng.choice((mod_revision, mod_revision, mod_revision, *likely_wrong_revisions))
+        call = partial(self.db.put, key, value, if_revision=if_revision, idempotent=self.rng.random() < 0.7)
+        if if_revision == mod_revision:
+            revision = await self.keys.write_with_faults("put-if", call, [Change(key, value)])
+            if revision is not None:
+                self.keys.apply_to_model([Change(key, value)], revision)
+        else:
             outcome = await self.session.attempt("put-if", call)
-            if isinstance(outcome, TercetError) and not isinstance(outcome, Conflict):
-                abandon("put-if", outcome)
-            text = f"a put if {key!r} is at {required_revision} succeeded at revision {mod_revision}"
-            self.feature.check(isinstance(outcome, Conflict), text, objects=[ObjectId.key(key)])
-            return
-        revision = await self.keys.write("put-if", call, [Change(key, value)])
-        if revision is not None:
-            self.keys.commit([Change(key, value)], revision)
+            is_conflict = isinstance(outcome, Conflict)
+            if isinstance(outcome, TercetError) and not is_conflict:
+                abandon_iteration("put-if", outcome)
+            text = f"a put if {key!r} is at {if_revision} succeeded at revision {mod_revision}"
+            self.feature.check(is_conflict, text, objects=[ObjectId.key(key)])
 
     async def delete(self) -> None:
-        """Delete a key or a prefix."""
+        """Delete a key or a prefix, and check the returned count. Put new keys if hardly any are left."""
         if self.rng.random() < 0.5:
-            change = Change(self.keys.some_prefix(), is_prefix=True)
-            call = partial(self.db.delete, prefix=self.keys.argument(change.key))
+            change = Change(self.keys.random_prefix(), is_prefix=True)
+            call = partial(self.db.delete, prefix=self.keys.as_str_or_bytes(change.key))
         else:
-            change = Change(self.keys.key())
-            call = partial(self.db.delete, self.keys.argument(change.key))
+            change = Change(self.keys.random_key())
+            call = partial(self.db.delete, self.keys.as_str_or_bytes(change.key))
         count_before = len(self.keys.rows)
-        deleted = await self.keys.write("delete", call, [change])
-        if deleted is not None:
-            await self.keys.verify("delete", [change])
-            self.feature.check_equal(f"the count of {change}", deleted, count_before - len(self.keys.rows))
+        returned_count = await self.keys.write_with_faults("delete", call, [change])
+        if returned_count is not None:
+            await self.keys.verify("delete", [change])  # also updates the model
+            deleted_count = count_before - len(self.keys.rows)
+            self.feature.check_equal(f"the count of {change}", returned_count, deleted_count)
         if len(self.keys.rows) < 2:
-            await self.fill()
+            await self.put_most_keys()
 
     async def write_concurrently(self) -> None:
-        """Create several keys concurrently on one connection, with a fault for each call."""
+        """Create several keys concurrently on one connection, with a fault for each call.
+
+        A fault for one call, such as a closed connection, can hit the others. None may be applied twice.
+        """
         prefix = f"{self.feature.name()}/".encode()
+        new_keys = [prefix + b"%d" % number for number in range(_CONCURRENT_WRITES)]
         outcomes: dict[bytes, object] = {}
 
         async def create(key: bytes) -> None:
-            calls: tuple[Callable[[], Awaitable[object]], ...] = (
-                partial(self.db.put, key, b""),
-                partial(self.db.put, key, b"", if_revision=0, idempotent=True),
-                partial(self.db.txn, then=[Key(key).put(b"")]),
-            )
-            outcomes[key] = await self.session.attempt("create", self.rng.choice(calls))
+            outcomes[key] = await self.session.attempt("create", self._random_call_that_creates(key))
 
         faults = self.rng.choices(_CONCURRENT_FAULTS, k=_CONCURRENT_WRITES)
         with self.session.proxy.failing_calls(WRITES, faults):
-            keys = [prefix + b"%d" % number for number in range(_CONCURRENT_WRITES)]
-            await self.feature.concurrently(*(partial(create, key) for key in keys))
+            await self.feature.concurrently(*(partial(create, key) for key in new_keys))
+
         read = partial(self.feature.client.get, prefix, range_end=prefix + b":")  # ":" follows the digits
-        versions = {row.key: row.version for row in (await self.feature.expect_ok("witness", read)).kvs}
+        stored = await self.feature.expect_ok("witness", read)
+        versions = {row.key: row.version for row in stored.kvs}
         for key, outcome in outcomes.items():
-            version = versions.get(key, 0)
-            if isinstance(outcome, Rejected):
-                self.session.check_definite(
-                    f"the creation of {key!r}", outcome, has_effect=version > 0, keys=ObjectId.key(key)
-                )
-            # An unknown outcome allows a missing key, but no outcome allows a repeated write.
-            elif version or not isinstance(outcome, TercetError):
-                self.feature.check_equal(
-                    f"the version of {key!r} after one write", version, 1, objects=[ObjectId.key(key)]
-                )
+            self._check_creation(key, outcome, stored_version=versions.get(key, 0))
+
+    def _random_call_that_creates(self, key: bytes) -> Callable[[], Awaitable[object]]:
+        calls: tuple[Callable[[], Awaitable[object]], ...] = (
+            partial(self.db.put, key, b""),
+            partial(self.db.put, key, b"", if_revision=0, idempotent=True),
+            partial(self.db.txn, then=[Key(key).put(b"")]),
+        )
+        return self.rng.choice(calls)
+
+    def _check_creation(self, key: bytes, outcome: object, stored_version: int) -> None:
+        """Check that a new key was written as often as the outcome of its call allows.
+
+        Args:
+            outcome: The result or the error of the call.
+            stored_version: The key's version, which counts its writes. 0 if the key does not exist.
+        """
+        exists = stored_version > 0
+        if isinstance(outcome, Rejected):
+            self.session.check_rejection_had_no_effect(
+                f"the creation of {key!r}", outcome, has_effect=exists, keys=ObjectId.key(key)
+            )
+            return
+        is_outcome_unknown = isinstance(outcome, TercetError)
+        if is_outcome_unknown and not exists:
+            return
+        what = f"the version of {key!r} after one write"
+        self.feature.check_equal(what, stored_version, 1, objects=[ObjectId.key(key)])
 
     async def write_idempotently(self) -> None:
-        """Lose the response of a write that the client retries. A failed retry does not make it definite."""
-        key = self.feature.name().encode()  # an earlier attempt may be applied at any time, so use it once
+        """Lose the response of an idempotent put or deletion, which the client then retries.
+
+        The retries may be rejected. The client must not raise ``Rejected`` then, because the first attempt
+        has been applied.
+        """
+        # A delayed attempt may be applied at any later time, so no other step may use this key.
+        key = self.feature.name().encode()
         is_put = self.rng.random() < 0.6
         if is_put:
             call = partial(self.db.put, key, b"1", idempotent=True)
         else:
             await self.feature.expect_ok("witness", partial(self.feature.client.put, key, b"1"))
             call = partial(self.db.delete, key, idempotent=True)
-        first_fault = self.rng.choice((*AFTER_REQUEST, CallFault.CLOSE, CallFault.OUTAGE))
-        with self.session.proxy.failing_calls(WRITES, (first_fault, *self.rng.choice(_AT_RETRY))):
+        lost_response = self.rng.choice((*AFTER_REQUEST, CallFault.CLOSE, CallFault.OUTAGE))
+        retry_faults = self.rng.choice(_FAULTS_FOR_RETRIES)
+        with self.session.proxy.failing_calls(WRITES, (lost_response, *retry_faults)):
             outcome = await self.session.attempt("idempotent", call, is_idempotent=True)
-        exists = await self.session.stored(key) is not None
-        has_effect = exists if is_put else not exists
+        exists = await self.session.read_as_witness(key) is not None
+        self._check_idempotent_write(key, outcome, has_effect=exists if is_put else not exists)
+
+    def _check_idempotent_write(self, key: bytes, outcome: object, *, has_effect: bool) -> None:
+        """Check that a rejected write has had no effect, and that a successful one has had its effect."""
         if isinstance(outcome, Rejected):
-            self.session.check_definite("an idempotent write", outcome, has_effect, ObjectId.key(key))
-            abandon("an idempotent write", outcome)
-        if not isinstance(outcome, TercetError):
-            self.feature.check(
-                has_effect,
-                f"an idempotent write of {key!r} succeeded without an effect",
-                objects=[ObjectId.key(key)],
+            self.session.check_rejection_had_no_effect(
+                "an idempotent write", outcome, has_effect=has_effect, keys=ObjectId.key(key)
             )
+            abandon_iteration("an idempotent write", outcome)
+        has_succeeded = not isinstance(outcome, TercetError)
+        if has_succeeded:
+            text = f"an idempotent write of {key!r} succeeded without an effect"
+            self.feature.check(has_effect, text, objects=[ObjectId.key(key)])
 
     # -- if/then/else transactions ----------------------------------------------------------------
 
     async def txn(self) -> None:
-        """Run a txn with random conditions and operations."""
-        drawn = [self._condition() for _ in range(self.rng.choice((0, 12, 12, 12)))]
-        conditions = [condition for condition, is_true in drawn if is_true]
-        # With at most one false condition, each of them can decide the branch.
-        false_conditions = [condition for condition, is_true in drawn if not is_true]
-        false_conditions = false_conditions[: self.rng.randrange(2)]
-        conditions += false_conditions
-        holds = not false_conditions
-        then = self._branch()
-        otherwise = self._branch()
-        taken = then if holds else otherwise
-        changes = [step.change for step in taken if step.change is not None]
+        """Run a txn with random conditions and operations. Check which branch it takes, and its results."""
+        conditions = self._random_conditions()
+        all_hold = all(condition.holds for condition in conditions)
+        compares = [condition.compare for condition in conditions]
+        then = self._random_branch()
+        otherwise = self._random_branch()
+        taken_branch = then if all_hold else otherwise
+        changes = [step.change for step in taken_branch if step.change is not None]
         call = partial(
             self.db.txn,
-            when=conditions,
+            when=compares,
             then=[step.operation for step in then],
             otherwise=[step.operation for step in otherwise],
         )
-        outcome = await self.keys.write("txn", call, changes)
-        if outcome is None:
+        response = await self.keys.write_with_faults("txn", call, changes)
+        if response is None:  # an injected fault has made the call fail, and the model is up to date
             return
-        self.feature.check_equal(
-            f"whether {conditions} hold", (bool(outcome), outcome.succeeded), (holds, holds)
-        )
+        # A response tells in two ways whether its conditions held.
+        reported = (bool(response), response.succeeded)
+        self.feature.check_equal(f"whether {compares} hold", reported, (all_hold, all_hold))
+        self._check_txn_results(taken_branch, response.results, response.revision)
+        self.keys.apply_to_model(changes, response.revision)
+
+    def _check_txn_results(self, branch: list[_TxnStep], results: Sequence[object], revision: int) -> None:
+        """Check the result of each operation of a branch, which must see the changes of those before it."""
         expected = []
         rows = self.keys.rows
-        for step in taken:
-            expected.append(step.result_on(rows))
+        for step in branch:
+            expected.append(step.expected_result(rows))
             if step.change is not None:
-                rows = applied(rows, [step.change], outcome.revision)
-        results = [list(result) if isinstance(result, Listing) else result for result in outcome.results]
-        self.feature.check_equal("the results of a txn", results, expected)
-        self.keys.commit(changes, outcome.revision)
+                rows = rows_after(rows, [step.change], revision)
+        actual = [list(result) if isinstance(result, Listing) else result for result in results]
+        self.feature.check_equal("the results of a txn", actual, expected)
 
-    def _condition(self) -> tuple[Compare, bool]:
-        """Return a random condition, and whether it holds."""
-        name = self.keys.key()
-        key = Key(self.keys.argument(name))
-        row = self.keys.rows.get(name)
+    def _random_conditions(self) -> list[_Condition]:
+        """Return random conditions for a txn, of which at most one is false.
+
+        With two false conditions, a wrong evaluation of either would not change the branch.
+        """
+        candidate_count = self.rng.choice((0, 12, 12, 12))
+        candidates = [self._random_condition() for _ in range(candidate_count)]
+        true_conditions = [condition for condition in candidates if condition.holds]
+        false_conditions = [condition for condition in candidates if not condition.holds]
+        false_count = self.rng.randint(0, 1)
+        return true_conditions + false_conditions[:false_count]
+
+    def _random_condition(self) -> _Condition:
+        """Return a random condition on a key or a prefix, and evaluate it in the model."""
+        key = self.keys.random_key()
+        target = Key(self.keys.as_str_or_bytes(key))
+        row = self.keys.rows.get(key)
+        # A relation builds a ``Compare`` from an attribute of ``target``, and a bool from a plain value.
         relation = self.rng.choice(_RELATIONS)
-        field = self.rng.choice(("value", "version", "create_revision", "mod_revision", "exists", "empty"))
-        if field == "exists":
-            return self.rng.choice(((key.exists, row is not None), (key.missing, row is None)))
-        if field == "empty":
-            prefix = self.keys.some_prefix()
-            return Prefix(self.keys.argument(prefix)).empty, not listed(self.keys.rows, prefix, b"")
-        if field == "value":
-            value = self.rng.choice((row.value if row else b"", b"3"))
-            return relation(key.value, self.keys.argument(value)), bool(row and relation(row.value, value))
-        actual = getattr(row, field, 0)
-        bound = actual + self.rng.choice((-1, 0, 0, 1))
-        return relation(getattr(key, field), bound), relation(actual, bound)
+        match self.rng.choice(("value", "version", "create_revision", "mod_revision", "exists", "empty")):
+            case "exists":
+                exists = _Condition(target.exists, holds=row is not None)
+                is_missing = _Condition(target.missing, holds=row is None)
+                return self.rng.choice((exists, is_missing))
+            case "empty":
+                prefix = self.keys.random_prefix()
+                is_empty = not any(name.startswith(prefix) for name in self.keys.rows)
+                return _Condition(Prefix(self.keys.as_str_or_bytes(prefix)).empty, holds=is_empty)
+            case "value":
+                stored_value = row.value if row else b""
+                operand = self.rng.choice((stored_value, b"3"))  # stored values start with digits
+                compare = relation(target.value, self.keys.as_str_or_bytes(operand))
+                # Every comparison with the value of a missing key is false.
+                return _Condition(compare, holds=row is not None and relation(stored_value, operand))
+            case numeric_field:
+                stored_number = getattr(row, numeric_field) if row else 0
+                bound = stored_number + self.rng.choice((-1, 0, 0, 1))
+                compare = relation(getattr(target, numeric_field), bound)
+                return _Condition(compare, holds=relation(stored_number, bound))
 
-    def _branch(self) -> list[_TxnStep]:
-        """Return 2 to 4 of a put, a deletion, a read of the put's key and a range, in a random order."""
+    def _random_branch(self) -> list[_TxnStep]:
+        """Return 2 to 4 of these steps in a random order: a put, a get of its key, a deletion and a range."""
         keys = self.keys
-        written = keys.key()
-        deleted = keys.some_prefix()
-        prefix = keys.some_prefix()
-        sample = keys.argument(b"")  # chooses between str and bytes
-        value = keys.value()
+        put_key = keys.random_key()
+        deleted_prefix = keys.random_prefix()
+        read_prefix = keys.random_prefix()
+        sample = keys.as_str_or_bytes(b"")  # both reads use its type
+        value = keys.new_value()
 
-        def deleted_count(change: Change, rows: Rows) -> int:
-            return len(rows) - len(applied(rows, [change], 0))
-
-        def entry(rows: Rows) -> object:
-            return next(iter(listed(rows, written, sample, exact=True)), None)
-
-        # etcd rejects a branch that deletes a key that it puts.
-        deletion = Change(deleted, is_prefix=True)
-        delete = Prefix(deleted).delete()
-        if written.startswith(deleted) or self.rng.random() < 0.5:
-            other_keys = [keys.prefix + name for name in NAMES if keys.prefix + name != written]
-            deletion = Change(self.rng.choice(other_keys))
-            delete = Key(deletion.key).delete()
-        steps = [
-            _TxnStep(Key(written).put(keys.argument(value)), Change(written, value), lambda _: None),
-            _TxnStep(delete, deletion, partial(deleted_count, deletion)),
-            _TxnStep(Key(as_type_of(sample, written)).get(), None, entry),
-            _TxnStep(
-                Prefix(as_type_of(sample, prefix)).range(), None, lambda rows: listed(rows, prefix, sample)
-            ),
-        ]
+        delete = self._random_deletion(deleted_prefix, spared_key=put_key)
+        put = _TxnStep(
+            Key(put_key).put(keys.as_str_or_bytes(value)),
+            change=Change(put_key, value),
+            expected_result=lambda rows: None,
+        )
+        get = _TxnStep(
+            Key(as_type_of(sample, put_key)).get(),
+            change=None,
+            expected_result=lambda rows: expected_entry(rows, put_key, sample),
+        )
+        read_range = _TxnStep(
+            Prefix(as_type_of(sample, read_prefix)).range(),
+            change=None,
+            expected_result=lambda rows: expected_listing(rows, read_prefix, sample),
+        )
+        steps = [put, delete, get, read_range]
         return self.rng.sample(steps, self.rng.randint(2, len(steps)))
+
+    def _random_deletion(self, prefix: bytes, spared_key: bytes) -> _TxnStep:
+        """Return a step that deletes either ``prefix`` or a random key, and whose result is the count.
+
+        It never deletes ``spared_key``, because etcd rejects a branch that deletes a key that it also puts.
+        """
+        if spared_key.startswith(prefix) or self.rng.random() < 0.5:
+            all_keys = [self.keys.prefix + name for name in NAMES]
+            change = Change(self.rng.choice([key for key in all_keys if key != spared_key]))
+            operation = Key(change.key).delete()
+        else:
+            change = Change(prefix, is_prefix=True)
+            operation = Prefix(prefix).delete()
+
+        def deleted_count(rows: Rows) -> int:
+            return len(rows) - len(rows_after(rows, [change]))
+
+        return _TxnStep(operation, change, expected_result=deleted_count)
 
     # -- reads ------------------------------------------------------------------------------------
 
     async def get(self) -> None:
-        """Read a key that another client has just written, possibly on another member."""
-        key = self.keys.key()
-        await self.keys.write_as_witness(Change(key, self.rng.choice((None, b"", self.keys.value()))))
-        argument = self.keys.argument(key)
-        expected = next(iter(listed(self.keys.rows, key, argument, exact=True)), None)
-        value = await self.session.read("get", partial(self.db.get, argument))
-        self.feature.check_equal(
-            f"the value of {key!r}",
-            value,
-            None if expected is None else expected.value,
-            objects=[ObjectId.key(key)],
-        )
-        entry = await self.session.read("entry", partial(self.db.entry, argument))
-        self.feature.check_equal(f"the entry of {key!r}", entry, expected, objects=[ObjectId.key(key)])
+        """Let the witness put or delete a key. ``get`` and ``entry`` must see that on any member."""
+        key = self.keys.random_key()
+        new_value = self.rng.choice((None, b"", self.keys.new_value()))  # None deletes the key
+        await self.keys.write_as_witness(Change(key, new_value))
+        argument = self.keys.as_str_or_bytes(key)
+        expected = expected_entry(self.keys.rows, key, sample=argument)
+        expected_value = None if expected is None else expected.value
+        objects = [ObjectId.key(key)]
 
-    def _some_revision(self) -> tuple[int, Rows]:
+        value = await self.session.read("get", partial(self.db.get, argument))
+        self.feature.check_equal(f"the value of {key!r}", value, expected_value, objects=objects)
+        entry = await self.session.read("entry", partial(self.db.entry, argument))
+        self.feature.check_equal(f"the entry of {key!r}", entry, expected, objects=objects)
+
+    def _random_revision_and_rows(self) -> tuple[int, Rows]:
         """Return the ``revision`` argument of a read, and the keys that the read must see."""
         if self.rng.random() < 0.6:
-            return 0, self.keys.rows
-        return self.rng.choice(list(self.keys.history.items()))
+            return _LATEST_REVISION, self.keys.rows
+        return self.rng.choice(list(self.keys.rows_by_revision.items()))
 
     async def range(self) -> None:
-        """Read a part of a prefix."""
-        prefix = self.keys.some_prefix()
-        argument = self.keys.argument(prefix)
-        revision, rows = self._some_revision()
-        limit = self.rng.choice((0, 0, 1, 2, 3))
-        after = self.rng.choice((None, self.keys.key(), self.keys.prefix))
+        """Read a prefix with a random ``revision``, ``limit`` and ``after``, and check the listing."""
+        prefix = self.keys.random_prefix()
+        argument = self.keys.as_str_or_bytes(prefix)
+        revision, rows = self._random_revision_and_rows()
+        has_revision = revision != _LATEST_REVISION
+        limit = self.rng.choice((_NO_LIMIT, _NO_LIMIT, 1, 2, 3))
+        after = self.rng.choice((None, self.keys.random_key(), self.keys.prefix))
         call = partial(
             self.db.range,
             prefix=argument,
             limit=limit,
             revision=revision,
             after=None if after is None else as_type_of(argument, after),
-            serializable=revision > 0 and self.rng.random() < 0.3,
+            # The model can predict a serializable read only at a fixed revision.
+            serializable=has_revision and self.rng.random() < 0.3,
         )
-        with suppress(RpcError):  # only the accepted errors
-            accepted = _NO_SUCH_REVISION if revision else ()
-            fault = None if limit else CallFault.TRUNCATE  # without a limit, the response is a stream
-            listing = await self.session.read("range", call, accepted=accepted, fault=fault)
-            later_rows = {key: row for key, row in rows.items() if key > (after or b"")}
-            expected = listed(later_rows, prefix, argument)
-            self._check_listing(f"the range {call.keywords}", listing, expected, limit)
-            if revision:
-                self.feature.check_equal("the revision of a range", listing.revision, revision)
+        accepted_errors = _NO_SUCH_REVISION if has_revision else ()
+        # Without a limit, the response is a stream, which the proxy can cut after its first message.
+        fault = CallFault.TRUNCATE if limit == _NO_LIMIT else None
+        try:
+            listing = await self.session.read("range", call, accepted=accepted_errors, fault=fault)
+        except RpcError:  # one of ``accepted_errors``
+            return
+        if after is not None:
+            rows = {key: row for key, row in rows.items() if key > after}
+        expected = expected_listing(rows, prefix, sample=argument)
+        self._check_listing(f"the range {call.keywords}", listing, expected, limit)
+        if has_revision:
+            self.feature.check_equal("the revision of a range", listing.revision, revision)
 
     def _check_listing(self, what: str, listing: Listing[Any], remaining: list[Any], limit: int) -> None:
-        """Check that a listing has the first ``limit`` of the remaining keys, or all of them for 0."""
-        expected = remaining[:limit] if limit else remaining
-        self.feature.check_equal(what, (list(listing), listing.more), (expected, expected != remaining))
-        self.feature.check_equal(
-            f"{what} as a dict", listing.as_dict(), {row.key: row.value for row in expected}
-        )
+        """Check that a listing has the first ``limit`` rows of ``remaining``, and says if more follow."""
+        expected = remaining if limit == _NO_LIMIT else remaining[:limit]
+        has_more = len(expected) < len(remaining)
+        self.feature.check_equal(what, (list(listing), listing.more), (expected, has_more))
+        expected_dict = {row.key: row.value for row in expected}
+        self.feature.check_equal(f"{what} as a dict", listing.as_dict(), expected_dict)
 
     async def pages(self) -> None:
-        """Read a prefix in pages, while its keys change and some reads fail."""
+        """Check that all pages of a prefix show one revision, although keys change and some reads fail."""
         prefix = self.keys.prefix + self.rng.choice((b"", b"", b"a"))
-        argument = self.keys.argument(prefix)
-        revision, rows = self._some_revision()
+        argument = self.keys.as_str_or_bytes(prefix)
+        revision, rows = self._random_revision_and_rows()
         size = self.rng.choice((1, 2, 2, 3))
-        remaining = listed(rows, prefix, argument)
+        remaining = expected_listing(rows, prefix, argument)
         pages = aiter(self.db.pages(prefix=argument, size=size, revision=revision))
-        next_page = partial(anext, pages, None)
+        next_page = partial(anext, pages, None)  # returns None after the last page
         # A compaction of the revision ends the step. ``Session.read`` raises no other ``RpcError``.
         with suppress(RpcError):
             while True:
@@ -375,8 +465,8 @@ class _Iteration:
                 if page is None:
                     raise Anomaly(f"the pages of {prefix!r} end before {remaining[:1]}")
                 self._check_listing(f"a page of {prefix!r}", page, remaining, size)
-                # Without a requested revision, the first page fixes it for the later ones.
-                revision = revision or page.revision
+                if revision == _LATEST_REVISION:  # the first page fixes the revision for the later ones
+                    revision = page.revision
                 self.feature.check_equal("the revision of a page", page.revision, revision)
                 del remaining[:size]
                 if not remaining:
@@ -388,40 +478,49 @@ class _Iteration:
         """Sometimes change the last key, or make a read fail. Neither may affect the later pages."""
         roll = self.rng.random()
         if roll < 0.5:
-            last = max(self.keys.rows, default=self.keys.key())
-            await self.keys.write_as_witness(Change(last, self.rng.choice((None, self.keys.value()))))
-        elif roll < 0.7 and self.session.proxy.calls:  # no calls are counted with TLS
-            # Enough rejections for every retry, such as the one after a new token.
+            last_key = max(self.keys.rows, default=self.keys.random_key())
+            new_value = self.rng.choice((None, self.keys.new_value()))  # None deletes the key
+            await self.keys.write_as_witness(Change(last_key, new_value))
+        elif roll < 0.7 and self._can_proxy_see_calls():
+            # Reject enough calls for every retry, such as the one after the client has got a new token.
             with self.session.proxy.failing_calls(READS, [CallFault.REJECT] * 100):
                 outcome = await self.session.attempt("page", next_page)
             self.feature.check(isinstance(outcome, TercetError), f"a rejected read returned {outcome!r}")
 
+    def _can_proxy_see_calls(self) -> bool:
+        """Return whether the proxy has seen any call. With TLS, it can neither see calls nor reject them."""
+        return bool(self.session.proxy.calls)
+
     # -- the cluster ------------------------------------------------------------------------------
 
     async def describe_cluster(self) -> None:
-        """Check that the members and the status describe the witness's cluster."""
-        header = (await self.feature.expect_ok("witness", partial(self.feature.client.get, b"g"))).header
+        """Check that ``members`` is sorted and has a voter, and that ``status`` has the right cluster ID."""
+        read_any_key = partial(self.feature.client.get, b"g")
+        witness_response = await self.feature.expect_ok("witness", read_any_key)
+        cluster_id = witness_response.header.cluster_id
         members = await self.session.read("members", self.db.members)
         ids = [member.id for member in members]
         self.feature.check_equal("the IDs of the members", ids, sorted(set(ids)))
         has_voter = any(member.peer_urls and not member.is_learner for member in members)
         self.feature.check(has_voter, f"the members include no voter: {members}")
         status = await self.session.read("status", self.db.status)
-        self.feature.check_equal("the cluster ID in the status", status.header.cluster_id, header.cluster_id)
+        self.feature.check_equal("the cluster ID in the status", status.header.cluster_id, cluster_id)
 
     async def fail_over(self) -> None:
-        """Let the client's endpoint fail. After one call has failed there, it must dial another one."""
+        """Let the client's endpoint fail, and check that the client tries another one within a few calls."""
         proxy = self.session.proxy
         if len(self.session.rpc.endpoints) == 1:
             return
         endpoint = proxy.current_endpoint
-        earlier_dials = len(proxy.dialed)
+        earlier_dial_count = len(proxy.dialed)
         fault = self.rng.choice(list(EndpointFault))
         with proxy.failing_endpoint(fault, endpoint):
             for _ in range(_FAILOVER_CALLS):
-                await self.session.attempt("get", partial(self.db.get, self.keys.key()), is_idempotent=True)
-                tried = {proxy.current_endpoint, *proxy.dialed[earlier_dials:]}
-                if tried != {endpoint}:
+                get = partial(self.db.get, self.keys.random_key())
+                await self.session.attempt("get", get, is_idempotent=True)
+                tried_endpoints = {proxy.current_endpoint, *proxy.dialed[earlier_dial_count:]}
+                if tried_endpoints != {endpoint}:
                     return
+        # The client has stayed. That is legal only with TLS, where the proxy cannot inject every fault.
         text = f"the client tried only {endpoint} in {_FAILOVER_CALLS} calls, although that was {fault.name}"
-        self.feature.check(not proxy.calls, text, violates="progress")  # no calls are counted with TLS
+        self.feature.check(not self._can_proxy_see_calls(), text, violates="progress")

@@ -1,7 +1,8 @@
 """A public client behind a faulty proxy, and the checks of its retry policy that apply to every call.
 
-The workload's own client (``FeatureClient.client``) is the *witness*. It bypasses the proxy, and shows what
-the calls of the public client have really done.
+The workload's own client (``FeatureClient.client``) is called the witness. It bypasses the proxy, and shows
+what the calls of the public client have really done. A ``call_name``, such as "put", labels a call in the
+history and in the texts of anomalies.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from ...accepted_errors import is_inconclusive
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, FaultyProxy, open_proxy
 from ..base import FeatureClient, Indeterminate, unjustified
 
-__all__ = ["READS", "WRITES", "Session", "abandon", "open_session"]
+__all__ = ["READS", "WRITES", "Session", "abandon_iteration", "open_session"]
 
 T = TypeVar("T")
 
@@ -47,20 +48,22 @@ async def open_session(
     """Connect a public client through a new proxy.
 
     Args:
-        keepalive: Timeouts that ``connect`` does not offer; None: those of ``connect``.
+        keepalive: The timeouts for dialing and for pings, for which ``connect`` has no parameter. With None,
+            the client is created by ``connect``, and has the default ones.
     """
     feature.involve_library()
     rng = feature.rng
-    urls = rng.sample(feature.context.endpoints, len(feature.context.endpoints))
+    shuffled_urls = rng.sample(feature.context.endpoints, len(feature.context.endpoints))
     timeout = rng.choice(_TIMEOUTS_SECONDS) * feature.timeout_scale
     async with open_proxy(feature.context.world, rng, feature.context.report_fault) as proxy:
         if keepalive is None:
             user, password = LOGIN
-            db = connect(urls, timeout=timeout, user=user, password=password, world=proxy.world)
+            db = connect(shuffled_urls, timeout=timeout, user=user, password=password, world=proxy.world)
         else:
-            db = Client(
-                open_client(proxy.world, urls, request_timeout=timeout, login=LOGIN, keepalive=keepalive)
+            rpc_client = open_client(
+                proxy.world, shuffled_urls, request_timeout=timeout, login=LOGIN, keepalive=keepalive
             )
+            db = Client(rpc_client)
         async with db:
             yield Session(feature, db, proxy, timeout)
 
@@ -77,7 +80,7 @@ class Session:
 
     async def read(
         self,
-        f: str,
+        call_name: str,
         call: Callable[[], Awaitable[T]],
         *,
         accepted: Sequence[RpcError] = (),
@@ -87,28 +90,35 @@ class Session:
 
         Args:
             accepted: The errors that the caller handles.
-            fault: For the first attempt. None: random faults, or none.
+            fault: The fault to inject into the first attempt. With None, some reads get random faults.
 
         Raises:
             RpcError: One of ``accepted``.
             Indeterminate: A fault of the cluster has made the read fail.
         """
-        rng = self.feature.rng
-        faults = []
-        if fault is not None:
-            faults = [fault]
-        elif rng.random() < _READ_FAULT_FRACTION:
-            faults = rng.choices(_READ_FAULTS, k=rng.choice((1, 1, 2)))
+        faults = self._draw_read_faults() if fault is None else [fault]
         with self.proxy.failing_calls(READS, faults):
-            outcome = await self.attempt(f, call, is_idempotent=True)
+            outcome = await self.attempt(call_name, call, is_idempotent=True)
         if isinstance(outcome, RpcError) and outcome in accepted:
             raise outcome
         if isinstance(outcome, TercetError):
-            abandon(f, outcome)
+            abandon_iteration(call_name, outcome)
         return outcome
 
-    def write_faults(self) -> list[CallFault]:
-        """Draw the faults for the attempts of a write that is not idempotent. They may be none."""
+    def _draw_read_faults(self) -> list[CallFault]:
+        """Draw one fault for each of the first attempts of a read. Most reads get no fault."""
+        rng = self.feature.rng
+        if rng.random() >= _READ_FAULT_FRACTION:
+            return []
+        failing_attempts = rng.choice((1, 1, 2))
+        return rng.choices(_READ_FAULTS, k=failing_attempts)
+
+    def draw_write_faults(self) -> list[CallFault]:
+        """Draw one fault for each of the first attempts of a write that is not idempotent, or no fault.
+
+        The client retries such a write only if no member has received it. So a fault of that kind comes
+        first, and at most one other fault follows.
+        """
         rng = self.feature.rng
         faults: list[CallFault] = []
         if rng.random() < 0.25:
@@ -121,7 +131,7 @@ class Session:
         return faults
 
     async def attempt(
-        self, f: str, call: Callable[[], Awaitable[T]], *, is_idempotent: bool = False
+        self, call_name: str, call: Callable[[], Awaitable[T]], *, is_idempotent: bool = False
     ) -> T | TercetError:
         """Make a call and return its result or error. Check that the client did not give up too early.
 
@@ -130,30 +140,38 @@ class Session:
         """
         clock = self.feature.clock
         await self.feature.pace()
-        deadline = clock.monotonic() + self.timeout * 0.99  # timers are rounded
-        outcome = await self.feature.attempt(f, call)
+        # The client must keep retrying until its timeout. The 1% of slack allows for the rounding of timers.
+        must_retry_until = clock.monotonic() + self.timeout * 0.99
+        outcome = await self.feature.attempt(call_name, call)
         was_not_processed = isinstance(outcome, NotProcessed | Unreachable)
-        if was_not_processed or (is_idempotent and isinstance(outcome, ConnectionLost)):
-            text = f"{f} failed before its timeout with an error that the client must retry: {outcome!r}"
-            is_late = clock.monotonic() >= deadline
-            self.feature.check(is_late, text, self.feature.last_call, violates="progress")
+        is_safe_to_retry = was_not_processed or (is_idempotent and isinstance(outcome, ConnectionLost))
+        if is_safe_to_retry:
+            self.feature.check(
+                clock.monotonic() >= must_retry_until,
+                f"{call_name} failed before its timeout with an error that the client must retry: "
+                f"{outcome!r}",
+                self.feature.last_call,
+                violates="progress",
+            )
         return outcome
 
-    async def stored(self, key: bytes) -> KeyValue[bytes] | None:
+    async def read_as_witness(self, key: bytes) -> KeyValue[bytes] | None:
         """Return a key as the witness reads it, or None if it does not exist."""
         response = await self.feature.expect_ok("witness", partial(self.feature.client.get, key))
         return response.kvs[0] if response.kvs else None
 
-    def check_definite(self, f: str, error: TercetError, has_effect: bool, keys: ObjectId) -> None:
+    def check_rejection_had_no_effect(
+        self, call_name: str, error: TercetError, *, has_effect: bool, keys: ObjectId
+    ) -> None:
         """Check that a write that raised ``Rejected`` has had no effect on ``keys``."""
         if rpc_errors.NO_SPACE.message in str(error):  # etcd applies the write that exceeds its quota
             raise Indeterminate(str(error))
-        text = f"{f} took effect, although it raised the definite error {error!r}"
+        text = f"{call_name} took effect, although it raised the definite error {error!r}"
         self.feature.check(not has_effect, text, violates="definite errors", objects=[keys])
 
 
-def abandon(f: str, error: TercetError) -> NoReturn:
+def abandon_iteration(call_name: str, error: TercetError) -> NoReturn:
     """End the iteration after an unexpected error: as an anomaly, unless faults can cause the error."""
     if is_inconclusive(error):
         raise Indeterminate(str(error))
-    raise unjustified(f"{f} was rejected: {error}", error)
+    raise unjustified(f"{call_name} was rejected: {error}", error)

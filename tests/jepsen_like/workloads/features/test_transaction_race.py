@@ -22,13 +22,13 @@ def test_write_that_a_failed_read_interrupts_is_no_anomaly(monkeypatch: pytest.M
         keys.rows = rows
         raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
 
-    async def race(function: transactions._Function, txn: object) -> None:
+    async def race(function: transactions._TransactionFunction, txn: object) -> None:
         is_racing.append(function)
         await function._race_first_reads(txn)
 
     is_racing: list[object] = []
     monkeypatch.setattr(Keys, "write_as_witness", write_and_fail)
-    monkeypatch.setattr(transactions._Function, "_run_with_conflict", race)
+    monkeypatch.setattr(transactions._TransactionFunction, "_run_with_conflict", race)
     plan = Plan(seed=1, nodes=1, seconds=1.0, clients=3, workloads=("client-api",), schedule=(), knobs={})
     outcome, _ = run_plan(plan)
     assert interrupted
