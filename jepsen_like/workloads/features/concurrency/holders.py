@@ -35,6 +35,9 @@ class Hold(NamedTuple):
     client: int  # the number of the client host
     token: int  # the fencing token
 
+    def describe(self) -> str:
+        return f"client {self.client} (since {self.since / 1e9:.3f} s, token {self.token})"
+
 
 @contextmanager
 def recording_hold(feature: FeatureClient, name: str, held: LockHandle, api: str) -> Iterator[Hold]:
@@ -48,16 +51,16 @@ def recording_hold(feature: FeatureClient, name: str, held: LockHandle, api: str
 
 
 def check_exclusion(feature: FeatureClient, name: str, size: int, holds: Sequence[Hold]) -> None:
-    """Raise an ``Anomaly`` that marks all these concurrent holds, if there are more than ``size``."""
-    holders = (
-        f"client {hold.client} (since {hold.since / 1e9:.3f} s, token {hold.token})" for hold in sorted(holds)
-    )
+    """Check that at most ``size`` clients hold ``name``. The anomaly marks all ``holds`` in the history."""
+    is_within_limit = len(holds) <= size
+    holders = " and ".join(hold.describe() for hold in sorted(holds))
+    invocation_times = [hold.since for hold in holds]
     feature.check(
-        len(holds) <= size,
-        f"{' and '.join(holders)} hold {name} at the same time",
-        *(hold.since for hold in holds),
+        is_within_limit,
+        f"{holders} hold {name} at the same time",
+        *invocation_times,
         violates="mutual exclusion",
-        objects=() if len(holds) <= size else feature.involved(),
+        objects=() if is_within_limit else feature.involved(),
     )
 
 
@@ -81,8 +84,8 @@ class Holder(Generic[Handle]):
         self.has_ended = False  # the scope has exited
         self.was_lost = False  # the scope has raised ``LeaseLost``
         self.may_be_evicted = False  # an eviction has begun
-        self._must_fail = False  # an eviction has completed while the body ran
-        self._valid_until = 0.0  # when the lease can expire after the body, on the monotonic clock
+        self._must_raise_lease_lost = False  # an eviction has completed while the body ran
+        self._lease_valid_until = 0.0  # on the monotonic clock; set when the body ends
 
     @property
     def is_owner(self) -> bool:
@@ -93,46 +96,64 @@ class Holder(Generic[Handle]):
 
     @asynccontextmanager
     async def hold(self, scope: AbstractAsyncContextManager[Handle]) -> AsyncIterator[Handle]:
-        """Run the body in a scope. ``LeaseLost`` is checked, and suppressed once the body has begun."""
+        """Enter ``scope``, such as that of a lock, run the body in it, and check how the scope ends.
+
+        ``LeaseLost`` propagates only if the scope raises it before the body has begun. A later one is checked
+        and suppressed, and sets ``was_lost``.
+        """
         feature = self._feature
         try:
             async with scope as handle:
-                self.handle = handle
-                self.is_inside = True
-                try:
-                    with recording_hold(feature, self._name, handle, self._api) as self.operation:
-                        yield handle
-                finally:
-                    self.is_inside = False
-                    self._valid_until = feature.clock.monotonic() + handle.lease.remaining
+                with self._tracking_body(handle):
+                    yield handle
             text = f"the holder of {handle.key.decode()} was evicted, but its scope ended without an error"
-            feature.check(not self._must_fail, text, self.operation.since, objects=self._objects())
+            feature.check(
+                not self._must_raise_lease_lost, text, self.operation.since, objects=self._key_and_lease()
+            )
         except LeaseLost as error:
-            if self.handle is None:
+            if self.handle is None:  # the body has not begun
                 raise
             self.was_lost = True
-            self._check_loss(error)
+            self._check_loss_is_justified(error)
         finally:
             self.has_ended = True
         assert self.handle is not None
         text = f"the handle of {self.handle.key.decode()} is not lost after its scope has ended"
-        feature.check(self.handle.lost, text, self.operation.since, objects=self._objects())
+        feature.check(self.handle.lost, text, self.operation.since, objects=self._key_and_lease())
 
-    def _objects(self) -> list[ObjectId]:
+    @contextmanager
+    def _tracking_body(self, handle: Handle) -> Iterator[None]:
+        """Record in this object and in the history that the body runs."""
+        self.handle = handle
+        self.is_inside = True
+        try:
+            with recording_hold(self._feature, self._name, handle, self._api) as operation:
+                self.operation = operation
+                yield
+        finally:
+            self.is_inside = False
+            self._lease_valid_until = self._feature.clock.monotonic() + handle.lease.remaining
+
+    def _key_and_lease(self) -> list[ObjectId]:
         assert self.handle is not None
         return [ObjectId.key(self.handle.key), ObjectId.lease(self.handle.lease.id)]
 
-    def _check_loss(self, error: LeaseLost) -> None:
+    def _check_loss_is_justified(self, error: LeaseLost) -> None:
         """Check that an eviction, a failed read or a possible expiry explains why the scope has raised."""
         feature = self._feature
-        is_unconfirmed = error.__cause__ is not None  # the read at the exit has failed
-        may_have_expired = feature.clocks_jump or feature.clock.monotonic() >= self._valid_until
+        # At its exit, the scope reads its key to confirm it. If that read fails, its error is the cause.
+        is_unconfirmed = error.__cause__ is not None
+        may_have_expired = feature.clocks_jump or feature.clock.monotonic() >= self._lease_valid_until
         is_justified = self.may_be_evicted or is_unconfirmed or may_have_expired
         text = f"a holder with a valid lease and key got LeaseLost: {error}"
-        feature.check(is_justified, text, self.operation.since, objects=self._objects())
+        feature.check(is_justified, text, self.operation.since, objects=self._key_and_lease())
 
     async def evict(self) -> None:
-        """Delete the key, overwrite it without its lease, or revoke the lease. Raises ``Indeterminate``."""
+        """Evict the holder: delete its key, overwrite the key without its lease, or revoke the lease.
+
+        Raises:
+            Indeterminate: The outcome is unknown.
+        """
         feature = self._feature
         assert self.handle is not None
         key = self.handle.key
@@ -140,8 +161,10 @@ class Holder(Generic[Handle]):
         if feature.rng.random() < 0.25:
             await revoke(feature, self.handle.lease.id)
         else:
-            # If the lease of a job's claim has just expired, the same key can belong to another worker.
             change = feature.rng.choice((Delete(key), Put(key, b""), Put(key, b"x")))
+            # Change the key only if it still belongs to this holder. If the lease of a job's claim has just
+            # expired, the same key can belong to another worker.
             evict = partial(feature.client.txn, self.handle.conditions(), [change])
             await feature.expect_ok("evict", evict, key=key.decode())
-        self._must_fail = self.is_inside
+        # If the body has ended in the meantime, the scope may have confirmed its key before the eviction.
+        self._must_raise_lease_lost = self.is_inside

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 from tercet.net.client.client import set_leadership_source
 from tercet.net.client.leadership import Leadership, LeadershipSource
+from tercet.net.node.node import Node
 
 from ..base import OpenClient
 from ..client_group import ClientGroup, Follower
@@ -16,7 +17,10 @@ __all__ = ["following_leadership"]
 
 @asynccontextmanager
 async def following_leadership(group: ClientGroup) -> AsyncIterator[None]:
-    """Check that ``Client.leadership`` has caught up with the changes during the body."""
+    """Follow ``Client.leadership`` of a random member during the body, and then wait until it is current.
+
+    This does nothing unless that member runs in the simulation.
+    """
     feature = group.feature
     endpoint = feature.rng.choice(feature.context.endpoints)
     node = feature.context.running_node(endpoint)
@@ -26,20 +30,22 @@ async def following_leadership(group: ClientGroup) -> AsyncIterator[None]:
     db = OpenClient(feature.client)
     set_leadership_source(db, LeadershipSource(node))
 
-    def check(view: Leadership) -> None:
+    def check_is_consistent(view: Leadership) -> None:
         feature.check(view.leader is not None or not view.is_leader, f"a leader knows no leader: {view}")
 
     def is_current(view: Leadership) -> bool:
         if feature.context.running_node(endpoint) is not node:
             return True  # a crash has also ended the embedding program
-        leader = node.machine.members.get(node.leader_id)
-        name = None
-        if leader is not None and leader.name:
-            name = leader.name
-        elif node.leader_id:
-            name = f"{node.leader_id:x}"
-        return view == Leadership(node.is_leader, name, node.term)
+        return view == Leadership(node.is_leader, _leader_name(node), node.term)
 
-    follower = Follower(group, db.leadership(), check)
+    follower = Follower(group, db.leadership(), check_is_consistent)
     yield
     await follower.until(f"the leadership as {endpoint} sees it", is_current)
+
+
+def _leader_name(node: Node) -> str | None:
+    """Return the name of a node's leader, or its ID in hex if the name is unknown. None without a leader."""
+    leader = node.machine.members.get(node.leader_id)
+    if leader is not None and leader.name:
+        return leader.name
+    return f"{node.leader_id:x}" if node.leader_id else None

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from itertools import pairwise
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 import trio
@@ -45,14 +45,16 @@ __all__ = ["LAST_SECONDS", "acquire", "check_hold", "run_lock"]
 Work: TypeAlias = Callable[[float], Awaitable[None]]
 
 _TTL: Final = 2
-_TIMEOUTS: Final = (0.1, 0.3, 4.0)  # acquire timeouts in seconds; a waiter that gives up leaves the queue
+_WAIT_SECONDS: Final = (0.1, 0.3, 4.0)  # for an acquisition; a waiter that gives up leaves the queue
 LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock within this time
-_HOLD_MS: Final = 600
+_HOLD_MS_MAX: Final = 600
+_SEMAPHORE_SIZE: Final = 2
+#: What the clients use in consecutive time slots. With "count", they increment a counter without a lock.
 _KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
 _SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this long
 _OBSERVER_FRACTION: Final = 0.3  # fraction of election iterations that only observe
 _EVICTION_FRACTION: Final = 0.25  # the fraction of iterations that begin with an eviction
-_COUNTERS: Final = 3
+_COUNTING_TASKS: Final = 3
 
 
 class _FencedWrite(NamedTuple):
@@ -62,16 +64,23 @@ class _FencedWrite(NamedTuple):
     token: int
 
 
+class _Observation(NamedTuple):
+    """A leader that an observer of the election has seen: its fencing token and its value."""
+
+    token: int
+    value: str
+
+
 class _LockState(msgspec.Struct):
     """The ground truth about one lock, shared between clients outside the cluster."""
 
     size: int = 1  # maximum number of holders
-    inside: dict[int, Hold] = {}  # by client
+    holds_by_client: dict[int, Hold] = {}  # the holders whose bodies run now
     highest_token: int = 0
     writes: list[_FencedWrite] = []  # sorted
-    counts: set[int] = set()  # the numbers that increments of the counter have returned
-    proclaimed: dict[int, set[str]] = {}  # token -> values that this leader may have proclaimed
-    acknowledged: dict[int, str] = {}  # token -> its last acknowledged proclamation
+    returned_counts: set[int] = set()  # the numbers that increments of the counter have returned
+    possible_values: dict[int, set[str]] = {}  # by token, the values that a leader may have published
+    last_proclaimed: dict[int, str] = {}  # by token, a leader's last value that the cluster has acknowledged
 
 
 @feature_workload(
@@ -91,30 +100,49 @@ class _LockState(msgspec.Struct):
     ),
 )
 async def run_lock(feature: FeatureClient) -> None:
-    """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election.
+    """Run one iteration, which usually contends with the other clients for a lock or a similar object."""
+    is_first_iteration_of_run = feature.context.number == 0 and feature.iterations == 0
+    if is_first_iteration_of_run:
+        semaphore_size = feature.rng.choice((2, 2, 3))
+        await _check_wait_queues(feature, unchecked_sizes=[1, semaphore_size])
+    elif feature.is_final:
+        await _run_final_iteration(feature)
+    else:
+        await _run_ordinary_iteration(feature)
 
-    The first iteration of the first client checks the wait queues instead. Some iterations begin with an
-    eviction. The final one also checks canceled and evicted waiters, and always contends for the lock.
-    """
-    rng = feature.rng
-    if feature.context.number == 0 and not feature.iterations:
-        await _check_wait_queues(feature, sizes=[1, rng.choice((2, 2, 3))])
-        return
-    if feature.is_final or rng.random() < _EVICTION_FRACTION:
-        await run_eviction(feature)
-    if feature.is_final and not feature.clocks_jump:
+
+async def _run_final_iteration(feature: FeatureClient) -> None:
+    """After healing, check an evicted holder and canceled and evicted waiters, and then acquire the lock."""
+    await run_eviction(feature)
+    if not feature.clocks_jump:  # these checks need leases that do not expire early
         await run_lock_cancel(feature)
         await run_waiter_eviction(feature)
-    kind = "lock" if feature.is_final else _KINDS[_time_slot(feature) % len(_KINDS)]
-    if kind == "election" and rng.random() < _OBSERVER_FRACTION:
-        kind = "observe"
-    name = f"g/lock/{'election' if kind == 'observe' else kind}"
+    await _use_shared_object(feature, "lock")
+
+
+async def _run_ordinary_iteration(feature: FeatureClient) -> None:
+    """Sometimes check an eviction. Then use the object that all clients use in the current time slot."""
+    rng = feature.rng
+    if rng.random() < _EVICTION_FRACTION:
+        await run_eviction(feature)
+    kind = _kind_of_current_time_slot(feature)
+    only_observes = kind == "election" and rng.random() < _OBSERVER_FRACTION
+    await _use_shared_object(feature, kind, only_observes=only_observes)
+
+
+async def _use_shared_object(feature: FeatureClient, kind: str, *, only_observes: bool = False) -> None:
+    """Open a new client, and use the run's one object of this kind, which is one of ``_KINDS``.
+
+    Args:
+        only_observes: Observe the election instead of campaigning in it.
+    """
+    name = f"g/lock/{kind}"
     feature.involve(ObjectId.prefix(name))
     feature.involve_library()
-    state = _state_of(feature, name, kind)
+    state = _shared_state(feature, name, kind)
     client = feature.context.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
-        if kind == "observe":
+        if only_observes:
             await _observe(feature, db, name, state)
         elif kind == "count":
             await _count_concurrently(feature, db, name, state)
@@ -123,12 +151,16 @@ async def run_lock(feature: FeatureClient) -> None:
 
 
 async def _contend(feature: FeatureClient, db: Client, client: RpcClient, name: str, kind: str) -> None:
-    """Acquire through the library or through etcd's service, and hold. After healing, this must succeed."""
+    """Acquire a lock, a semaphore or leadership through the library or etcd's service, and hold it.
+
+    Raises:
+        Indeterminate: The wait has timed out. After healing, that is an ``Anomaly`` instead.
+    """
     rng = feature.rng
-    timeout = LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_TIMEOUTS)
+    timeout = LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_WAIT_SECONDS)
     with feature.clock.timeout(timeout) as waiting:
         by_service = rng.random() < 0.4 and kind != "semaphore"  # etcd has no service for semaphores
-        value = str(feature.context.number)
+        value = str(feature.context.number)  # a leader publishes it
         if not by_service:
             scope = acquire(db, name, kind, value)
         elif kind == "lock":
@@ -138,7 +170,7 @@ async def _contend(feature: FeatureClient, db: Client, client: RpcClient, name: 
         async with scope as held:
             waiting.deadline = float("inf")  # the timeout applies only to the wait
             api = "etcd's service" if by_service else "the client library"
-            await check_hold(feature, db, name, kind, held, api, feature.clock.sleep)
+            await check_hold(feature, db, name, kind, held, api, work=feature.clock.sleep)
     if waiting.cancelled_caught:
         feature.check(
             not feature.is_final,
@@ -148,26 +180,32 @@ async def _contend(feature: FeatureClient, db: Client, client: RpcClient, name: 
         raise Indeterminate("another client held the lock")
 
 
-async def _check_wait_queues(feature: FeatureClient, sizes: list[int]) -> None:
-    """Check a wait queue of each size. After an interruption, the deferred check repeats it."""
+async def _check_wait_queues(feature: FeatureClient, unchecked_sizes: list[int]) -> None:
+    """Concurrently check the waiters of an object of each size, which is its maximum number of holders.
+
+    If a fault ends this iteration early, the next one begins by repeating the checks that have not passed.
+    """
 
     async def check(size: int) -> None:
         await check_waiters(feature, size)
-        sizes.remove(size)
+        unchecked_sizes.remove(size)
 
-    feature.deferred_check = partial(_check_wait_queues, feature, sizes)
-    await feature.concurrently(*(partial(check, size) for size in sizes))
+    feature.deferred_check = partial(_check_wait_queues, feature, unchecked_sizes)
+    await feature.concurrently(*(partial(check, size) for size in unchecked_sizes))
     feature.deferred_check = None
 
 
-def _time_slot(feature: FeatureClient) -> int:
-    """Return the current time slot, which is the same for all clients."""
-    first: int = feature.recorder.shared.setdefault("g/lock/first", feature.rng.randrange(len(_KINDS)))
-    return first + int(feature.now / _SLOT_SECONDS)
+def _kind_of_current_time_slot(feature: FeatureClient) -> str:
+    """Return the item of ``_KINDS`` that all clients use now. They cycle through it from a random start."""
+    # Only the draw of the first caller is stored, and all clients then share it.
+    start: int = feature.recorder.shared.setdefault("g/lock/first", feature.rng.randrange(len(_KINDS)))
+    elapsed_slots = int(feature.now / _SLOT_SECONDS)
+    return _KINDS[(start + elapsed_slots) % len(_KINDS)]
 
 
-def _state_of(feature: FeatureClient, name: str, kind: str) -> _LockState:
-    new_state = _LockState(size=2 if kind == "semaphore" else 1)
+def _shared_state(feature: FeatureClient, name: str, kind: str) -> _LockState:
+    """Return the state of ``name`` that all clients share. The first call creates it."""
+    new_state = _LockState(size=_SEMAPHORE_SIZE if kind == "semaphore" else 1)
     state: _LockState = feature.recorder.shared.setdefault(name, new_state)
     return state
 
@@ -179,7 +217,7 @@ def acquire(
     if kind == "lock":
         return db.lock(name, ttl=_TTL, wait=wait)
     if kind == "semaphore":
-        return db.semaphore(name, 2, ttl=_TTL, wait=wait)
+        return db.semaphore(name, _SEMAPHORE_SIZE, ttl=_TTL, wait=wait)
     return db.election(name).campaign(value, ttl=_TTL, wait=wait)
 
 
@@ -189,7 +227,9 @@ async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHa
     async with open_lease(client, _TTL) as lease:
         request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
         parse_response = lockpb.LockResponse.FromString
-        key = (await client.call("/v3lockpb.Lock/Lock", request, parse_response, LAST_SECONDS)).key
+        response = await client.call("/v3lockpb.Lock/Lock", request, parse_response, LAST_SECONDS)
+        key = response.key
+        # The response lacks the fencing token, which is the creation revision of the key.
         stored = await client.get(key)
         if stored.kvs:
             yield LockHandle(key, stored.kvs[0].create_revision, lease)
@@ -203,9 +243,8 @@ async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIte
     async with open_lease(client, _TTL) as lease:
         request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
         parse_response = electionpb.CampaignResponse.FromString
-        leader = (
-            await client.call("/v3electionpb.Election/Campaign", request, parse_response, LAST_SECONDS)
-        ).leader
+        response = await client.call("/v3electionpb.Election/Campaign", request, parse_response, LAST_SECONDS)
+        leader = response.leader
         yield _ServiceLeaderHandle(LockHandle(leader.key, leader.rev, lease), client, leader)
         resign = electionpb.ResignRequest(leader=leader)
         await client.call("/v3electionpb.Election/Resign", resign, electionpb.ResignResponse.FromString)
@@ -221,54 +260,63 @@ class _ServiceLeaderHandle(LeaderHandle):
 
     async def proclaim(self, value: str | bytes) -> None:
         """Publish a value, and read it back. Raises ``Conflict`` if this is no longer the leader."""
-        call = self._service_client.call
-        leader = self._leader
-        data = value if isinstance(value, bytes) else value.encode()
-        request = electionpb.ProclaimRequest(leader=leader, value=data)
+        encoded = value if isinstance(value, bytes) else value.encode()
+        request = electionpb.ProclaimRequest(leader=self._leader, value=encoded)
+        parse_response = electionpb.ProclaimResponse.FromString
         try:
-            await call("/v3electionpb.Election/Proclaim", request, electionpb.ProclaimResponse.FromString)
+            await self._service_client.call("/v3electionpb.Election/Proclaim", request, parse_response)
         except RpcError as error:
             if cause_of(error) is ErrorCause.LEASE_EXPIRED:
                 raise Conflict(str(error)) from None
             raise
-        leader_request = electionpb.LeaderRequest(name=leader.name)
-        current = await call(
-            "/v3electionpb.Election/Leader", leader_request, electionpb.LeaderResponse.FromString
-        )
-        if current.kv.key == leader.key and current.kv.value != data:
-            raise Anomaly(f"the leader proclaimed {data!r}, but the service returned {current.kv.value!r}")
+        await self._check_service_returns(encoded)
+
+    async def _check_service_returns(self, value: bytes) -> None:
+        """Check that the Election service returns this leader's value, unless another one leads by now."""
+        request = electionpb.LeaderRequest(name=self._leader.name)
+        parse_response = electionpb.LeaderResponse.FromString
+        current = await self._service_client.call("/v3electionpb.Election/Leader", request, parse_response)
+        is_still_leader = current.kv.key == self._leader.key
+        if is_still_leader and current.kv.value != value:
+            raise Anomaly(f"the leader proclaimed {value!r}, but the service returned {current.kv.value!r}")
 
 
 async def check_hold(
     feature: FeatureClient, db: Client, name: str, kind: str, held: LockHandle, api: str, work: Work
 ) -> None:
-    """Hold the lock for a while and make fenced writes. ``api`` names the API that acquired it.
+    """As the body of a holder, check the acquisition, and then work and make fenced writes for a while.
 
     It awaits only ``db``, ``held`` and ``work``, so it also runs on asyncio and in a blocking thread.
+
+    Args:
+        kind: "lock", "semaphore" or "election".
+        api: Names the API that has acquired ``name``, for the history.
+        work: Keeps the holder busy for the given seconds.
     """
-    state = _state_of(feature, name, kind)
+    state = _shared_state(feature, name, kind)
     number = feature.context.number
     token = held.revision
     if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
     with recording_hold(feature, name, held, api) as hold:
-        state.inside[number] = hold
+        state.holds_by_client[number] = hold
         try:
-            if not feature.clocks_jump:
+            if not feature.clocks_jump:  # otherwise a lease can expire while its holder relies on it
                 _check_acquisition(feature, name, token, state)
             state.highest_token = max(state.highest_token, token)
             await _work_as_holder(feature, db, name, held, state, work)
         finally:
-            del state.inside[number]
+            del state.holds_by_client[number]
 
 
 def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _LockState) -> None:
-    """Check the holders of a lock that has just been acquired with ``token``."""
+    """Check that a new holder has found a free slot, and that its fencing token is the highest so far."""
     # A paused client cannot notice that its lease has expired, so it does not count as a holder.
-    holds = [hold for hold in state.inside.values() if not feature.context.is_paused(hold.client)]
+    holds = [hold for hold in state.holds_by_client.values() if not feature.context.is_paused(hold.client)]
     check_exclusion(feature, name, state.size, holds)
+    is_semaphore = state.size > 1  # its concurrent holders may begin in any order
     feature.check(
-        token > state.highest_token or state.size > 1,
+        is_semaphore or token > state.highest_token,
         f"fencing token {token} of {name} is not above the previous token {state.highest_token}",
         objects=[ObjectId.prefix(name)],
     )
@@ -277,22 +325,17 @@ def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _Lo
 async def _work_as_holder(
     feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState, work: Work
 ) -> None:
-    """Proclaim, write, work and count. A fenced write may fail only if the lease may have expired."""
+    """Make fenced writes before and after some work. They may fail only if the lease may have expired."""
     number = feature.context.number
-    token = held.revision
     try:
         if hasattr(held, "proclaim"):  # a ``LeaderHandle``, or the proxy of a bridge for one
-            values = state.proclaimed.setdefault(token, {str(number)})
-            value = f"{number}, busy"
-            values.add(value)
-            await held.proclaim(value)
-            state.acknowledged[token] = value
-        if state.size == 1:
+            await _proclaim(held, number, state)
+        if state.size == 1:  # the concurrent holders of a semaphore write in any order of their tokens
             await _write_fenced(feature, db, name, held, state)
         # In the final iteration, all clients arrive at about the same time and must wait.
-        hold_ms = _HOLD_MS if feature.is_final else feature.rng.randrange(_HOLD_MS)
+        hold_ms = _HOLD_MS_MAX if feature.is_final else feature.rng.randrange(_HOLD_MS_MAX)
         await work(hold_ms / 1000)
-        await _count(feature, db, name, held, state)
+        await _increment_counter(feature, db, name, held, state)
     except Conflict as error:
         may_have_expired = feature.clocks_jump or not held.lease.remaining
         feature.check(
@@ -302,12 +345,24 @@ async def _work_as_holder(
         )
 
 
+async def _proclaim(leader: Any, client_number: int, state: _LockState) -> None:
+    """Publish a new value as the leader, and record in ``state`` which values observers may see."""
+    token = leader.revision
+    campaign_value = str(client_number)
+    new_value = f"{client_number}, busy"
+    # An observer may see the new value before the call returns, or even if it fails.
+    state.possible_values.setdefault(token, {campaign_value}).add(new_value)
+    await leader.proclaim(new_value)
+    state.last_proclaimed[token] = new_value
+
+
 async def _write_fenced(
     feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState
 ) -> None:
-    """Make a fenced write, and check that writes are ordered by token."""
+    """Make a fenced write. Check that the tokens of all such writes never decrease as the revisions grow."""
     revision = await db.put(f"{name}.last", str(held.revision), held=held)
     write = _FencedWrite(revision, token=held.revision)
+    # Responses can arrive out of order, so insert the write by its revision. Only its neighbors need a check.
     position = bisect(state.writes, write)
     state.writes.insert(position, write)
     with_neighbors = state.writes[max(position - 1, 0) : position + 2]
@@ -320,28 +375,28 @@ async def _write_fenced(
 
 
 async def _count_concurrently(feature: FeatureClient, db: Client, name: str, state: _LockState) -> None:
-    """Increment the counter from several tasks concurrently."""
+    """Increment the counter from concurrent tasks without a lock, and raise the first anomaly afterward."""
     anomalies: list[Anomaly] = []
 
     async def count() -> None:
         try:
-            await _count(feature, db, name, None, state)
+            await _increment_counter(feature, db, name, held=None, state=state)
         except Anomaly as error:
             anomalies.append(error)
         except TercetError:
             pass  # whatever the outcome, no other task can get the same number
 
     async with trio.open_nursery() as nursery:
-        for _ in range(_COUNTERS):
+        for _ in range(_COUNTING_TASKS):
             nursery.start_soon(count)
     if anomalies:
         raise anomalies[0]
 
 
-async def _count(
+async def _increment_counter(
     feature: FeatureClient, db: Client, name: str, held: LockHandle | None, state: _LockState
 ) -> None:
-    """Increment the counter in a transaction. No number may be returned twice."""
+    """Take the next number of a counter in a transaction, fenced by ``held``, and check that it is new."""
 
     async def increment_key(txn: Transaction) -> int:
         count = int(await txn.get(f"{name}.count") or "0") + 1
@@ -356,48 +411,52 @@ async def _count(
         return count
 
     count = await db.transaction(feature.rng.choice((increment_key, add_row)), held=held)
-    feature.check(count not in state.counts, f"two holders of {name} got the same count {count}")
-    state.counts.add(count)
+    feature.check(count not in state.returned_counts, f"two holders of {name} got the same count {count}")
+    state.returned_counts.add(count)
 
 
 async def _observe(feature: FeatureClient, db: Client, name: str, state: _LockState) -> None:
-    """Observe the election for a while, through the library or the service.
-
-    The service reports all values of one leader before it reports the next leader.
-    """
+    """Observe the election for 1 to 3 s, through the library or the service, and check each observation."""
     by_service = feature.rng.random() < 0.5
-    leaders = _leaders_by_service(feature, name) if by_service else _leaders_by_library(db, name)
-    last_token = 0
-    last_value = ""
-    with feature.clock.timeout(feature.rng.randrange(1, 4)):
-        async for token, value in leaders:
+    observations = _leaders_by_service(feature, name) if by_service else _leaders_by_library(db, name)
+    previous = _Observation(token=0, value="")  # precedes every leader
+    with feature.clock.timeout(feature.rng.randint(1, 3)):
+        async for current in observations:
             feature.check(
-                token >= last_token,
-                f"the leader with token {token} was observed after the one with token {last_token}",
+                current.token >= previous.token,
+                f"the leader with token {current.token} was observed after the one with token "
+                f"{previous.token}",
             )
-            if by_service and token > last_token:
-                feature.check_equal(
-                    f"the last observed value of leader {last_token}",
-                    last_value,
-                    state.acknowledged.get(last_token, last_value),
-                )
-            last_token = token
-            last_value = value
-            proclaimed = state.proclaimed.get(token)  # None: it does not know yet that it was elected
-            feature.check(
-                proclaimed is None or value in proclaimed,
-                f"leader {token} proclaimed {proclaimed}, not {value!r}",
-            )
+            # Unlike the library, the service reports all values of a leader before it reports the next one.
+            if by_service and current.token > previous.token:
+                _check_is_last_value(feature, previous, state)
+            _check_value_was_published(feature, current, state)
+            previous = current
 
 
-async def _leaders_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, str]]:
+def _check_is_last_value(feature: FeatureClient, observed: _Observation, state: _LockState) -> None:
+    """Check that an observation has the last value that its leader has successfully proclaimed, if any."""
+    last_value = state.last_proclaimed.get(observed.token, observed.value)
+    feature.check_equal(f"the last observed value of leader {observed.token}", observed.value, last_value)
+
+
+def _check_value_was_published(feature: FeatureClient, observed: _Observation, state: _LockState) -> None:
+    """Check that the observed leader has campaigned with the observed value, or has proclaimed it."""
+    possible_values = state.possible_values.get(observed.token)  # None: it does not know yet that it leads
+    feature.check(
+        possible_values is None or observed.value in possible_values,
+        f"leader {observed.token} proclaimed {possible_values}, not {observed.value!r}",
+    )
+
+
+async def _leaders_by_library(db: Client, name: str) -> AsyncIterator[_Observation]:
     """Yield the token and value of each leader."""
     async for leader in db.election(name).leaders():
         if leader is not None:
-            yield leader.create_revision, leader.value
+            yield _Observation(leader.create_revision, leader.value)
 
 
-async def _leaders_by_service(feature: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
+async def _leaders_by_service(feature: FeatureClient, name: str) -> AsyncIterator[_Observation]:
     """Like ``_leaders_by_library``, but through the Election service."""
     connection = await feature.client.connection()
     call = connection.start("/v3electionpb.Election/Observe", feature.client.metadata)
@@ -405,6 +464,6 @@ async def _leaders_by_service(feature: FeatureClient, name: str) -> AsyncIterato
         call.send(electionpb.LeaderRequest(name=name.encode()).SerializeToString(), end=False)
         while (message := await call.receive()) is not None:
             leader = electionpb.LeaderResponse.FromString(message).kv
-            yield leader.create_revision, leader.value.decode()
+            yield _Observation(leader.create_revision, leader.value.decode())
     finally:
         call.cancel()

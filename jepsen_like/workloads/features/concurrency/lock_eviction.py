@@ -28,7 +28,7 @@ __all__ = ["check_eviction", "evict", "run_eviction", "run_waiter_eviction"]
 
 _TTL: Final = 3
 #: Seconds that the body runs after the eviction; with 0 it races with the watch event.
-_STAYS: Final = (0.0, 0.0, 0.3)
+_STAY_SECONDS: Final = (0.0, 0.0, 0.3)
 #: Seconds within which a healthy cluster must get an evicted holder cancelled.
 _CANCEL_SECONDS: Final = 6.0
 #: Seconds; the Lock service does not renew a waiter's lease.
@@ -59,14 +59,20 @@ async def check_eviction(
     It awaits only its arguments, so it also runs on asyncio and in a blocking thread.
 
     Args:
-        evict_and_stay: The body of the scope. It returns the given seconds after ``evict`` has returned.
+        client: The scope of the client under test, which this function enters.
+        evict_and_stay: The body of the scope. It must call ``evict``, and then keep running for the given
+            seconds.
     """
     name = feature.name()
     feature.involve_library()
-    stay_seconds = _CANCEL_SECONDS * feature.timeout_scale if feature.is_final else feature.rng.choice(_STAYS)
+    # After healing, the body stays so long that the client must cancel it. Under faults, it may also end by
+    # itself, and then the exit of the scope must notice the eviction.
+    stay_seconds = (
+        _CANCEL_SECONDS * feature.timeout_scale if feature.is_final else feature.rng.choice(_STAY_SECONDS)
+    )
     async with client as db:
         try:
-            async with _acquire(feature, db, name) as held:
+            async with _random_scope(feature, db, name) as held:
                 await evict_and_stay(db, held, stay_seconds)
                 feature.check(
                     not feature.is_final,
@@ -81,40 +87,54 @@ async def check_eviction(
 
 
 async def run_waiter_eviction(feature: FeatureClient) -> None:
-    """Delete the keys of a holder and its waiter together. Run only after healing."""
+    """Delete the keys of a holder and its waiter together, and check that the waiter does not acquire.
+
+    The waiter sees its predecessor disappear, so it must check its own key. Run this only after healing.
+    """
     name = feature.name()
-    operator = feature.client
-    # The Lock service of etcd 3.4 does not check the waiter's own key.
-    by_service = feature.rng.random() < 0.5 and not (await operator.status()).version.startswith("3.4.")
-
-    async def check_key(key: bytes) -> None:
-        through = "etcd's service" if by_service else "the client library"
-        exists = bool((await operator.get(key)).kvs)  # it does if the waiter arrived after the deletion
-        feature.check(
-            exists,
-            f"a waiter acquired {name} although its key was deleted ({through})",
-            objects=[ObjectId.key(key), ObjectId.prefix(name)],
-        )
-
-    async def wait() -> None:
-        if by_service:
-            key = await _lock_by_service(client, name)
-            if key:
-                await check_key(key)
-        else:
-            with suppress(LeaseLost):
-                async with db.lock(name, ttl=_TTL) as held:
-                    await check_key(held.key)
+    by_service = feature.rng.random() < 0.5 and await _does_service_check_own_key(feature.client)
+    client = feature.context.client(request_timeout=2.0, login=LOGIN)
 
     async def delete_keys() -> None:
         await feature.clock.sleep(_ENQUEUE_SECONDS)
         await db.delete(prefix=f"{name}/")
 
-    client = feature.context.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db, db.lease(_TTL) as lease:
-        await enqueue_contender(client, f"{name}/".encode(), lease)
-        with feature.clock.timeout(_CANCEL_SECONDS):  # the deletion may fail
+        await enqueue_contender(client, f"{name}/".encode(), lease)  # this key stands for the holder
+        if by_service:
+            wait = partial(_wait_through_service, feature, client, name)
+        else:
+            wait = partial(_wait_through_library, feature, db, name)
+        with feature.clock.timeout(_CANCEL_SECONDS):  # if the deletion fails, the waiter would wait forever
             await feature.concurrently(wait, delete_keys)
+
+
+async def _does_service_check_own_key(client: RpcClient) -> bool:
+    """Return whether the server's Lock service notices that a waiter's key is gone. etcd 3.4 does not."""
+    status = await client.status()
+    return not status.version.startswith("3.4.")
+
+
+async def _wait_through_service(feature: FeatureClient, client: RpcClient, name: str) -> None:
+    key = await _lock_by_service(client, name)
+    if key:
+        await _check_holder_has_key(feature, name, key, api="etcd's service")
+
+
+async def _wait_through_library(feature: FeatureClient, db: Client, name: str) -> None:
+    with suppress(LeaseLost):
+        async with db.lock(name, ttl=_TTL) as held:
+            await _check_holder_has_key(feature, name, held.key, api="the client library")
+
+
+async def _check_holder_has_key(feature: FeatureClient, name: str, key: bytes, api: str) -> None:
+    """Check that a waiter that has acquired ``name`` has a key. It does if it queued after the deletion."""
+    stored = await feature.client.get(key)
+    feature.check(
+        bool(stored.kvs),
+        f"a waiter acquired {name} although its key was deleted ({api})",
+        objects=[ObjectId.key(key), ObjectId.prefix(name)],
+    )
 
 
 async def _lock_by_service(client: RpcClient, name: str) -> bytes | None:
@@ -129,7 +149,7 @@ async def _lock_by_service(client: RpcClient, name: str) -> bytes | None:
     return None
 
 
-def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
+def _random_scope(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
     """Return the scope of a lock, a semaphore or a leadership, chosen at random. It does not wait."""
     match feature.rng.randrange(3):
         case 0:
@@ -141,10 +161,8 @@ def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncCont
 
 
 async def evict(feature: FeatureClient, held: LockHandle) -> None:
-    """Return once the holder's key is gone. Raises ``Indeterminate`` if the outcome is unknown."""
-    operator = feature.client
-    key = held.key.decode()
+    """Delete the holder's key or revoke its lease. Raises ``Indeterminate`` if the outcome is unknown."""
     if feature.rng.random() < 0.5:
-        await feature.expect_ok("delete", partial(operator.delete, held.key), key=key)
-        return
-    await revoke(feature, held.lease.id)
+        await feature.expect_ok("delete", partial(feature.client.delete, held.key), key=held.key.decode())
+    else:
+        await revoke(feature, held.lease.id)

@@ -24,7 +24,8 @@ from .holders import Holder, check_exclusion, revoke
 
 __all__ = ["check_waiters"]
 
-_TTL: Final = 6  # the loss of its lease would wake a waiter that has missed a release
+#: This is long, because the loss of its lease would wake a waiter that has missed a release, and hide that.
+_TTL: Final = 6
 _WAITERS: Final = 2
 _LONG_WAIT_SECONDS: Final = 1e6  # it never passes, even if clocks jump
 
@@ -43,7 +44,8 @@ class _Contender(Holder[LockHandle]):
 
 async def check_waiters(feature: FeatureClient, size: int) -> None:
     """Run the contenders of a semaphore with ``size`` slots. With 1, they mix locks and campaigns."""
-    async with open_group(feature, size + _WAITERS + 1) as group:
+    participant_count = size + _WAITERS + 1  # the holders, the waiters and an observer
+    async with open_group(feature, participant_count) as group:
         await _WaitQueueModel(group, size).run()
 
 
@@ -68,44 +70,57 @@ class _WaitQueueModel:
         """Queue up all contenders, and end one holder after another until none is left."""
         group = self.group
         db = self.observer.db
-        if self.size == 1:
-            self.follower = Follower(group, db.election(self.name).leaders(), self._check_leader)
+        if self.size == 1:  # a lock and an election have the same keys, so each holder counts as a leader
+            self.follower = Follower(
+                group, db.election(self.name).leaders(), self._check_leaders_are_in_order
+            )
         with ExitStack() as delay:
-            if self.rng.random() < 0.5:  # the first release precedes the watch of the first waiter
-                delay.enter_context(group.participants[self.size].proxy.delaying_watches())
+            if self.rng.random() < 0.5:
+                # The first waiter must notice a release that falls between its read and its watch.
+                first_waiter = group.participants[self.size]
+                delay.enter_context(first_waiter.proxy.delaying_watches())
             await self._queue_up()
             # Do not wait for free slots to be taken here. If a fault has ended a holder's lease, the first
             # waiter cannot see that while its watch is delayed.
             await self._end_one_holder()
         while not all(contender.has_ended for contender in self.contenders):
-            await group.until(f"a free slot of {self.name}", self._is_settled)
+            await group.until(f"a free slot of {self.name}", self._are_slots_taken)
             await self._end_one_holder()
         if self.follower is not None:
             await self.follower.until("that there is no leader", lambda leader: leader is None)
 
     async def _queue_up(self) -> None:
-        """Start the holders and the waiters, and one more waiter that gives up."""
+        """Start the holders and then the waiters, one after another. Sometimes evict the last waiter."""
         group = self.group
         for position, participant in enumerate(group.participants[:-1]):
             if self.rng.random() < 0.2:  # applications may keep other keys below the prefix
                 key = f"{self.name}/setting-{position}"
                 await self.feature.expect_ok("put", partial(self.feature.db.put, key, "x"), key=key)
-            if position < self.size:
-                first = self._start(participant, wait=0)
-                await group.until("a free lock", partial(_has_acquired, first))
+            has_free_slot = position < self.size
+            if has_free_slot:
+                holder = self._start_contender(participant, wait=0)
+                await group.until("a free lock", partial(_has_acquired, holder))
             else:
-                self._start(participant, wait=self.rng.choice((None, None, _LONG_WAIT_SECONDS)))
+                self._start_contender(participant, wait=self.rng.choice((None, None, _LONG_WAIT_SECONDS)))
                 await group.until("the watch of a waiter", partial(_is_watching, participant))
-        impatient = self._start(self.observer, wait=self.rng.choice((0, 0.01, 0.2)))
-        impatient.release.set()
-        await group.until("the timeout of a waiter", lambda: impatient.has_ended)
+        await self._let_a_waiter_give_up()
         if self.rng.random() < 0.3:
-            await self._evict_waiter()
+            await self._evict_last_waiter()
 
-    def _start(self, participant: Participant, wait: float | None) -> _Contender:
-        """Start a contender that uses a random fitting API and waits ``wait`` seconds; None: forever."""
+    async def _let_a_waiter_give_up(self) -> None:
+        """Let the observer contend with a short timeout, and wait until its attempt has ended."""
+        contender = self._start_contender(self.observer, wait=self.rng.choice((0, 0.01, 0.2)))
+        contender.release.set()  # if faults let it acquire after all, it leaves immediately
+        await self.group.until("the timeout of a waiter", lambda: contender.has_ended)
+
+    def _start_contender(self, participant: Participant, wait: float | None) -> _Contender:
+        """Start a contender in its own task. It uses a semaphore or, with one slot, a lock or a campaign.
+
+        Args:
+            wait: The seconds after which it gives up, or None to wait forever.
+        """
         db = participant.db
-        name = self.rng.choice((self.name, self.name.encode()))
+        name = self.rng.choice((self.name, self.name.encode()))  # the client accepts both types
         value = ""
         scope: AbstractAsyncContextManager[LockHandle]
         if self.size > 1:
@@ -120,7 +135,9 @@ class _WaitQueueModel:
             scope = db.election(self.name).campaign(value, ttl=_TTL, wait=wait)
         contender = _Contender(self.feature, self.name, api, participant, value)
         # The first contenders find free slots, so they must acquire even without waiting.
-        may_time_out = len(self.contenders) >= self.size and wait not in (None, _LONG_WAIT_SECONDS)
+        has_free_slot = len(self.contenders) < self.size
+        has_short_timeout = wait not in (None, _LONG_WAIT_SECONDS)
+        may_time_out = has_short_timeout and not has_free_slot
         self.contenders.append(contender)
         self.group.start(self._contend, contender, scope, may_time_out)
         return contender
@@ -128,6 +145,7 @@ class _WaitQueueModel:
     async def _contend(
         self, contender: _Contender, scope: AbstractAsyncContextManager[LockHandle], may_time_out: bool
     ) -> None:
+        """Enter ``scope``, check the acquisition, and hold until ``contender.release`` is set."""
         try:
             async with contender.hold(scope) as held:
                 self._check_acquisition(contender, held.revision)
@@ -139,10 +157,11 @@ class _WaitQueueModel:
         """Check that a new holder has a free slot, was not evicted while waiting, and has a new token."""
         check = self.feature.check
         since = contender.operation.since
-        holds = [other.operation for other in self.contenders if other.is_owner]
+        holds = [owner.operation for owner in self._owners()]
         check_exclusion(self.feature, self.name, self.size, holds)
         text = f"a waiter acquired {self.name} although it was evicted"
         check(token not in self.evicted_tokens, text, since)
+        # Tokens are ordered only if there is one holder at a time, and if this one still has its key.
         if self.size == 1 and contender.is_owner:
             text = (
                 f"fencing token {token} of {self.name} is not above the previous token {self.highest_token}"
@@ -150,94 +169,126 @@ class _WaitQueueModel:
             check(token > self.highest_token, text, since)
             self.highest_token = token
 
-    def _check_leader(self, leader: KeyValue[str] | None) -> None:
+    def _check_leaders_are_in_order(self, leader: KeyValue[str] | None) -> None:
         if leader is not None:
             text = f"leader {leader.create_revision} was observed after leader {self.observed_token}"
             self.feature.check(leader.create_revision >= self.observed_token, text)
             self.observed_token = leader.create_revision
 
-    async def _evict_waiter(self) -> None:
-        """Remove the last key of the queue. Its waiter must queue again with a new key."""
-        feature = self.feature
-        rows = await feature.expect_ok("range", partial(feature.db.range, prefix=f"{self.name}/"))
-        last_key = max((row for row in rows if row.lease), key=lambda row: row.create_revision, default=None)
-        if last_key is None:
+    async def _evict_last_waiter(self) -> None:
+        """Remove the last key of the queue, if it certainly belongs to a waiter.
+
+        That waiter must queue again with a new key, and must never acquire with the token of the old one.
+        """
+        last_key = await self._read_last_key()
+        if last_key is None or not self._belongs_to_waiter(last_key):
             return
-        owner_tokens = [other.handle.revision for other in self.contenders if other.handle and other.is_owner]
-        if len(owner_tokens) < self.size or last_key.create_revision <= max(owner_tokens):
-            return  # the key may belong to a holder
-        owners = [other for other in self.contenders if other.is_owner]
-        waiters = [other for other in self.contenders if other.handle is None]
+        owners = self._owners()
+        waiters = [contender for contender in self.contenders if not _has_acquired(contender)]
         for waiter in waiters:  # if a holder loses its lease now, the waiter can acquire before its eviction
             waiter.may_be_evicted = True
-        if self.rng.random() < 0.5:
-            await feature.expect_ok("delete", partial(feature.db.delete, last_key.key), key=last_key.key)
-        else:
-            await revoke(feature, last_key.lease)
+        await self._delete_or_revoke(last_key)
         # If every holder still owns its key, the waiter cannot have acquired before its eviction.
-        if all(other.is_owner for other in owners):
+        if all(owner.is_owner for owner in owners):
             self.evicted_tokens.add(last_key.create_revision)
             for waiter in waiters:
                 waiter.may_be_evicted = False
 
+    async def _read_last_key(self) -> KeyValue[str] | None:
+        """Return the key of the contender that has queued last, or None if the queue is empty."""
+        rows = await self.feature.expect_ok("range", partial(self.feature.db.range, prefix=f"{self.name}/"))
+        contender_keys = [row for row in rows if row.lease]  # the other keys below the prefix have no lease
+        return max(contender_keys, key=lambda row: row.create_revision, default=None)
+
+    def _belongs_to_waiter(self, row: KeyValue[str]) -> bool:
+        """Return whether every slot certainly has a holder, and all of them have queued before this key."""
+        owner_tokens = [owner.operation.token for owner in self._owners()]
+        return len(owner_tokens) >= self.size and row.create_revision > max(owner_tokens)
+
+    async def _delete_or_revoke(self, row: KeyValue[str]) -> None:
+        feature = self.feature
+        if self.rng.random() < 0.5:
+            await feature.expect_ok("delete", partial(feature.db.delete, row.key), key=row.key)
+        else:
+            await revoke(feature, row.lease)
+
+    def _owners(self) -> list[_Contender]:
+        """Return the contenders whose bodies run, and whose keys certainly exist."""
+        return [contender for contender in self.contenders if contender.is_owner]
+
     def _holders(self) -> list[_Contender]:
+        """Return the contenders whose bodies run, even if they may have lost their keys."""
         return [contender for contender in self.contenders if contender.is_inside]
 
-    def _is_settled(self) -> bool:
+    def _are_slots_taken(self) -> bool:
         """Return whether every slot has a holder, or no contender is left to take it."""
         remaining = sum(not contender.has_ended for contender in self.contenders)
         return len(self._holders()) >= min(self.size, remaining)
 
     async def _end_one_holder(self) -> None:
         """End the scope of a random holder, if there is one, by an eviction or by a release."""
-        group = self.group
-        if not self._holders():
+        holders = self._holders()
+        if not holders:
             return
-        holder = self.rng.choice(self._holders())
+        holder = self.rng.choice(holders)
         await self._check_election(holder)
-        await group.pause()
-        other_participants = [
-            participant for participant in group.participants if participant is not holder.participant
-        ]
+        await self.group.pause()
         if self.rng.random() < 0.5:
-            async with group.disturbing(*group.participants):
-                await holder.evict()
-            if self.rng.random() < 0.3:  # the exit races with the detection of the loss
-                holder.release.set()
-            await self._check_fencing(holder)
-            await group.until(
-                f"the cancellation of an evicted holder of {self.name}", lambda: holder.has_ended
-            )
+            await self._evict_holder(holder)
         else:
-            async with group.disturbing(*other_participants):
-                holder.release.set()
-                await group.until(f"the release of {self.name}", lambda: holder.has_ended)
+            await self._release_holder(holder)
+
+    async def _evict_holder(self, holder: _Contender) -> None:
+        """Evict a holder while any client may be offline. It must be fenced off, and its scope must end."""
+        group = self.group
+        async with group.disturbing(*group.participants):
+            await holder.evict()
+        if self.rng.random() < 0.3:  # the exit races with the detection of the loss
+            holder.release.set()
+        await self._check_fencing(holder)
+        await group.until(f"the cancellation of an evicted holder of {self.name}", lambda: holder.has_ended)
+
+    async def _release_holder(self, holder: _Contender) -> None:
+        """Let a holder release while the other clients may be offline, and wait until its scope has ended."""
+        group = self.group
+        others = [participant for participant in group.participants if participant is not holder.participant]
+        async with group.disturbing(*others):
+            holder.release.set()
+            await group.until(f"the release of {self.name}", lambda: holder.has_ended)
 
     async def _check_election(self, holder: _Contender) -> None:
-        """Let a leader proclaim a value, and check that readers and the observer get it."""
+        """Check that a read and the observer show the holder as the leader, possibly with a new value."""
         handle = holder.handle
-        if self.follower is None or handle is None:
+        if self.follower is None or handle is None:  # a semaphore has no follower
             return
         if isinstance(handle, LeaderHandle) and self.rng.random() < 0.6:
-            holder.value += ", elected"
-            try:
-                await handle.proclaim(holder.value)
-            except Conflict as error:
-                self.feature.check(not holder.is_owner, f"the leader could not proclaim a value: {error}")
-        expected = handle.key.decode(), holder.value
+            await self._proclaim_new_value(holder, handle)
+        expected = (handle.key.decode(), holder.value)
 
-        def is_current(leader: KeyValue[str] | None) -> bool:
-            return not holder.is_owner or (leader is not None and (leader.key, leader.value) == expected)
+        def is_acceptable(leader: KeyValue[str] | None) -> bool:
+            if not holder.is_owner:
+                return True  # it may have lost its key, so any other contender may lead
+            return leader is not None and (leader.key, leader.value) == expected
 
-        is_serializable = self.rng.random() < 0.2
+        is_serializable = self.rng.random() < 0.2  # such a read may be stale
         leader = await self.observer.db.election(self.name).leader(serializable=is_serializable)
-        self.feature.check(
-            is_serializable or is_current(leader), f"the leader is {leader}, should be {expected}"
-        )
-        await self.follower.until(f"the leader {expected}", is_current)
+        text = f"the leader is {leader}, should be {expected}"
+        self.feature.check(is_serializable or is_acceptable(leader), text)
+        await self.follower.until(f"the leader {expected}", is_acceptable)
+
+    async def _proclaim_new_value(self, holder: _Contender, handle: LeaderHandle) -> None:
+        """Change ``holder.value`` and publish it. That may fail only if the holder may have lost its key."""
+        holder.value += ", elected"
+        try:
+            await handle.proclaim(holder.value)
+        except Conflict as error:
+            self.feature.check(not holder.is_owner, f"the leader could not proclaim a value: {error}")
 
     async def _check_fencing(self, evicted: _Contender) -> None:
-        """Check that the handle of an evicted holder permits no write."""
+        """Check that a write with the handle of an evicted holder raises ``Conflict``.
+
+        Once the holder's scope has ended, the handle's ``check`` must also raise ``LeaseLost``.
+        """
         handle = evicted.handle
         assert handle is not None
         with suppress(Conflict):

@@ -18,7 +18,7 @@ from ...workload import feature_workload
 from ..base import FeatureClient
 from ..client_group import ClientGroup, Participant, open_group
 from .barriers import check_barrier
-from .holders import Holder, check_exclusion
+from .holders import Hold, Holder, check_exclusion
 from .leadership import following_leadership
 from .registries import check_registry
 
@@ -51,7 +51,8 @@ class _JobFailedError(Exception):
 async def run_queues(feature: FeatureClient) -> None:
     """Check one recipe. The hosts begin with different ones, so that a short run covers all."""
     checks = (_check_queue, check_barrier, check_registry)
-    await checks[(feature.context.number + feature.iterations) % len(checks)](feature)
+    check = checks[(feature.context.number + feature.iterations) % len(checks)]
+    await check(feature)
 
 
 async def _check_queue(feature: FeatureClient) -> None:
@@ -81,28 +82,48 @@ class _QueueModel:
 
     async def run(self) -> None:
         """Add jobs before and while the workers run. All must be finished, and first claimed in order."""
-        group = self.group
         for _ in range(self.rng.choice((2, 2, 3))):
-            await self._put()
+            await self._add_job()
         await self._check_size()
-        for worker in self.workers:
-            group.start(self._work, worker)
-        await group.until(f"a job of {self.name} while another is claimed", self._are_all_busy)
-        self.may_work.set()
+        await self._start_workers()
         for _ in range(2):
-            await self._wait_for_jobs()
-            await group.pause()
-            async with group.disturbing(*self.workers):
-                await self._put()
+            await self._add_job_for_idle_workers()
         await self._check_size()
-        await self._wait_for_jobs()
-        await group.read_until(f"the queue {self.name} to become empty", self._is_empty)
-        # After a failed call or an early expiry, the first claim of a job may have had no body.
-        if not (self.feature.clocks_jump or any(worker.client.failed_calls for worker in self.workers)):
-            claimed = sorted(self.added, key=lambda job: self.first_tokens[job])
-            self.feature.check_equal("the order in which the jobs were first claimed", claimed, self.added)
+        await self._wait_until_added_jobs_are_finished()
+        await self.group.read_until(f"the queue {self.name} to become empty", self._is_empty)
+        self._check_order_of_first_claims()
 
-    async def _put(self) -> None:
+    async def _start_workers(self) -> None:
+        """Start the workers, and let them work only once each has claimed a job.
+
+        This tests that a claimed job does not keep the next one from being delivered.
+        """
+        for worker in self.workers:
+            self.group.start(self._work, worker)
+        await self.group.until(
+            f"a job of {self.name} while another is claimed", self._does_each_worker_hold_a_job
+        )
+        self.may_work.set()
+
+    async def _add_job_for_idle_workers(self) -> None:
+        """Wait until the workers have run out of jobs, and add one while they may be offline."""
+        await self._wait_until_added_jobs_are_finished()
+        await self.group.pause()
+        async with self.group.disturbing(*self.workers):
+            await self._add_job()
+
+    def _check_order_of_first_claims(self) -> None:
+        """Check that the workers have first claimed the jobs in the order in which they were added."""
+        # After a failed call or an early expiry, a claim may have ended before its body began. The model
+        # then lacks the first claim of that job.
+        has_failed_calls = any(worker.client.failed_calls for worker in self.workers)
+        if self.feature.clocks_jump or has_failed_calls:
+            return
+        claimed = sorted(self.added, key=lambda job: self.first_tokens[job])
+        self.feature.check_equal("the order in which the jobs were first claimed", claimed, self.added)
+
+    async def _add_job(self) -> None:
+        """Try to add a new job. If the outcome is unknown, it is in ``attempted`` but not in ``added``."""
         value = f"job {len(self.attempted)}"
         self.attempted.append(value)
         with suppress(OutcomeUnknown):
@@ -110,10 +131,12 @@ class _QueueModel:
             self.added.append(value)
             self.feature.record("put", key=self.name, value=value)
 
-    def _are_all_busy(self) -> bool:
-        return sum(holder.is_inside for holder in self.holders) >= min(_WORKERS, len(self.added))
+    def _does_each_worker_hold_a_job(self) -> bool:
+        """Return whether each worker holds a job, as far as enough jobs certainly exist."""
+        busy_workers = sum(holder.is_inside for holder in self.holders)
+        return busy_workers >= min(_WORKERS, len(self.added))
 
-    async def _wait_for_jobs(self) -> None:
+    async def _wait_until_added_jobs_are_finished(self) -> None:
         await self.group.until(f"the jobs of {self.name}", lambda: self.finished.issuperset(self.added))
 
     async def _is_empty(self) -> bool:
@@ -124,13 +147,13 @@ class _QueueModel:
         is_serializable = self.rng.random() < 0.2
         # The workers continue during the read. So count the removed jobs before it, and the unfinished ones
         # after it. A serializable read may miss any put or removal.
-        most = len(self.attempted)
+        size_max = len(self.attempted)
         if not is_serializable:
-            most -= len(self.removed)
+            size_max -= len(self.removed)
         size = await self.queue.size(serializable=is_serializable)
-        least = 0 if is_serializable else len(set(self.added) - self.finished)
+        size_min = 0 if is_serializable else len(set(self.added) - self.finished)
         self.feature.check(
-            least <= size <= most, f"{self.name} has {size} jobs, should have {least} to {most}"
+            size_min <= size <= size_max, f"{self.name} has {size} jobs, should have {size_min} to {size_max}"
         )
 
     async def _work(self, worker: Participant) -> None:
@@ -144,32 +167,41 @@ class _QueueModel:
                     self._check_delivery(holder, job)
                     await self._process(holder)
                     self.finished.add(job.value)
-                if not holder.was_lost:
+                if not holder.was_lost:  # ``hold`` suppresses ``LeaseLost``
                     self.removed.add(job.value)
                     self.feature.record("done", key=self.name, value=job.value)
 
     def _check_delivery(self, holder: Holder[Job[str]], job: Job[str]) -> None:
         """Check that a job was added and, if this claim is valid, is neither done nor claimed twice."""
-        check = self.feature.check
-        self.feature.record("take", key=self.name, value=job.value)
-        check(job.value in self.attempted, f"{job.value!r} was never added to {self.name}")
+        feature = self.feature
+        feature.record("take", key=self.name, value=job.value)
+        feature.check(job.value in self.attempted, f"{job.value!r} was never added to {self.name}")
+        # The bodies of two claims may begin out of order, so keep the lowest token.
         self.first_tokens[job.value] = min(job.revision, self.first_tokens.get(job.value, job.revision))
-        if holder.is_owner:
-            check(job.value not in self.removed, f"{job.value!r} was delivered again after it was done")
-            owners = [other for other in self.holders if other.is_owner]
-            holds = [other.operation for other in owners if other.handle and other.handle.value == job.value]
-            check_exclusion(self.feature, f"{job.value!r} of {self.name}", 1, holds)
+        if not holder.is_owner:
+            return  # the claim may be lost already, so another worker may have taken or finished the job
+        feature.check(job.value not in self.removed, f"{job.value!r} was delivered again after it was done")
+        check_exclusion(feature, f"{job.value!r} of {self.name}", size=1, holds=self._valid_claims(job.value))
+
+    def _valid_claims(self, job_value: str) -> list[Hold]:
+        """Return the claims of this job whose bodies run, and whose keys certainly exist."""
+        owners = [holder for holder in self.holders if holder.is_owner]
+        return [owner.operation for owner in owners if owner.handle and owner.handle.value == job_value]
 
     async def _process(self, holder: Holder[Job[str]]) -> None:
         """Work on a job for a while. Sometimes fail instead of finishing it, or lose the claim."""
         await self.may_work.wait()
         await self.feature.clock.sleep(self.rng.choice(_WORK_SECONDS))
-        if not self.failures_left or self.rng.random() < 0.6:
-            return
-        self.failures_left -= 1
+        if self.failures_left > 0 and self.rng.random() >= 0.6:
+            self.failures_left -= 1
+            await self._raise_or_lose_claim(holder)
+
+    async def _raise_or_lose_claim(self, holder: Holder[Job[str]]) -> None:
+        """Keep this delivery from removing its job: raise in the body, or evict the worker from its claim."""
         if self.rng.random() < 0.4:
             raise _JobFailedError
-        # The eviction cancels this body, and must not be cancelled with it while its outcome is unknown.
+        # The client cancels this body as soon as it notices the eviction. The shield lets the evicting call
+        # finish, so that the model learns its outcome.
         with trio.CancelScope(shield=True):
             await holder.evict()
         if self.rng.random() < 0.5:
