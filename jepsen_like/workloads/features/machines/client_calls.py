@@ -49,9 +49,9 @@ _BURSTS_PER_ITERATION: Final = 4
 _START_DELAYS_SECONDS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
 #: The times after which a call is cancelled; None: never.
 _CANCEL_AFTER_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, *[None] * 10)
-#: A call may wait 5 ms for its batch, or 50 ms for a retry. These ticks together are longer than both.
-_TICK_SECONDS: Final = 0.04
-_IDLE_TICKS: Final = 3
+#: A call may wait 5 ms for its batch, or 50 ms for a retry. Together, the idle intervals are longer.
+_MONITOR_INTERVAL_SECONDS: Final = 0.04
+_IDLE_INTERVALS: Final = 3
 #: The numbers of runs that the outcome of a call allows.
 _NEVER_RAN: Final = (0,)
 _RAN_ONCE: Final = (1,)
@@ -240,7 +240,7 @@ class _CallModel:
     async def _monitor_for_stuck_calls(self) -> None:
         """Check periodically that no call waits for its batch while the connection is idle."""
         while True:
-            await self.feature.clock.sleep(_TICK_SECONDS)
+            await self.feature.clock.sleep(_MONITOR_INTERVAL_SECONDS)
             await self._check_no_call_is_stuck()
 
     async def _check_no_call_is_stuck(self) -> None:
@@ -249,17 +249,17 @@ class _CallModel:
         A call may wait for an earlier request. So it is stuck only if it has not been sent although the
         connection has been idle for longer than any legal wait.
         """
-        waiting = set(self.unfinished_tokens)
+        waiting_tokens = set(self.unfinished_tokens)
         request_count = len(self.proxy.requests)
         # Observe the connection for longer than any legal wait. Use several short sleeps, because a fault
         # can pause this host. One long sleep could then end before the client's tasks have run at all.
-        for _ in range(_IDLE_TICKS):
-            if not waiting or not self._has_stayed_idle(request_count):
+        for _ in range(_IDLE_INTERVALS):
+            if not waiting_tokens or not self._has_stayed_idle(request_count):
                 return
-            await self.feature.clock.sleep(_TICK_SECONDS)
-            waiting &= self.unfinished_tokens  # forgets the calls that have ended
+            await self.feature.clock.sleep(_MONITOR_INTERVAL_SECONDS)
+            waiting_tokens &= self.unfinished_tokens  # forgets the calls that have ended
 
-        unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
+        unsent = [token for token in sorted(waiting_tokens) if not self._was_sent(token)]
         is_stuck = bool(unsent) and self._has_stayed_idle(request_count)
         self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
 
@@ -341,8 +341,8 @@ class _CallModel:
 
     def _on_result(self, variant: str, token: int, padding: str, receipt: Receipt) -> None:
         """Record that a call has run. Check that it got its own result, not another one of its batch."""
-        self.invoked_at[token] = self.feature.last_call
         feature = self.feature
+        self.invoked_at[token] = feature.last_call
         self.possible_run_counts[token] = _RAN_ONCE
         feature.record("applied", key=variant, value=token)
         what = f"call {token} ({variant})"

@@ -178,7 +178,7 @@ class _CompetingConsumers:
         """Return a new handle of the named subscription for this participant.
 
         ``since`` sets the start of a new subscription. An existing one must resume after its last
-        acknowledged event instead. To test that, this then passes an arbitrary ``since``.
+        acknowledged event instead. To test that, ``since`` is arbitrary once the subscription exists.
         """
         if self.progress.subscription_exists:
             since = self.rng.choice((None, 0, self.progress.last_event))
@@ -217,8 +217,8 @@ class _CompetingConsumers:
     async def _receive_stories(self, events: NamedSubscription[Story]) -> None:
         """Receive ``Story`` events in order and acknowledge some.
 
-        This ends when the consumer loses the subscription's lock, or *abandons* a story: it leaves without
-        acknowledging that story, which the next consumer must then receive again.
+        This ends when the consumer loses the subscription's lock, or decides to leave without acknowledging
+        a story. The next consumer must then receive that story again.
         """
         position = events.position or 0  # never None, because the caller has entered the subscription
         self._check_and_record_start(position)

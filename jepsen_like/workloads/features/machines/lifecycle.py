@@ -5,8 +5,8 @@ that may have started also finishes, and the cluster recognizes a late duplicate
 
 A release is a class of the state machine (see ``releases``). Its state has items, and an event and a timer
 that contain a copy of an item. The conversion to version 2 fails for an item with one of ``BROKEN_PRICES``.
-Such an item is *broken*, and so are the event and the timer that contain it. Some releases give the parts of
-an item a color, which the others hide but must preserve.
+Such an item is called broken, and so are the event and the timer that contain it. Some releases give the
+parts of an item a color, which the others hide but must preserve.
 """
 
 from __future__ import annotations
@@ -100,6 +100,11 @@ async def run_lifecycle(feature: FeatureClient) -> None:
     # Sometimes also try valid and invalid operations on a copy of the state.
     if feature.rng.random() < 0.25:
         await check_operations(feature, model.exported)
+
+
+def _has_ended_with_failures(rewrite: Any) -> bool:
+    """Return whether a conversion has visited all rows and failed for some. It then stays listed forever."""
+    return bool(rewrite.failed and rewrite.visited == rewrite.total)
 
 
 class _StockModel:
@@ -401,6 +406,11 @@ class _StockModel:
         A query would convert a value as it reads it. So this uses ``Inspect``, which shows the stored one.
         """
         await self._wait_for_background_conversion(feature)
+        await self._compare_stored_items(feature)
+        await self._compare_timers(feature)
+
+    async def _compare_stored_items(self, feature: FeatureClient) -> None:
+        """Check that the table has exactly the model's items, each stored in its converted form."""
         stored_items = await inspect_all_pages(
             feature, "items", page_size=100, machine=self.machine_name, field="items"
         )
@@ -410,7 +420,6 @@ class _StockModel:
         for stored, item in zip(stored_items, self.items, strict=True):
             what = f"the stored item {stored.key} of {self.machine_name}"
             feature.check_equal(what, json.loads(stored.value), self._stored_json(item))
-        await self._compare_timers(feature)
 
     async def _wait_for_background_conversion(self, feature: FeatureClient) -> None:
         """Wait until the leader has converted every row that it can. Meanwhile, check the hidden fields."""
@@ -418,9 +427,8 @@ class _StockModel:
         async for _ in poll_until_timeout(feature, waiting_for="the rewrite"):
             summary = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine=self.machine_name))
             self._compare_hidden_fields(feature, summary.fields)
-            # ``rewrites`` lists the unfinished conversions, so it is normally empty in the end. But one that
-            # has failed for a row stays listed forever. It counts as done once it has visited all rows.
-            if all(rewrite.failed and rewrite.visited == rewrite.total for rewrite in summary.rewrites):
+            # ``rewrites`` lists the unfinished conversions, so it is normally empty in the end.
+            if all(_has_ended_with_failures(rewrite) for rewrite in summary.rewrites):
                 return
 
     def _compare_hidden_fields(self, feature: FeatureClient, fields: Any) -> None:
@@ -481,13 +489,13 @@ class _StockModel:
 
         This tests that a timer still fires after its state has moved to another release.
         """
-        due = {
+        due_keys = {
             key for key in range(_TIMER_COUNT) if self._is_due_soon(key) and not self._was_created_broken(key)
         }
         await feature.clock.sleep(0.2)  # the longest delay for which ``_is_due_soon`` is true
         async for _ in poll_until_timeout(feature, waiting_for="the imported timers"):
             await self.compare_queried_fields(feature)  # updates ``fired_timer_keys``
-            if due.issubset(self.fired_timer_keys):
+            if due_keys.issubset(self.fired_timer_keys):
                 return
             # An import keeps a timer's due time as a Unix time. If another workload has set the replicated
             # time back with ``ResetTime``, that time may now be far in the future, so stop waiting.

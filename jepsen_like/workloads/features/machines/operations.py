@@ -109,11 +109,15 @@ async def complete_operation(feature: FeatureClient, request: Manage, rows: Sequ
     async for _ in poll_until_timeout(feature, waiting_for=f"an operation on {request.machine}"):
         # The first of these requests starts the operation. The repetitions only ask for its progress.
         progress = await _send_and_get_progress(feature, request)
-        # An import that replaces a state machine accepts rows only after the leader has deleted the old ones.
-        while rows and not progress.is_done and not progress.is_deleting:
+        while rows and _accepts_rows(progress):
             progress = await _send_next_rows(feature, request, rows, start=progress.rows_stored)
         if progress.is_done:
             return
+
+
+def _accepts_rows(progress: Any) -> bool:
+    """Return whether an import waits for rows. With ``replace``, the leader first deletes the old ones."""
+    return not progress.is_done and not progress.is_deleting
 
 
 async def _send_next_rows(feature: FeatureClient, request: Manage, rows: Sequence[_Row], start: int) -> Any:

@@ -167,7 +167,7 @@ async def check_session(feature: FeatureClient) -> None:
     earlier, later = sorted(two_values)  # a client never lowers ``first_pending``
     await session.send_overlapping_batches(first_pending=earlier)
     await session.send_overlapping_batches(first_pending=later)
-    feature.deferred_check = partial(session.repeat_all, first_pending=later)
+    feature.deferred_check = partial(session.resend_all_calls, first_pending=later)
 
 
 async def _open_session(feature: FeatureClient) -> _Session:
@@ -224,7 +224,7 @@ class _Session:
             senders.append(partial(self._send_batch, first_pending, sequences))
         await self.feature.concurrently(*senders)
 
-    async def repeat_all(self, first_pending: int) -> None:
+    async def resend_all_calls(self, first_pending: int) -> None:
         """Send all calls twice more, and check that the cluster has run none of them a second time."""
         all_calls = list(range(_CALLS_PER_SESSION))
         await self._send_batch(first_pending, all_calls)
@@ -244,18 +244,17 @@ class _Session:
         # before this request. Save that time now, because a concurrent batch may advance it.
         used_before = self.last_used_at
         groups = self._split_into_groups(sequences)
-        response = await retry_if_unknown(
-            partial(expect_ok, feature, "CallMany", self._batch_request(first_pending, groups))
-        )
+        request = self._batch_request(first_pending, groups)
+        response = await retry_if_unknown(partial(expect_ok, feature, "CallMany", request))
 
         result_counts = [len(outcomes.results) for outcomes in response.groups]
         feature.check_equal("the numbers of results", result_counts, [len(group) for group in groups])
-        expired: list[int] = []
+        expired_sequences: list[int] = []
         for group, outcomes in zip(groups, response.groups, strict=True):
             self._check_group(group, outcomes)
-            expired += _calls_failed_by_expiry(group, outcomes)
+            expired_sequences += _calls_failed_by_expiry(group, outcomes)
         # The client no longer needs the calls below ``first_pending``, so those may always expire.
-        if any(sequence >= first_pending for sequence in expired):
+        if any(sequence >= first_pending for sequence in expired_sequences):
             await self._check_expiry_is_justified(used_before)
 
     def _split_into_groups(self, sequences: list[int]) -> list[list[int]]:
@@ -356,7 +355,7 @@ def _calls_failed_by_expiry(sequences: list[int], outcomes: rpc.CallResults) -> 
 async def check_idempotency_keys(feature: FeatureClient) -> None:
     """Check that a call with an idempotency key runs once, although it is sent several times.
 
-    This prepares three calls and sends four random picks of them, so at least one is sent twice. Finally, it
+    This prepares three calls and makes four requests with them, so at least one is sent twice. Finally, it
     checks what happens when the key of a failed call is reused.
     """
     feature.involve(ObjectId.machine(Gate.machine_name))
@@ -364,8 +363,8 @@ async def check_idempotency_keys(feature: FeatureClient) -> None:
     keyed_calls = _CallsWithIdempotencyKeys(feature, auth_before, count=3)
     # The workload's next iteration runs ``deferred_check``, which sends some of the calls again, often after
     # a change of leader. Set it now, because a call with an unknown outcome ends this iteration early.
-    feature.deferred_check = keyed_calls.repeat
-    await keyed_calls.send_random_picks(count=4)
+    feature.deferred_check = keyed_calls.resend_and_check_stored_keys
+    await keyed_calls.send_random_calls(count=4)
     # With a low limit, the cluster could forget the key in the middle of this check.
     if not is_lowered_in_this_run(idempotency.KEYS_MAX):
         await _check_key_after_failure(feature, auth_before)
@@ -382,7 +381,7 @@ class _CallsWithIdempotencyKeys:
             for _ in range(count)
         ]
 
-    async def send_random_picks(self, count: int) -> None:
+    async def send_random_calls(self, count: int) -> None:
         """Send ``count`` randomly chosen calls concurrently. The same call may be chosen several times.
 
         This tests that concurrent calls with the same idempotency key run the command only once.
@@ -391,9 +390,9 @@ class _CallsWithIdempotencyKeys:
         senders = [partial(self._send_and_check, arguments) for arguments in picks]
         await self.feature.concurrently(*senders)
 
-    async def repeat(self) -> None:
+    async def resend_and_check_stored_keys(self) -> None:
         """Check that repeated calls do not run again, and that their stored keys are consistent."""
-        await self.send_random_picks(count=len(self.call_arguments))
+        await self.send_random_calls(count=len(self.call_arguments))
         await _check_stored_keys(self.feature)
 
     async def _send_and_check(self, arguments: _EnterArguments) -> None:

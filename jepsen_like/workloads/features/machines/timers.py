@@ -157,7 +157,9 @@ class _ArmedTimers:
         async for _ in poll_until_timeout(self.feature, waiting_for="a timer to fail"):
             await self._refresh_inspected_timers(page_size=2)  # so that ``Inspect`` needs several pages
             self._check_inspected_timers(required=remaining)
-            if self.inspected_timers["broken"].failures > 0 and set(self.inspected_timers) == set(remaining):
+            has_broken_timer_failed = self.inspected_timers["broken"].failures > 0
+            are_other_timers_gone = set(self.inspected_timers) == set(remaining)
+            if has_broken_timer_failed and are_other_timers_gone:
                 return
 
     async def _refresh_inspected_timers(self, page_size: int = 100) -> None:
