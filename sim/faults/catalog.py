@@ -28,6 +28,7 @@ __all__ = [
     "KINDS",
     "LEADER",
     "SOME_CLIENTS",
+    "START_MARGIN_MS",
     "Environment",
     "Fault",
     "Kind",
@@ -48,12 +49,14 @@ __all__ = [
 SOME_CLIENTS = ("c1", "c2", "c3")
 #: A target that resolves to the leader when the fault starts.
 LEADER = "leader"
+#: A fault that must end within its schedule starts at least this long before the end.
+START_MARGIN_MS = 200
 
 
 #: Every kind of fault by name, in the order of ``sim.faults.injectors``.
 KINDS: Mapping[str, Kind] = MappingProxyType(REGISTERED)
 #: The kinds that accept a failpoint name as a suffix.
-AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.at_points)
+AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.failpoint_amount_max)
 _FAILPOINT_PROBABILITY = 0.6  # that a generated fault of these kinds names a failpoint
 _DNS_PROBABILITY = 0.25  # that a schedule of other faults also gets DNS faults
 _LEADER_PROBABILITY = 0.3  # that a fault with one target has ``LEADER`` as that target
@@ -91,7 +94,10 @@ class Environment(Flag):
 
 
 def needs_of(kind: Kind) -> Environment | None:
-    """Return what a run must have for "all" to select a kind, or None if only its name selects it."""
+    """Return the parts that a run must have so that the fault list "all" includes this kind.
+
+    Return None if "all" never includes it, so that it must be selected by name.
+    """
     if kind.traits & (Trait.DESTRUCTIVE | Trait.FOR_WORKLOADS):
         return None
     needs = Environment(0)
@@ -103,7 +109,7 @@ def needs_of(kind: Kind) -> Environment | None:
         needs |= Environment.PROGRAMS
     if Trait.ON_REQUEST in kind.traits:
         needs |= Environment.WORKLOADS
-    if Environment.PROGRAMS | Environment.WORKLOADS in needs:
+    if Environment.PROGRAMS in needs and Environment.WORKLOADS in needs:
         return None  # no run has both
     return needs
 
@@ -206,7 +212,9 @@ def generate_schedule(
     rng = stream(seed, "schedule")
     allowed, dns = split_dns(parse_kinds("all") if kinds is None else kinds)
     families = list(dict.fromkeys(KINDS[name].family for name in allowed))
-    enabled_families = [family for family in families if rng.random() < 0.5] or families[:1]
+    enabled_families = [family for family in families if rng.random() < 0.5]
+    if not enabled_families:
+        enabled_families = families[:1]
     candidates = [name for name in allowed if KINDS[name].family in enabled_families]
     if not candidates:
         return ()
@@ -215,7 +223,8 @@ def generate_schedule(
     total_ms = int(seconds * 1000)
     faults = [generate_fault(rng, rng.choice(candidates), nodes, total_ms) for _ in range(count)]
     if dns and rng.random() < _DNS_PROBABILITY:
-        faults += [generate_fault(rng, rng.choice(dns), nodes, total_ms) for _ in range(1 + count // 3)]
+        dns_count = 1 + count // 3
+        faults += [generate_fault(rng, rng.choice(dns), nodes, total_ms) for _ in range(dns_count)]
     return tuple(sorted(faults))
 
 
@@ -236,8 +245,7 @@ def generate_fault(
     """
     kind = KINDS[name]
     shortest_ms, longest_ms = kind.durations
-    # Unless it may end later, the fault starts early enough to last for 200 ms.
-    latest_start = total_ms if open_ended else total_ms - 200
+    latest_start = total_ms if open_ended else total_ms - START_MARGIN_MS
     at = rng.randrange(max(1, latest_start))
     duration = 0
     if longest_ms:  # otherwise the kind is instantaneous
@@ -248,8 +256,10 @@ def generate_fault(
     amount = rng.randint(*kind.amounts)
     if name in AT_POINTS and rng.random() < _FAILPOINT_PROBABILITY:
         name = f"{name}:{rng.choice(list(POINTS))}"
-    if failpoint_of(name):  # small amounts matter most: few hits, and the operations next to the failpoint
-        amount = 1 + int(kind.at_points * rng.random() ** 3)
+    if failpoint_of(name):
+        # The amount counts the hits of the failpoint, or the operations after it. The first few matter
+        # most, and the cube makes them the most likely.
+        amount = 1 + int(kind.failpoint_amount_max * rng.random() ** 3)
     return Fault(at, name, duration, targets, amount)
 
 

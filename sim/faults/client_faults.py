@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from ..engine.seeds import stream
-from .catalog import KINDS, Fault, Schedule
+from .catalog import KINDS, START_MARGIN_MS, Fault, Schedule
 from .kind import INSTANT
 
 __all__ = ["client_names", "generate_client_faults", "hits_members"]
@@ -39,7 +39,7 @@ def generate_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
     for _ in range(rng.randint(1, _MAX_FAULTS)):
         [name] = rng.choices(list(_WEIGHTS), weights=list(_WEIGHTS.values()))
         kind = KINDS[name]
-        at = rng.randrange(max(1, total_ms - 200))
+        at = rng.randrange(max(1, total_ms - START_MARGIN_MS))
         duration = 0
         if kind.durations != INSTANT:
             duration = min(rng.randint(*kind.durations), total_ms - at)

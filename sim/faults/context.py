@@ -11,7 +11,7 @@ from .hosts import Hosts
 from .kind import Fault
 from .operator import Job
 
-__all__ = ["FaultContext", "Heal", "affected_hosts", "cut", "others"]
+__all__ = ["FaultContext", "Heal", "affected_hosts", "cut", "nodes_except"]
 
 Heal: TypeAlias = Callable[[], None]
 HostsT_co = TypeVar("HostsT_co", bound=Hosts, covariant=True)
@@ -56,7 +56,7 @@ class FaultContext(Protocol[HostsT_co]):
         """Have the operator run a job. Return None if there is no operator or nothing to do."""
 
 
-def others(context: FaultContext[Hosts], names: tuple[str, ...]) -> list[str]:
+def nodes_except(context: FaultContext[Hosts], names: tuple[str, ...]) -> list[str]:
     """Return the hosts that faults may target, excluding ``names``."""
     return [name for name in context.nodes if name not in names]
 

@@ -90,7 +90,7 @@ class FalseAlarmChecker:
         name_by_id = {member.id: member.name for member in node.machine.members.all()}
         corrupt_name = name_by_id.get(corrupt_ids[0]) or f"{corrupt_ids[0]:x}"
         detail = f"a CORRUPT alarm was raised at entry {event.index}"
-        # Any member may have raised it.
+        # The objects name no member, because any member may have raised the alarm.
         objects = (ObjectId.entry(event.index), ObjectId.component(Component.ALARMS))
         self.violation = Violation(
             Checker.DIVERGENCE, "corruption alarm", detail, corrupt_name, objects=objects
@@ -108,7 +108,7 @@ async def alarm_drill(cluster: Cluster) -> Violation | None:
     name = rng.choice(cluster.names)
     component = rng.choice(list(DIVERGENCES))
     node = cluster.nodes[name]
-    while node.applies_in_steps:
+    while node.applies_in_steps:  # do not change the state in the middle of an entry
         await sim.sleep(_POLL_SECONDS)
     DIVERGENCES[component](node.machine)
     changed_at = sim.now
@@ -118,10 +118,11 @@ async def alarm_drill(cluster: Cluster) -> Violation | None:
     corrupt_ids = corrupt_members(node.machine)
     if corrupt_ids == [node.member_id]:
         return None
-    alarm = (
-        f"the CORRUPT alarm names member {corrupt_ids[0]}" if corrupt_ids else "no CORRUPT alarm was raised"
-    )
-    detail = f"the simulator changed '{component}', but {alarm}"
+    if corrupt_ids:
+        outcome = f"the CORRUPT alarm names member {corrupt_ids[0]}"
+    else:
+        outcome = "no CORRUPT alarm was raised"
+    detail = f"the simulator changed '{component}', but {outcome}"
     return Violation(
         Checker.CORRUPTION,
         "divergence detection",
@@ -129,5 +130,5 @@ async def alarm_drill(cluster: Cluster) -> Violation | None:
         name,
         objects=(ObjectId.component(Component.ALARMS),),
         expected=f"a CORRUPT alarm for {name} within {_DRILL_SECONDS:g} s of the change at {changed_at:.3f}",
-        seen=alarm,
+        seen=outcome,
     )

@@ -78,7 +78,10 @@ class SimFaultAtlas(FaultAtlas):
         self._cluster = cluster
 
     async def detects_corruption(self, name: str, kind: str) -> bool:
-        """Corrupt a quarantined member's disk and start it. Return True once it has refused to run."""
+        """Corrupt a quarantined member's disk and start it. Return True once it has refused to run.
+
+        Return False if the disk had nothing to corrupt, or if the member runs, which is a violation.
+        """
         disk = self._sim.host(name).disk
         rng = stream(self._sim.seed, "damage", f"{name}/{len(self._quarantines)}")
         is_corrupted = CORRUPTIONS[kind](disk, rng)
@@ -87,7 +90,7 @@ class SimFaultAtlas(FaultAtlas):
         try:
             return await self._refuses_to_start(name, kind)
         finally:
-            disk.misreads = 0
+            disk.misreads = 0  # ends the corruption "misread"
 
     async def _refuses_to_start(self, name: str, kind: str) -> bool:
         """Start a member, and return True if it exits with an error. If it runs, add a violation."""
@@ -96,18 +99,21 @@ class SimFaultAtlas(FaultAtlas):
             self._cluster.start_one(name)
             process = self._sim.host(name).process
             while process is not None and process.alive:
-                if self._cluster.nodes.get(name) is not old_node:  # only a successful start creates a node
-                    detail = f"it started with a corrupt WAL ({kind})"
-                    discrepancy = Discrepancy(detail, (ObjectId.component(Component.STORAGE),))
-                    rule = "WAL corruption detection"
-                    self.violations.append(
-                        discrepancy.violation(Checker.CORRUPTION, rule, name, self._sim.now)
-                    )
+                has_started = self._cluster.nodes.get(name) is not old_node  # a failed start creates none
+                if has_started:
+                    self._report_undetected_corruption(name, kind)
                     return False
                 await self._sim.sleep(_POLL_SECONDS)
             if process is not None and process.error is not None:
                 return True
-            await self._sim.sleep(_POLL_SECONDS)  # another fault killed it first
+            # Another fault has killed the process before it could detect anything, so start it again.
+            await self._sim.sleep(_POLL_SECONDS)
+
+    def _report_undetected_corruption(self, name: str, kind: str) -> None:
+        detail = f"it started with a corrupt WAL ({kind})"
+        discrepancy = Discrepancy(detail, (ObjectId.component(Component.STORAGE),))
+        rule = "WAL corruption detection"
+        self.violations.append(discrepancy.violation(Checker.CORRUPTION, rule, name, self._sim.now))
 
 
 def all_errors_are(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:

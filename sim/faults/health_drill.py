@@ -63,22 +63,22 @@ async def health_drill(cluster: Cluster, nemesis: Nemesis) -> Violation | None:
     """
     drill = _Drill(cluster, nemesis)
     await cluster.sim.start(_HOST, drill.run).done.wait()
-    if not drill.falsehood:
+    if not drill.false_statement:
         return None
     # A statement about health follows from the links between the members, and from who leads.
     objects = (ObjectId.component(Component.PEERS), ObjectId.component(Component.ELECTION))
-    return Violation(Checker.DRIVER, _PROPERTY, drill.falsehood, "", cluster.sim.now, objects=objects)
+    return Violation(Checker.DRIVER, _PROPERTY, drill.false_statement, "", cluster.sim.now, objects=objects)
 
 
 def _generate_faults(rng: random.Random, members: tuple[str, ...]) -> list[Fault]:
     """Return no fault, a fault of one member's links, or cuts of random links."""
-    kind = rng.choice(("", "isolate", "bridge", "no-appends", "one-way", "one-way"))
+    kind = rng.choice(("none", "isolate", "bridge", "no-appends", "one-way", "one-way"))
     if kind == "one-way":
         links = list(itertools.combinations(members, 2))
         cut = rng.sample(links, rng.randint(1, len(links)))
         directions = [tuple(rng.sample(link, 2)) for link in cut]
         return [Fault(0, kind, targets=direction) for direction in directions]
-    if not kind:
+    if kind == "none":
         return []
     return [Fault(0, kind, targets=(rng.choice(members),))]
 
@@ -88,46 +88,47 @@ class _Drill:
 
     def __init__(self, cluster: Cluster, nemesis: Nemesis) -> None:
         #: Describes the false statement; "" if there is none.
-        self.falsehood = ""
+        self.false_statement = ""
         self._cluster = cluster
         self._sim = cluster.sim
         self._nemesis = nemesis
         self._rng = stream(cluster.sim.seed, "health")
         self._faults = _generate_faults(self._rng, cluster.names)
         self._peer_timeout = max(node.limits.peer_timeout for node in cluster.nodes.values())
-        self._is_full = False  # a member has rejected a write with NOSPACE
+        self._has_seen_no_space = False  # a member has rejected a write with NOSPACE
 
     async def run(self, world: World) -> None:
-        """Add the faults, wait until they are stable, and set ``falsehood`` if a statement is false."""
+        """Add the faults, wait until they are stable, and check the reported health against real writes."""
         for fault in self._faults:
             self._nemesis.begin(fault)
-        # Only new entries show that a member does not keep up.
+        # Keep writing, because a member can only be seen to fall behind while the log grows.
         stable_at = self._sim.now + STABLE_TIMEOUTS * self._peer_timeout
         while self._sim.now < stable_at:
-            await self._write(self._peer_timeout / 2)
+            await self._try_write(self._peer_timeout / 2)
             await world.clock.sleep(self._peer_timeout / 2)
         statements = await self._fetch_statements()
-        self.falsehood = await self._check_unavailable(statements)
-        if not self.falsehood:
-            self.falsehood = await self._check_tolerance(world, statements)
+        self.false_statement = await self._find_false_outage(statements)
+        if not self.false_statement:
+            self.false_statement = await self._find_false_tolerance(world, statements)
 
-    async def _check_unavailable(self, statements: dict[str, Health]) -> str:
-        """Return a description of an observer that keeps denying that writes succeed, or "".
+    async def _find_false_outage(self, statements: dict[str, Health]) -> str:
+        """Return a description of an observer that reports an outage although writes succeed, or "".
 
-        An election can overtake a statement. So the same observer must deny it before and after each of
-        ``_CONTRADICTIONS_MIN`` successful writes.
+        An election can end an outage just after it was reported. So the report counts as false only if the
+        same observer makes it before and after each of ``_CONTRADICTIONS_MIN`` successful writes.
         """
-        deniers = _deniers(statements)
+        observers = _observers_reporting_outage(statements)
         for _ in range(_CONTRADICTIONS_MIN):
-            if not deniers or not await self._write(_REQUEST_TIMEOUTS * self._peer_timeout):
+            if not observers or not await self._try_write(_REQUEST_TIMEOUTS * self._peer_timeout):
                 return ""
             statements = await self._fetch_statements()
-            deniers = [observer for observer in _deniers(statements) if observer in deniers]
-        if not deniers:
+            still_reporting = _observers_reporting_outage(statements)
+            observers = [observer for observer in still_reporting if observer in observers]
+        if not observers:
             return ""
-        return f'{deniers[0]} reports "{statements[deniers[0]].summary}", but writes succeed'
+        return f'{observers[0]} reports "{statements[observers[0]].summary}", but writes succeed'
 
-    async def _check_tolerance(self, world: World, statements: dict[str, Health]) -> str:
+    async def _find_false_tolerance(self, world: World, statements: dict[str, Health]) -> str:
         """Kill as many voters as any observer claims that the cluster tolerates, and try to write.
 
         Return a description of that claim if no write succeeds in time, and otherwise "".
@@ -135,25 +136,26 @@ class _Drill:
         observer, health = max(statements.items(), key=lambda item: item[1].tolerated_failures)
         if not health.accepts_writes:
             return ""
-        was_full = self._is_full
-        victims = self._least_affected()[: health.tolerated_failures]
+        had_seen_no_space = self._has_seen_no_space
+        victims = self._least_affected_members()[: health.tolerated_failures]
         for name in victims:
             self._nemesis.begin(Fault(0, "kill", targets=(name,)))
         seconds = _WRITE_TIMEOUTS * self._peer_timeout
         deadline = self._sim.now + seconds
         while self._sim.now < deadline:
-            if await self._write(_REQUEST_TIMEOUTS * self._peer_timeout):
+            if await self._try_write(_REQUEST_TIMEOUTS * self._peer_timeout):
                 return ""
-            if self._is_full and not was_full:  # the alarm is newer than the statement
+            # A NOSPACE alarm that was raised after the statement does not make the statement false.
+            if self._has_seen_no_space and not had_seen_no_space:
                 return ""
             await world.clock.sleep(self._peer_timeout / 2)
         loss = f" after the loss of {', '.join(victims)}" if victims else ""
         return f'{observer} reports "{health.summary}", but no write succeeded within {seconds:g} s{loss}'
 
-    def _least_affected(self) -> list[str]:
+    def _least_affected_members(self) -> list[str]:
         """Return the working members: those with the fewest faulty links first, and among them the leader."""
         faulty_links = Counter(itertools.chain.from_iterable(self._sim.network.blocked_links()))
-        # This fault blocks no link, but affects all links of its target.
+        # The fault no-appends blocks no link, but affects all links of its target.
         for fault in self._faults:
             if fault.kind == "no-appends":
                 faulty_links[fault.targets[0]] += len(self._cluster.names)
@@ -182,20 +184,22 @@ class _Drill:
         views = {_TOP: list(itertools.chain.from_iterable(reports.values()))}
         views |= {f"the console of {name}": reports[name] for name in sorted(reports)}
         members = self._cluster.member_ids()
-        # A planted bug replaces the function in its module.
+        # Look ``assess`` up in its module, where a planted bug may have replaced it.
         return {observer: cluster_health.assess(members, members, view) for observer, view in views.items()}
 
-    async def _write(self, seconds: float) -> bool:
+    async def _try_write(self, seconds: float) -> bool:
         """Send a write to every member, and return whether one of them succeeds within ``seconds``."""
         has_succeeded = False
 
         async def write(url: str) -> None:
+            """Write through one member. The first success cancels the other writes."""
             nonlocal has_succeeded
             async with self._cluster.client(_HOST, (url,), seconds) as client:
                 try:
                     await client.call("/etcdserverpb.KV/Txn", _WRITE, rpc.TxnResponse.FromString)
                 except TercetError as error:
-                    self._is_full = self._is_full or error == rpc_errors.NO_SPACE
+                    if error == rpc_errors.NO_SPACE:
+                        self._has_seen_no_space = True
                 else:
                     has_succeeded = True
                     nursery.cancel_scope.cancel()
@@ -206,10 +210,10 @@ class _Drill:
         return has_succeeded
 
 
-def _deniers(statements: dict[str, Health]) -> list[str]:
+def _observers_reporting_outage(statements: dict[str, Health]) -> list[str]:
     """Return the observers that state that writes are unavailable.
 
-    OUT_OF_REACH means that only for ``tercet top``, which here reaches every member that runs.
+    OUT_OF_REACH counts as such a statement only for ``tercet top``, which here reaches every running member.
     """
     return [
         observer

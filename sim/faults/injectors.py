@@ -12,11 +12,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from ..engine.engine import SECOND
 from ..world.link import Link, MessageFault
 from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
-from .context import FaultContext, Heal, affected_hosts, cut, others
+from .context import FaultContext, Heal, affected_hosts, cut, nodes_except
 from .hosts import Hosts
 from .kind import (
     DNS,
@@ -47,7 +46,7 @@ _MS = 1_000_000
 @fault_kind("partition", "partition", "some", Trait.REAL)
 def _partition(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Partition a group of members from the rest, in both directions. Clients reach all members."""
-    peers = others(context, targets)
+    peers = nodes_except(context, targets)
     network = context.sim.network
     links = network.links(targets, peers) + network.links(peers, targets)
     return cut(links) if links else None
@@ -75,21 +74,21 @@ def _one_way(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...
 @fault_kind("deaf", "partition", "one", Trait.REAL)
 def _deaf(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from all members to the target."""
-    links = context.sim.network.links(others(context, targets), targets)
+    links = context.sim.network.links(nodes_except(context, targets), targets)
     return cut(links) if links else None
 
 
 @fault_kind("mute", "partition", "one", Trait.REAL)
 def _mute(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from the target to all members."""
-    links = context.sim.network.links(targets, others(context, targets))
+    links = context.sim.network.links(targets, nodes_except(context, targets))
     return cut(links) if links else None
 
 
 @fault_kind("bridge", "partition", "one", Trait.REAL)
 def _bridge(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Split the cluster into two halves that both reach the target."""
-    peers = others(context, targets)
+    peers = nodes_except(context, targets)
     half = len(peers) // 2
     network = context.sim.network
     links = network.links(peers[:half], peers[half:]) + network.links(peers[half:], peers[:half])
@@ -104,8 +103,9 @@ def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     majority = count // 2 + 1
     links: list[Link] = []
     for position, name in enumerate(nodes):
-        visible = [nodes[(position + distance) % count] for distance in range(majority)]
-        links += context.sim.network.links([other for other in nodes if other not in visible], [name])
+        own_majority = [nodes[(position + distance) % count] for distance in range(majority)]
+        blocked_senders = [other for other in nodes if other not in own_majority]
+        links += context.sim.network.links(blocked_senders, [name])
     return cut(links) if links else None
 
 
@@ -215,7 +215,7 @@ def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str
     reconnect = isolate_until_snapshot_needed(context, targets[0], then=lambda heal: heal())
     if reconnect is None or allow_snapshots is None:
         return None
-    return _in_order(reconnect, allow_snapshots)
+    return _combine_heals(reconnect, allow_snapshots)
 
 
 @fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80))
@@ -232,7 +232,7 @@ def _reset(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...])
     sim = context.sim
     host = sim.host(targets[0])
     count = sum(sim.network.reset_between(host, sim.host(other)) for other in affected_hosts(context))
-    return _noop if count else None
+    return _nothing_to_heal if count else None
 
 
 @fault_kind("half-open", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT)
@@ -241,7 +241,7 @@ def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
     sim = context.sim
     host = sim.host(targets[0])
     count = sum(sim.network.half_open_between(host, sim.host(other)) for other in affected_hosts(context))
-    return _noop if count else None
+    return _nothing_to_heal if count else None
 
 
 @fault_kind("refuse", "reset", "one", Trait.REAL | Trait.LOCAL)
@@ -317,12 +317,12 @@ def _torn_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
         return None
     disk = context.sim.host(targets[0]).disk
     stop_tearing = context.overrides.put(disk, "torn", True, default=False)
-    return _in_order(stop_tearing, disarm_or_restart)
+    return _combine_heals(stop_tearing, disarm_or_restart)
 
 
 @fault_kind(
     "crash-at-point", "crash", "one", Trait.ARMED | Trait.LOCAL | Trait.MEMBER_ONLY, unit="k",
-    amounts=(1, 100), at_points=12,
+    amounts=(1, 100), failpoint_amount_max=12,
 )  # fmt: skip
 def _crash_at_point(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th failpoint hit."""
@@ -444,23 +444,25 @@ def _clock_jump(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 def _clock_leap(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Advance the wall and monotonic clocks permanently, as after a suspend."""
     context.sim.host(targets[0]).clock.advance(fault.amount * _MS)
-    return _noop
+    return _nothing_to_heal
 
 
 @fault_kind("clock-strobe", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(10, 5000))
 def _clock_strobe(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Step the wall clock back and forth every 20 ms."""
     clock = context.sim.host(targets[0]).clock
+    step_ns = fault.amount * _MS
     is_healed = False
     is_ahead = False
 
     def flip(_: object) -> bool:
         nonlocal is_ahead
-        if is_ahead or not is_healed:  # after healing, one last flip may have to restore the clock
-            is_ahead = not is_ahead
-            clock.jump(fault.amount * _MS if is_ahead else -fault.amount * _MS)
-            context.sim.engine.after(SECOND // 50, flip)
-        return False
+        if is_healed and not is_ahead:  # a clock that is still ahead needs one last flip
+            return False
+        is_ahead = not is_ahead
+        clock.jump(step_ns if is_ahead else -step_ns)
+        context.sim.engine.after(20 * _MS, flip)
+        return False  # the event wakes no task
 
     flip(None)
 
@@ -595,7 +597,7 @@ def _long_pause(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 @fault_kind("lost-keep-alives", "client", "client", Trait.ON_REQUEST, durations=(1000, 8000))
 def _lost_keep_alives(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from a client to the members, but not the reverse."""
-    return cut(context.sim.network.links(targets, others(context, targets)))
+    return cut(context.sim.network.links(targets, nodes_except(context, targets)))
 
 
 @fault_kind(
@@ -604,7 +606,7 @@ def _lost_keep_alives(context: FaultContext[SimWorld], fault: Fault, targets: tu
 )  # fmt: skip
 def _slow_watcher(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Throttle traffic to a client. At the end, break its connections so that it resumes its watches."""
-    links = context.sim.network.links(others(context, targets), targets)
+    links = context.sim.network.links(nodes_except(context, targets), targets)
     unthrottle = _set_on_links(context, links, "bytes_per_second", max(1, fault.amount) * 1000)
 
     def heal() -> None:
@@ -627,14 +629,14 @@ def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Leave almost no space, without reporting that. The member stops, and restarts at the end."""
     # With the count 0, no operation triggers the fault. The disk reports it when a write finds no space.
-    disarm_or_restart = context.arm(targets[0], "disk-full", 0)
+    disarm_or_restart = context.arm(targets[0], "disk-full", count=0)
     disk = context.sim.host(targets[0]).disk
     capacity = disk.used() + fault.amount * 1000
     if disarm_or_restart is None:
         return None
-    reveal = context.overrides.put(disk, "hides_capacity", True, default=False)
-    enlarge = context.overrides.put(disk, "capacity", capacity, default=None)
-    return _in_order(enlarge, reveal, disarm_or_restart)
+    stop_hiding = context.overrides.put(disk, "hides_capacity", True, default=False)
+    restore_capacity = context.overrides.put(disk, "capacity", capacity, default=None)
+    return _combine_heals(restore_capacity, stop_hiding, disarm_or_restart)
 
 
 @fault_kind(
@@ -649,7 +651,7 @@ def _small_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 
 @fault_kind(
     "disk-errors", "errors", "one", Trait.ARMED | Trait.LOCAL | Trait.ON_REQUEST, unit="k", amounts=(1, 20),
-    at_points=6,
+    failpoint_amount_max=6,
 )  # fmt: skip
 def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail the k-th disk operation with EIO or ENOSPC.
@@ -658,12 +660,15 @@ def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
     """
     point = failpoint_of(fault.kind)
     host = context.sim.host(targets[0])
-    # With a failpoint, the count begins only when the member reaches it (``Host.errors_after``).
-    disarm_or_restart = context.arm(host.name, "disk-error", 0 if point else fault.amount)
-    if disarm_or_restart is None or not point:
-        return disarm_or_restart
+    if not point:
+        return context.arm(host.name, "disk-error", count=fault.amount)
+    # With the count 0, no operation triggers the fault yet. The host starts to count when the member
+    # reaches the failpoint (``Host.errors_after``).
+    disarm_or_restart = context.arm(host.name, "disk-error", count=0)
+    if disarm_or_restart is None:
+        return None
     host.errors_after[point] = fault.amount
-    return _in_order(host.errors_after.clear, disarm_or_restart)
+    return _combine_heals(host.errors_after.clear, disarm_or_restart)
 
 
 @fault_kind("lying-disk", "lies", "one", Trait.DESTRUCTIVE)
@@ -719,7 +724,7 @@ def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tup
     reconnect = isolate_until_snapshot_needed(context, targets[0], then=lambda heal: heal())
     if reconnect is None or stop_damage is None:
         return None
-    return _in_order(reconnect, stop_damage)
+    return _combine_heals(reconnect, stop_damage)
 
 
 @fault_kind("harmful-calls", "user-code", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
@@ -732,9 +737,9 @@ def _harmful_calls(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset the connections between a member and its peers, but not those of its clients."""
     sim = context.sim
-    peers = others(context, targets)
+    peers = nodes_except(context, targets)
     count = sum(sim.network.reset_between(sim.host(targets[0]), sim.host(name)) for name in peers)
-    return _noop if count else None
+    return _nothing_to_heal if count else None
 
 
 @fault_kind(
@@ -752,7 +757,7 @@ def _wan_bandwidth(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the copy of a backend in a defragmentation take time, on every member."""
     disks = [context.sim.host(name).disk for name in context.nodes]
-    return _in_order(
+    return _combine_heals(
         *[context.overrides.put(disk, "copy_ns", fault.amount * _MS, default=0) for disk in disks]
     )
 
@@ -800,13 +805,13 @@ def _loss_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 )  # fmt: skip
 def _delay_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Delay the next message from one host to another. Datagrams and other connections overtake it."""
-    return _on_next_message(context, targets, MessageFault("delay", fault.amount * _MS))
+    return _inject_into_next_message(context, targets, MessageFault("delay", fault.amount * _MS))
 
 
 @fault_kind("drop-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, durations=INSTANT)
 def _drop_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Lose the next message from one host to another. With TCP, this resets its connection."""
-    return _on_next_message(context, targets, MessageFault("drop"))
+    return _inject_into_next_message(context, targets, MessageFault("drop"))
 
 
 @fault_kind(
@@ -817,7 +822,7 @@ def _duplicate_message(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
 ) -> Heal | None:
     """Deliver the next message from one host to another again later, if it is a datagram."""
-    return _on_next_message(context, targets, MessageFault("duplicate", fault.amount * _MS))
+    return _inject_into_next_message(context, targets, MessageFault("duplicate", fault.amount * _MS))
 
 
 @fault_kind("kill-process", "process", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, unit="k", amounts=(1, 12))
@@ -850,19 +855,19 @@ def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 @fault_kind(NO_SPACE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
 def _no_space(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next call that needs disk space with ENOSPC."""
-    return _on_next_call(context, targets[0], fault)
+    return _fail_next_file_call(context, targets[0], fault)
 
 
 @fault_kind(SHORT_WRITE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
 def _short_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut short a program's next write of 2 or more bytes. The next write to that file fails with ENOSPC."""
-    return _on_next_call(context, targets[0], fault)
+    return _fail_next_file_call(context, targets[0], fault)
 
 
 @fault_kind(IO_ERROR, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
 def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next change or fsync of a file or directory with EIO."""
-    return _on_next_call(context, targets[0], fault)
+    return _fail_next_file_call(context, targets[0], fault)
 
 
 @fault_kind(
@@ -914,7 +919,8 @@ def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
             restart()
         return True
 
-    context.sim.engine.after(_MS, restart_once)  # a trigger may start this fault within a program's call
+    # The restart is a separate event, because a trigger may start this fault within a program's call.
+    context.sim.engine.after(_MS, restart_once)
     update_record = _change_dns(context, host, "record", old_address, default=None)
 
     def heal() -> None:
@@ -940,26 +946,26 @@ def _change_dns(
     """Override a field of the name server or a host's record, for the lookups of all but the exempt hosts."""
     names = context.sim.network.names
     end_exemption = context.overrides.put(names, "exempt_callers", context.exempt_hosts, default=frozenset())
-    return _in_order(context.overrides.put(owner, field, value, default), end_exemption)
+    return _combine_heals(context.overrides.put(owner, field, value, default), end_exemption)
 
 
-def _on_next_message(
+def _inject_into_next_message(
     context: FaultContext[Hosts], targets: tuple[str, ...], fault: MessageFault
 ) -> Heal | None:
     """Apply a fault to the next message from the first target to the second."""
     links = context.sim.network.links(targets[:1], targets[1:])
     for link in links:
         link.message_faults.append(fault)
-    return _noop if links else None
+    return _nothing_to_heal if links else None
 
 
-def _on_next_call(context: FaultContext[SimWorld], name: str, fault: Fault) -> Heal | None:
+def _fail_next_file_call(context: FaultContext[SimWorld], name: str, fault: Fault) -> Heal | None:
     """Fail the next file call of a host's programs to which the fault applies."""
     host = context.sim.host(name)
     if host.service_manager is None:  # a member
         return None
     host.disk.call_faults.append(fault.kind)
-    return _noop
+    return _nothing_to_heal
 
 
 def _add_latency(links: list[Link], fault: Fault) -> Heal:
@@ -980,10 +986,10 @@ def _add_latency(links: list[Link], fault: Fault) -> Heal:
 
 def _set_on_links(context: FaultContext[Hosts], links: list[Link], field: str, value: float) -> Heal:
     """Override a link field whose default is 0."""
-    return _in_order(*[context.overrides.put(link, field, value, default=0) for link in links])
+    return _combine_heals(*[context.overrides.put(link, field, value, default=0) for link in links])
 
 
-def _in_order(*heals: Heal) -> Heal:
+def _combine_heals(*heals: Heal) -> Heal:
     """Return one function that calls all of these."""
 
     def heal() -> None:
@@ -997,7 +1003,7 @@ def _restart(context: FaultContext[Hosts], name: str) -> None:
     context.sim.restart(name)
 
 
-def _noop() -> None:
+def _nothing_to_heal() -> None:
     """Heal a fault that has taken effect, but has left nothing to undo."""
 
 

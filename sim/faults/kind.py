@@ -112,7 +112,8 @@ class Kind(msgspec.Struct, frozen=True):
         amounts: The inclusive range of generated amounts.
         durations: The inclusive range of generated durations in ms.
         client_weight: How often campaigns inject it into a client, relative to other kinds; 0 for never.
-        at_points: If not 0, it accepts the suffix ":FAILPOINT", and this is the maximum amount in that case.
+        failpoint_amount_max: The largest generated amount if the name has the suffix ":FAILPOINT". 0 means
+            that the kind accepts no such suffix.
     """
 
     inject: Injector
@@ -124,7 +125,7 @@ class Kind(msgspec.Struct, frozen=True):
     amounts: tuple[int, int]
     durations: tuple[int, int]
     client_weight: int
-    at_points: int
+    failpoint_amount_max: int
 
     @property
     def summary(self) -> str:
@@ -139,7 +140,10 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 class _Kinds(dict[str, Kind]):
-    """Also resolves ``KIND:NAME``, unlisted, for kinds with ``at_points`` and every failpoint name."""
+    """The kinds by name. A lookup also accepts a failpoint suffix, as in "disk-errors:wal.append.after".
+
+    Iteration yields only the names without a suffix.
+    """
 
     def __contains__(self, name: object) -> bool:
         return super().__contains__(name) or (isinstance(name, str) and failpoint_of(name) in POINTS)
@@ -157,7 +161,7 @@ REGISTERED: Final = _Kinds()
 def failpoint_of(kind: str) -> str:
     """Return NAME for ``crash-at-point:NAME`` and ``disk-errors:NAME``, or "" for any other kind."""
     base, _, name = kind.partition(":")
-    if name and base in REGISTERED and REGISTERED[base].at_points:
+    if name and base in REGISTERED and REGISTERED[base].failpoint_amount_max:
         return name
     return ""
 
@@ -179,15 +183,25 @@ def fault_kind(
     amounts: tuple[int, int] = (0, 0),
     durations: tuple[int, int] = (200, 4000),
     client_weight: int = 0,
-    at_points: int = 0,
+    failpoint_amount_max: int = 0,
 ) -> Callable[[Injector], Injector]:
     """Return a decorator that registers an injector as a kind of fault. ``Kind`` describes the arguments."""
 
     def register(inject: Injector) -> Injector:
+        """Add the kind to ``REGISTERED``. The injector's docstring becomes its description."""
         assert name not in REGISTERED, f"the fault {name} is registered twice"
         effect = " ".join((inspect.getdoc(inject) or name).split())
         REGISTERED[name] = Kind(
-            inject, effect, family, targets, traits, unit, amounts, durations, client_weight, at_points
+            inject=inject,
+            effect=effect,
+            family=family,
+            targets=targets,
+            traits=traits,
+            unit=unit,
+            amounts=amounts,
+            durations=durations,
+            client_weight=client_weight,
+            failpoint_amount_max=failpoint_amount_max,
         )
         return inject
 

@@ -249,9 +249,8 @@ def generate_knobs(seed: int) -> dict[str, int]:
 def member_options(knobs: Knobs) -> dict[str, Any]:
     """Return all ``MemberConfig`` fields that are knobs, with defaults for those not in ``knobs``."""
     defaults = MemberConfig()
-    options: dict[str, Any] = {
-        name: knobs.get(name, getattr(defaults, name)) for name in KNOBS if "." not in name
-    }
+    field_names = [name for name in KNOBS if "." not in name]  # limits and constants have dotted names
+    options: dict[str, Any] = {name: knobs.get(name, getattr(defaults, name)) for name in field_names}
     options["pre_vote"] = bool(options["pre_vote"])  # plans store every knob as an integer
     options["limits"] = {
         name.removeprefix(LIMIT): value for name, value in knobs.items() if name.startswith(LIMIT)
@@ -305,8 +304,9 @@ def binding_modules(name: str) -> tuple[ModuleType, ...]:
     for path, module in sorted(sys.modules.items()):
         if module is defining_module or not path.startswith(("tercet.core.", "tercet.net.")):
             continue
+        has_same_value = vars(module).get(constant) is default
         # A module that exports the name defines a constant of its own, which may have the same value.
-        if vars(module).get(constant) is default and constant not in getattr(module, "__all__", ()):
+        if has_same_value and constant not in getattr(module, "__all__", ()):
             importers.append(module)
     return (defining_module, *importers)
 

@@ -38,7 +38,7 @@ class _LoweredQuota:
     def __init__(self, quota: Quota) -> None:
         self._quota = quota
         self._usual_limit = quota.limit
-        self._raise_alarm = quota.raise_alarm
+        self._real_raise_alarm = quota.raise_alarm
         self.unconfirmed_alarms = 0
         vars(quota)["raise_alarm"] = self._raise_and_count_alarm
 
@@ -53,7 +53,7 @@ class _LoweredQuota:
             then()
 
         self.unconfirmed_alarms += 1
-        self._raise_alarm(confirm)
+        self._real_raise_alarm(confirm)
 
     def leave_at_most(self, free_bytes: int) -> None:
         """Lower the quota to the present size plus ``free_bytes``, unless it is lower already."""
@@ -70,11 +70,11 @@ class _LoweredQuota:
 
 
 async def fill_database(operator: SimOperator, client: RpcClient, task: Task) -> None:
-    """Leave ``amount`` bytes of every member's quota free. Then restore the quotas and disarm the alarms."""
+    """Leave only ``amount`` bytes of each quota free. At the end, restore the quotas and disarm NOSPACE."""
     lowered: list[_LoweredQuota] = []
     try:
         while not task.ending:
-            # A member that has restarted has a new quota, and a compaction frees space.
+            # Repeat this, because a restarted member has a new quota, and a compaction frees space.
             for services in operator.cluster.services.values():
                 if not _LoweredQuota.is_applied_to(services.quota):
                     lowered.append(_LoweredQuota(services.quota))

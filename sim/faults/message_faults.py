@@ -7,7 +7,7 @@ from typing import Final
 
 from ..engine.engine import SECOND
 from ..world.message_proxy import Proxy
-from .context import FaultContext, Heal, cut, others
+from .context import FaultContext, Heal, cut, nodes_except
 from .hosts import Hosts
 
 __all__ = ["install_proxies", "isolate_until_snapshot_needed", "withhold"]
@@ -18,9 +18,13 @@ _POLL_INTERVAL: Final = SECOND // 10  # polling interval for an isolated member
 def install_proxies(
     context: FaultContext[Hosts], name: str, field: str, value: object, default: object
 ) -> Heal | None:
-    """Install faulty proxies between a member and its peers, and reset their connections to use them."""
+    """Put a ``Proxy`` on each link between a member and its peers, and set its ``field`` to ``value``.
+
+    Reset the open connections, so that the members reconnect through the proxies. Return a function that
+    restores the field to ``default``, or None if the member has no peers.
+    """
     sim = context.sim
-    peers = others(context, (name,))
+    peers = nodes_except(context, (name,))
     heals: list[Heal] = []
     for link in sim.network.links([name], peers) + sim.network.links(peers, [name]):
         proxy = link.proxy
@@ -28,7 +32,7 @@ def install_proxies(
             proxy = Proxy(link)
             link.proxy = proxy
         heals.append(context.overrides.put(proxy, field, value, default))
-    _reset(context, name, peers)
+    _reset_connections(context, name, peers)
 
     def heal() -> None:
         for remove_override in heals:
@@ -37,7 +41,7 @@ def install_proxies(
     return heal if heals else None
 
 
-def _reset(context: FaultContext[Hosts], name: str, peers: list[str]) -> None:
+def _reset_connections(context: FaultContext[Hosts], name: str, peers: list[str]) -> None:
     for other in peers:
         context.sim.network.reset_between(context.sim.host(name), context.sim.host(other))
 
@@ -50,11 +54,12 @@ def withhold(context: FaultContext[Hosts], name: str, *message_types: str) -> He
 def isolate_until_snapshot_needed(
     context: FaultContext[Hosts], name: str, then: Callable[[Heal], None]
 ) -> Heal | None:
-    """Isolate a member, and call ``then`` with the function that heals that once it needs a snapshot.
+    """Isolate a member, and return the function that reconnects it, or None if it has no peers.
 
-    Healing resets its connections, so that TCP does not deliver the entries that it has missed.
+    As soon as the member needs a snapshot, call ``then`` with that function. Reconnecting resets the member's
+    connections, so that TCP does not deliver the entries that it has missed.
     """
-    peers = others(context, (name,))
+    peers = nodes_except(context, (name,))
     links = context.sim.network.links([name], peers) + context.sim.network.links(peers, [name])
     if not links:
         return None
@@ -64,7 +69,7 @@ def isolate_until_snapshot_needed(
     def heal() -> None:
         nonlocal is_isolated
         if is_isolated:
-            _reset(context, name, peers)
+            _reset_connections(context, name, peers)
             is_isolated = False
             restore_links()
 

@@ -7,7 +7,7 @@ Safety must not depend on members having equal settings. The settings here vary 
 from __future__ import annotations
 
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from tercet.net.config import MemberConfig
@@ -56,6 +56,7 @@ _TUNING: Final = {
 }
 _TUNING_PROBABILITY: Final = 0.2
 _SEPARATE_WAL_PROBABILITY: Final = 0.3
+_NO_QUOTA: Final = -1
 
 
 def generate_layout(seed: int) -> dict[str, Any]:
@@ -71,8 +72,7 @@ def generate_settings(config: MemberConfig, rng: random.Random, *, fixed: Collec
         config: The settings of the run. No member gets a longer election timeout.
         fixed: Fields that the workloads need on every member. The result omits them.
     """
-    timings = [timing for timing in _TIMINGS if timing[1] <= config.election_timeout_ms]
-    heartbeat_ms, election_ms = rng.choice(timings or _TIMINGS[-1:])
+    heartbeat_ms, election_ms = _generate_timing(rng, election_ms_max=config.election_timeout_ms)
     settings: dict[str, Any] = {"heartbeat_interval_ms": heartbeat_ms, "election_timeout_ms": election_ms}
     for name, minimum in _SIZES.items():
         settings[name] = max(minimum, int(getattr(config, name) * rng.choice((0.5, 1, 2))))
@@ -80,18 +80,29 @@ def generate_settings(config: MemberConfig, rng: random.Random, *, fixed: Collec
         settings[name] = rng.random() < probability
     settings["max_request_bytes"] = config.max_request_bytes // rng.choice((1, 2))
     settings["auth_token_ttl"] = rng.choice((1, 2)) * config.auth_token_ttl
-    settings["quota_backend_bytes"] = rng.choice((config.quota_backend_bytes, 1 << 30, -1))
+    settings["quota_backend_bytes"] = rng.choice((config.quota_backend_bytes, 1 << 30, _NO_QUOTA))
     if "enable_lease_checkpoint" not in fixed and rng.random() < 0.3:
         settings["enable_lease_checkpoint"] = True
         settings["lease_checkpoint_interval"] = rng.choice((1.0, 2.0))
-    small_limits = {
-        name: rng.choice(values)
-        for name, values in SHARED_LIMITS.items()
-        if rng.random() < _SMALL_LIMIT_PROBABILITY
-    }
+    small_limits = _sample_settings(rng, SHARED_LIMITS, _SMALL_LIMIT_PROBABILITY)
     # The limits of the run take precedence.
     settings["limits"] = {**small_limits, **config.limits}
-    for name, values in _TUNING.items():
-        if rng.random() < _TUNING_PROBABILITY:
-            settings[name] = rng.choice(values)
+    settings |= _sample_settings(rng, _TUNING, _TUNING_PROBABILITY)
     return {name: value for name, value in settings.items() if name not in fixed}
+
+
+def _generate_timing(rng: random.Random, election_ms_max: int) -> tuple[int, int]:
+    """Return a heartbeat interval and an election timeout in ms: the shortest if none is short enough."""
+    allowed = [(heartbeat, election) for heartbeat, election in _TIMINGS if election <= election_ms_max]
+    return rng.choice(allowed or _TIMINGS[-1:])
+
+
+def _sample_settings(
+    rng: random.Random, candidates: Mapping[str, Sequence[object]], probability: float
+) -> dict[str, object]:
+    """Select each setting with this probability, and give it one of its candidate values."""
+    settings = {}
+    for name, values in candidates.items():
+        if rng.random() < probability:
+            settings[name] = rng.choice(values)
+    return settings

@@ -7,7 +7,7 @@ resolves the target "leader" when a fault starts, and adds every fault that fire
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from tercet.core.errors import Corruption
 
@@ -30,6 +30,13 @@ _MS = 1_000_000
 _DOWN_MS = 300  # how long a fault at a named failpoint lasts after it has fired
 
 OperatorInjector: TypeAlias = Callable[[Job, Fault, tuple[str, ...]], Heal | None]
+
+
+class _ActiveFault(NamedTuple):
+    """A fault that has been injected or armed, and is not healed yet."""
+
+    event: FaultEvent
+    heal: Heal
 
 
 class Nemesis:
@@ -66,12 +73,12 @@ class Nemesis:
         self._leader = leader
         self._operator = operator
         self._needs_snapshot = needs_snapshot
-        self._active: dict[int, tuple[FaultEvent, Heal]] = {}  # by the number that ``begin`` has returned
+        self._active: dict[int, _ActiveFault] = {}  # by the number that ``begin`` has returned
         self._last_number = 0
         self._triggers = Triggers()  # a subclass reports the events
         self._healed = False
         self.overrides = Overrides()
-        self._starting: FaultEvent | None = None  # the fault being injected
+        self._event_being_injected: FaultEvent | None = None
         self._armed: dict[tuple[str, str], FaultEvent] = {}  # armed crashes by (host, operation)
         self._processes_with_disk_errors: list[Process | None] = []
         sim.on_crash_point = self._on_armed_fault_fired
@@ -83,7 +90,7 @@ class Nemesis:
             if fault.event:
                 self._triggers.add(fault, start)
             else:
-                self.sim.engine.at(start + fault.at * _MS, self._begin, fault)
+                self.sim.engine.at(start + fault.at * _MS, self._begin_scheduled, fault)
 
     def heal(self) -> None:
         """Heal all active faults, restart stopped hosts and cancel the rest of the schedule."""
@@ -101,8 +108,8 @@ class Nemesis:
     def _check_healed(self) -> None:
         """Assert that healing was complete, so that an injector bug is not mistaken for a member bug."""
         assert not self.overrides, "a fault left an override active"
-        if self.fired.keys() <= {PROXY_FAULT}:
-            return  # no fault fired, so none can be responsible
+        if all(kind == PROXY_FAULT for kind in self.fired):
+            return  # no injector has acted, so none can be responsible
         hosts = list(self.sim.hosts)
         for link in self.sim.network.links(hosts, hosts):
             effects = (link.cut, link.clogged, link.extra_latency, link.extra_jitter)
@@ -117,10 +124,10 @@ class Nemesis:
 
     # -- one fault --------------------------------------------------------------------------------
 
-    def _begin(self, fault: Fault) -> bool:
-        """Inject a scheduled fault, and schedule its end. Return False if everything was healed before.
+    def _begin_scheduled(self, fault: Fault) -> bool:
+        """Inject a fault of the schedule, and schedule its end. Do nothing after ``heal``.
 
-        As an event function, it otherwise returns True, because a fault may wake tasks.
+        Like every event function of the engine, it returns whether it may have woken tasks.
         """
         if self._healed:
             return False
@@ -129,15 +136,16 @@ class Nemesis:
             return True
         if fault.duration:
             self.sim.engine.after(fault.duration * _MS, self.end, number)
-            return True
-        return self.end(number)
+        else:
+            self.end(number)
+        return True
 
     def begin(self, fault: Fault) -> int | None:
         """Inject a fault now, ignoring its times, and return the number to pass to ``end``.
 
         Return None if the fault does not apply, e.g. because there is no leader or the host is already down.
         """
-        targets = self._resolve(fault)
+        targets = self._resolve_targets(fault)
         if targets is None:
             return None
         event = FaultEvent(
@@ -147,7 +155,7 @@ class Nemesis:
             amount=grace_period(fault) or fault.amount,
         )
         # The injector may call ``arm``, which needs the event.
-        self._starting = event
+        self._event_being_injected = event
         kind = KINDS[fault.kind]
         heal = kind.inject(self, fault, targets)
         if heal is None:
@@ -155,11 +163,11 @@ class Nemesis:
         if Trait.ARMED not in kind.traits:  # armed faults are counted when they fire
             self._record_firing(event)
         self._last_number += 1
-        self._active[self._last_number] = (event, heal)
+        self._active[self._last_number] = _ActiveFault(event, heal)
         return self._last_number
 
     def begin_without_exemptions(self, fault: Fault) -> int | None:
-        """Like ``begin``, but treat the exempt hosts like all others."""
+        """Like ``begin``, but let this one fault affect the exempt hosts like all others."""
         nodes = self.nodes
         exempt_hosts = self.exempt_hosts
         self.nodes += tuple(name for name in self.sim.hosts if name in exempt_hosts)
@@ -173,13 +181,15 @@ class Nemesis:
     def add_proxy_fault(self, host: str, description: str) -> None:
         """Record a fault that a workload has just injected into the connections of its client ``host``."""
         now = self.timeline.now()
-        self._add(FaultEvent(at=now, end=now, fault=PROXY_FAULT, targets=(host,), details=(description,)))
+        self._add_event(
+            FaultEvent(at=now, end=now, fault=PROXY_FAULT, targets=(host,), details=(description,))
+        )
 
     def _record_firing(self, event: FaultEvent) -> None:
         self._add_details(event)
-        self._add(event)
+        self._add_event(event)
 
-    def _add(self, event: FaultEvent) -> None:
+    def _add_event(self, event: FaultEvent) -> None:
         self.fired[event.fault] = self.fired.get(event.fault, 0) + 1
         self.events.append(event)
         self.timeline.add_fault(event)
@@ -199,12 +209,11 @@ class Nemesis:
 
         As an event function, it always returns True, because healing may wake tasks.
         """
-        entry = self._active.pop(number, None)
-        if entry is not None:
-            event, heal = entry
-            heal()
-            if self._has_fired(event):  # skip armed crashes that never fired
-                self.timeline.end_fault(event)
+        active = self._active.pop(number, None)
+        if active is not None:
+            active.heal()
+            if self._has_fired(active.event):  # the timeline lacks an armed fault that never fired
+                self.timeline.end_fault(active.event)
         return True
 
     def expects(self, error: BaseException) -> bool:
@@ -213,7 +222,7 @@ class Nemesis:
             process is not None and process.error is error for process in self._processes_with_disk_errors
         )
 
-    def _resolve(self, fault: Fault) -> tuple[str, ...] | None:
+    def _resolve_targets(self, fault: Fault) -> tuple[str, ...] | None:
         """Return the target host names, or None if there is no leader or a target does not exist yet."""
         leader = self._leader() if LEADER in fault.targets else None
         names = [leader if name == LEADER else name for name in fault.targets]
@@ -221,10 +230,13 @@ class Nemesis:
         return existing if len(existing) == len(names) else None
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
-        """Arm the fault that is being injected for a later operation. See ``FaultContext.arm``."""
+        """Make the fault that is being injected fire at the ``count``-th ``operation`` of the host ``name``.
+
+        Return the function that heals it, or None if another fault is already armed for that operation.
+        """
         host = self.sim.host(name)
         key = (name, operation)
-        event = self._starting
+        event = self._event_being_injected
         assert event is not None
         if host.is_armed(operation):
             return None
@@ -233,17 +245,19 @@ class Nemesis:
 
         def heal() -> None:
             """Disarm the fault if it is still waiting. If it has fired, resume or restart the host."""
-            if self._armed.get(key) is event:
+            is_waiting = self._armed.get(key) is event
+            if not is_waiting and not self._has_fired(event):
+                return
+            if is_waiting:
                 del self._armed[key]
                 host.disarm(operation)
-            elif not self._has_fired(event):
-                return
-            elif operation == "step":
+            elif operation == "step":  # a fault at a task step is a pause; all others stop the program
                 self.sim.resume(name)
             else:
                 self.sim.restart(name)
+            # After a disk error, the process may still be shutting down. It must then restart when it exits.
             if host.process is not None and host.process in self._processes_with_disk_errors:
-                host.process.restarts = True  # it may still be shutting down
+                host.process.restarts = True
 
         return heal
 
@@ -251,34 +265,43 @@ class Nemesis:
         return self._needs_snapshot is not None and self._needs_snapshot(name)
 
     def end_early(self, heal: Heal) -> None:
-        for number, (_, active_heal) in list(self._active.items()):
-            if active_heal is heal:
+        for number, active in list(self._active.items()):
+            if active.heal is heal:
                 self.end(number)
 
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         return None if self._operator is None else self._operator(job, fault, targets)
 
     def _has_small_disk(self, name: str) -> bool:
-        """Return whether a host reports that its space is limited, so that a full disk excuses no exit."""
+        """Return whether the fault small-disk is active on a host."""
         return any(
             event.fault == "small-disk" and name in event.targets for event, _ in self._active.values()
         )
 
     def _on_armed_fault_fired(self, name: str, operation: str) -> None:
         """Record that the fault which was armed for a host's operation has taken effect."""
-        # The process is expected to exit with this error. See ``expects``.
         if operation in DISK_FAILURES:
-            self.sim.host(name).disarm(operation)
-            if operation != "disk-full" or not self._has_small_disk(name):
-                self._processes_with_disk_errors.append(self.sim.host(name).process)
+            self._expect_exit_after_disk_failure(name, operation)
         event = self._armed.pop((name, operation), None)
         if event is None:
             return
         event.targets = (name,)
         event.at = self.timeline.now()
         self._record_firing(event)
-        # A fault at a named failpoint ends ``_DOWN_MS`` after it has fired, if its duration has not ended it
-        # by then.
-        for number, (active, _) in self._active.items():
-            if active is event and failpoint_of(event.fault):
+        if failpoint_of(event.fault):
+            self._end_soon(event)
+
+    def _expect_exit_after_disk_failure(self, name: str, operation: str) -> None:
+        """Disarm a disk failure that has occurred, and let ``expects`` excuse the exit of its process."""
+        host = self.sim.host(name)
+        host.disarm(operation)
+        # A small disk reports its free space, so the member must raise NOSPACE before the disk is full.
+        must_survive = operation == "disk-full" and self._has_small_disk(name)
+        if not must_survive:
+            self._processes_with_disk_errors.append(host.process)
+
+    def _end_soon(self, event: FaultEvent) -> None:
+        """End an active fault after ``_DOWN_MS``, unless its duration ends it earlier."""
+        for number, active in self._active.items():
+            if active.event is event:
                 self.sim.engine.after(_DOWN_MS * _MS, self.end, number)

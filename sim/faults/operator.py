@@ -83,7 +83,7 @@ class Task:
     def __init__(self, fault: Fault, target: str) -> None:
         self.fault = fault
         self.target = target
-        self.ending = False
+        self.ending = False  # the fault has been healed, so the job must restore the cluster and finish
 
 
 class _MemberState(Protocol):
@@ -139,7 +139,7 @@ class Operator(Generic[HostsT, ClusterT]):
         self.sim = sim
         self.cluster = cluster
         self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
-        self._hosts: list[str] = []
+        self._job_hosts: list[str] = []
         self._last_member_number = len(cluster.names)
         self._indeterminate_adds: set[str] = set()  # members for which a MemberAdd got no response
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
@@ -148,11 +148,11 @@ class Operator(Generic[HostsT, ClusterT]):
     @property
     def busy(self) -> tuple[str, ...]:
         """The hosts of unfinished jobs."""
-        return tuple(host for host in self._hosts if self.sim.running(host))
+        return tuple(host for host in self._job_hosts if self.sim.running(host))
 
     def stop(self) -> None:
         """Kill all jobs."""
-        for host in self._hosts:
+        for host in self._job_hosts:
             self.sim.kill(host)
 
     def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
@@ -160,15 +160,12 @@ class Operator(Generic[HostsT, ClusterT]):
         target = targets[0] if targets else ""
         if target and target not in self.cluster.names:
             return None
-        host = f"op{len(self._hosts) + 1}"
+        host = f"op{len(self._job_hosts) + 1}"
         if job.reconfigures or job.corrupts:
-            member_count = len(self.cluster.names)
-            if (job.corrupts and member_count < 3) or (fault.kind == "replace" and member_count == 1):
-                return None  # the cluster would lose its quorum
-            if self._reconfiguring_host is not None and self.sim.running(self._reconfiguring_host):
+            if self._would_lose_quorum(job, fault) or self._is_reconfiguring():
                 return None
             self._reconfiguring_host = host
-        self._hosts.append(host)
+        self._job_hosts.append(host)
         task = Task(fault, target)
         self.sim.start(host, partial(self._work, job, task))
 
@@ -176,6 +173,13 @@ class Operator(Generic[HostsT, ClusterT]):
             task.ending = True
 
         return heal
+
+    def _would_lose_quorum(self, job: Job, fault: Fault) -> bool:
+        member_count = len(self.cluster.names)
+        return (job.corrupts and member_count < 3) or (fault.kind == "replace" and member_count == 1)
+
+    def _is_reconfiguring(self) -> bool:
+        return self._reconfiguring_host is not None and self.sim.running(self._reconfiguring_host)
 
     async def _work(self, job: Job, task: Task, world: World) -> None:
         """Run a job with a client that tries the job's target first."""
@@ -191,10 +195,12 @@ class Operator(Generic[HostsT, ClusterT]):
     async def overload(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Leave the target no room for proposals, until the fault ends or the member restarts."""
         node = self.cluster.nodes.get(task.target)
-        if node is None or node.limits.waiting_bytes < 0:  # below 0, another such fault is active
+        if node is None:
             return
         usual_limit = node.limits.waiting_bytes
-        node.limits.waiting_bytes = -1
+        if usual_limit < 0:  # another overload is active, and will restore the limit
+            return
+        node.limits.waiting_bytes = -1  # even an empty queue exceeds this
         try:
             while not task.ending:
                 await client.world.clock.sleep(_POLL_SECONDS)
@@ -235,7 +241,7 @@ class Operator(Generic[HostsT, ClusterT]):
         """Defragment one member, once."""
         url = self.cluster.client_url(task.target)
         async with open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN) as member:
-            await _try(member, "Maintenance/Defragment", rpc.DefragmentRequest())
+            await _try_call(member, "Maintenance/Defragment", rpc.DefragmentRequest())
 
     async def move_leader(self, client: RpcClient, task: Task) -> None:
         """Ask the current leader to transfer leadership to the target."""
@@ -244,19 +250,19 @@ class Operator(Generic[HostsT, ClusterT]):
             return
         url = self.cluster.client_url(leader)
         try:
-            ids = await self._ids(client)
+            ids = await self._fetch_member_ids(client)
         except TercetError:
             return
         request = rpc.MoveLeaderRequest(targetID=ids.get(task.target, 0))
         async with open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN) as member:
-            await _try(member, "Maintenance/MoveLeader", request)
+            await _try_call(member, "Maintenance/MoveLeader", request)
 
     async def grow(self, client: RpcClient, task: Task) -> None:
         """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
         name = self._new_name()
         earlier_members = self.cluster.names
         is_learner = task.fault.amount == 1
-        if not await self._add(client, name, learner=is_learner):
+        if not await self._add_member(client, name, learner=is_learner):
             return
         while not task.ending:
             if is_learner:
@@ -265,51 +271,59 @@ class Operator(Generic[HostsT, ClusterT]):
         # After the removal, a late MemberAdd would add a voter that never starts.
         if name in self._indeterminate_adds:
             await self._wait_for_late_requests(client.world, earlier_members)
-        await self._remove(client, name, give_up=False)
+        await self._remove_member(client, name, give_up=False)
         self.cluster.leave(name)
         await client.world.clock.sleep(_STOP_SECONDS)
-        # If the response was lost, a last voter may not have saved the removal, and may need this member.
+        # If only one voter remains, leave this member running. If the response was lost, that voter may not
+        # have saved the removal, and would then need this member for its quorum.
         if len(self.cluster.names) > 1:
             self.sim.kill(name)
 
     async def replace(self, client: RpcClient, task: Task) -> None:
         """Remove a member and add a new one on a new host."""
-        if not await self._remove(client, task.target, give_up=True):
+        if not await self._remove_member(client, task.target, give_up=True):
             return
         self.cluster.leave(task.target)
         added = False
         while not added:
-            added = await self._add(client, self._new_name(), learner=False)
+            added = await self._add_member(client, self._new_name(), learner=False)
 
     async def restart(self, client: RpcClient, task: Task) -> None:
         """Perform a rolling restart with new flags and peer URLs, waiting for each member to serve."""
         flags = CONFIGURATIONS[(task.fault.amount - 1) % len(CONFIGURATIONS)]
         self.cluster.upgrading = True
-        for name in self.cluster.names:  # older classes may be unable to read what the upgraded ones write
+        # First give every member the upgraded state machines for its next start, whichever fault causes that
+        # start. Their older classes may be unable to read what the upgraded ones write.
+        for name in self.cluster.names:
             self.cluster.reconfigure(name)
         for name in self.cluster.names:
-            old_node = self.cluster.nodes.get(name)
-            self.cluster.reconfigure(name, **flags)
-            await self._move(client, name)
-            self.sim.kill(name)
-            if self.sim.host(name).in_service:
-                self.cluster.start_one(name)
-            for _ in range(_START_POLLS):
-                await self.sim.sleep(_RETRY_SECONDS)
-                if self.cluster.nodes.get(name) is not old_node:
-                    break
+            await self._restart_member(client, name, flags)
+
+    async def _restart_member(self, client: RpcClient, name: str, flags: Mapping[str, Any]) -> None:
+        """Restart one member with these flags and its other peer URL. Wait a limited time for it to start."""
+        old_node = self.cluster.nodes.get(name)
+        self.cluster.reconfigure(name, **flags)
+        await self._move_peer_url(client, name)
+        self.sim.kill(name)
+        if self.sim.host(name).in_service:
+            self.cluster.start_one(name)
+        for _ in range(_START_POLLS):
+            await self.sim.sleep(_RETRY_SECONDS)
+            has_restarted = self.cluster.nodes.get(name) is not old_node
+            if has_restarted:
+                return
 
     async def wipe(self, client: RpcClient, task: Task) -> None:
         """Wipe a member's disk, remove the member and add it back empty."""
         self.atlas.quarantine(task.target)
-        await self._readd(client, task.target)
+        await self._replace_with_empty_member(client, task.target)
 
     async def corrupt_wal(self, client: RpcClient, task: Task) -> None:
         """Corrupt a stopped member's WAL, check that the member detects it, and re-add the member."""
         self.atlas.quarantine(task.target)
         is_detected = await self.atlas.detects_corruption(task.target, task.fault.kind)
         if is_detected and task.fault.kind != "misread":  # after a misread, the stored data is intact
-            await self._readd(client, task.target)
+            await self._replace_with_empty_member(client, task.target)
         else:
             self.atlas.release()
             self.sim.restart(task.target)
@@ -324,16 +338,16 @@ class Operator(Generic[HostsT, ClusterT]):
         host.disk.lying = False
         await self.wipe(client, task)
 
-    async def _readd(self, client: RpcClient, name: str) -> None:
+    async def _replace_with_empty_member(self, client: RpcClient, name: str) -> None:
         """Replace a member with one that has an empty disk, and wait for it to catch up."""
         self.sim.crash(name)
         self.sim.host(name).disk.wipe()
-        await self._remove(client, name, give_up=False)
+        await self._remove_member(client, name, give_up=False)
         self.cluster.leave(name)
         catch_up_index = max(state.persisted_index for state in self.cluster.states.values())
         added = False
         while not added:
-            added = await self._add(client, name, learner=False)
+            added = await self._add_member(client, name, learner=False)
         self.atlas.release()
         # The next disk may be damaged once this job ends. By then, the member must have all entries again.
         while name not in self.cluster.states or self.cluster.states[name].persisted_index < catch_up_index:
@@ -344,15 +358,15 @@ class Operator(Generic[HostsT, ClusterT]):
         while not await _make_users(client) and not task.ending:
             client.rotate()
             await client.world.clock.sleep(_RETRY_SECONDS)
-        has_failed_attempt = await _retry(
+        has_enable_failed = await _retry_call(
             client, "Auth/AuthEnable", rpc.AuthEnableRequest(), should_stop=lambda: task.ending
         )
         while not task.ending:
             await client.world.clock.sleep(_RETRY_SECONDS)
-        await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
-        if has_failed_attempt:  # an AuthEnable that got no response may still be in flight
+        await _retry_call(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
+        if has_enable_failed:  # an AuthEnable that got no response may still be in flight
             await self._wait_for_late_requests(client.world, self.cluster.names)
-            await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
+            await _retry_call(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
 
     async def _wait_for_late_requests(self, world: World, names: tuple[str, ...]) -> None:
         """Wait until no request that was sent earlier to one of ``names`` can still take effect.
@@ -373,24 +387,29 @@ class Operator(Generic[HostsT, ClusterT]):
         self._last_member_number += 1
         return f"n{self._last_member_number}"
 
-    async def _add(self, client: RpcClient, name: str, *, learner: bool) -> bool:
+    async def _add_member(self, client: RpcClient, name: str, *, learner: bool) -> bool:
         """Add and start a member. Return False if the cluster rejects the change."""
         request = rpc.MemberAddRequest(peerURLs=[self.cluster.peer_url(name)], isLearner=learner)
 
         async def is_added() -> bool:
             self._indeterminate_adds.add(name)  # this is called only after an attempt without a response
-            return name in await self._ids(client)
+            return name in await self._fetch_member_ids(client)
 
         if not await _change_membership(client, "Cluster/MemberAdd", request, is_added, give_up=True):
             return False
-        self.cluster.join(name, tuple(await self._hosts_of(client)))
+        self.cluster.join(name, tuple(await self._fetch_member_hosts(client)))
         return True
 
-    async def _remove(self, client: RpcClient, name: str, *, give_up: bool) -> bool:
-        """Remove a member. Return False if it is still one, which can happen only with ``give_up``."""
+    async def _remove_member(self, client: RpcClient, name: str, *, give_up: bool) -> bool:
+        """Remove a member, and return whether it was removed.
+
+        Args:
+            give_up: Return False if the first request for the member list fails, or if the cluster keeps
+                rejecting the removal. Otherwise retry until the member is removed.
+        """
         member_id = None
         try:
-            ids = await self._ids(client)
+            ids = await self._fetch_member_ids(client)
             member_id = ids.get(name)
         except TercetError:
             if give_up:
@@ -399,7 +418,7 @@ class Operator(Generic[HostsT, ClusterT]):
             await client.world.clock.sleep(_RETRY_SECONDS)
             client.rotate()
             with suppress(TercetError):
-                ids = await self._ids(client)
+                ids = await self._fetch_member_ids(client)
                 member_id = ids.get(name)
 
         async def is_removed() -> bool:
@@ -410,15 +429,16 @@ class Operator(Generic[HostsT, ClusterT]):
         request = rpc.MemberRemoveRequest(ID=member_id)
         return await _change_membership(client, "Cluster/MemberRemove", request, is_removed, give_up=give_up)
 
-    async def _move(self, client: RpcClient, name: str) -> None:
+    async def _move_peer_url(self, client: RpcClient, name: str) -> None:
         """Update a member to its other peer URL.
 
         Skip this while any member has yet to start, because it would attribute the new URL to another member.
         """
-        if not self.cluster.nodes.keys() >= set(self.cluster.names):
+        have_all_started = all(member in self.cluster.nodes for member in self.cluster.names)
+        if not have_all_started:
             return
         try:
-            ids = await self._ids(client)
+            ids = await self._fetch_member_ids(client)
         except TercetError:
             return
         url = self.cluster.peer_url(name, moved=True)
@@ -439,18 +459,18 @@ class Operator(Generic[HostsT, ClusterT]):
             return
         for member in members:
             if member.is_learner and self.cluster.host_at(member.peer_urls[0]) == name:
-                await _try(client, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=member.id))
+                await _try_call(client, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=member.id))
 
-    async def _ids(self, client: RpcClient) -> dict[str, int]:
+    async def _fetch_member_ids(self, client: RpcClient) -> dict[str, int]:
         """Return member IDs by host."""
         members = await with_login(client, client.members)
         return {self.cluster.host_at(member.peer_urls[0]): member.id for member in members}
 
-    async def _hosts_of(self, client: RpcClient) -> list[str]:
+    async def _fetch_member_hosts(self, client: RpcClient) -> list[str]:
         """Return the hosts of all members. Retry until a member responds."""
         while True:
             try:
-                return list(await self._ids(client))
+                return list(await self._fetch_member_ids(client))
             except TercetError:
                 await client.world.clock.sleep(_RETRY_SECONDS)
 
@@ -475,7 +495,7 @@ async def with_login(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> A
     return await call()
 
 
-async def _try(client: RpcClient, method: str, request: Any) -> bool:
+async def _try_call(client: RpcClient, method: str, request: Any) -> bool:
     """Make a call once, and return whether it has succeeded."""
     try:
         await call_unary(client, method, request)
@@ -493,12 +513,12 @@ async def _responds(client: RpcClient) -> bool:
     return True
 
 
-async def _retry(
+async def _retry_call(
     client: RpcClient, method: str, request: Any, should_stop: Callable[[], bool] = lambda: False
 ) -> bool:
     """Retry a call until it succeeds or ``should_stop()`` is true. Return whether any attempt failed."""
     has_failed_attempt = False
-    while not await _try(client, method, request):
+    while not await _try_call(client, method, request):
         has_failed_attempt = True
         if should_stop():
             break
@@ -517,22 +537,21 @@ async def _change_membership(
         give_up: Stop after ``_REJECTIONS_MAX`` rejections, unless an attempt got no response.
     """
     rejections = 0
-    may_be_applied = False
+    has_unknown_outcome = False  # an attempt got no response, and may have taken effect
     while True:
+        # The cluster also rejects a change that has already taken effect. Without ``give_up``, only this
+        # check can then end the loop.
+        needs_check = has_unknown_outcome or (rejections > 0 and not give_up)
         try:
-            if may_be_applied and await is_applied():
+            if needs_check and await is_applied():
                 return True
             await call_unary(client, method, request)
             return True
         except OutcomeUnknown:
-            may_be_applied = True
+            has_unknown_outcome = True
         except TercetError:
             rejections += 1
-            # Without a limit on rejections, the loop must also end if the change is rejected because it has
-            # already taken effect. So check before each further attempt.
-            if not give_up:
-                may_be_applied = True
-            elif not may_be_applied and rejections >= _REJECTIONS_MAX:
+            if give_up and not has_unknown_outcome and rejections >= _REJECTIONS_MAX:
                 return False
         client.rotate()
         await client.world.clock.sleep(_RETRY_SECONDS)

@@ -11,7 +11,7 @@ from typing import Final
 
 from ..engine.engine import SECOND
 from ..world.world import SimWorld
-from .context import FaultContext, Heal, others
+from .context import FaultContext, Heal, nodes_except
 from .kind import Fault
 
 __all__ = ["fault_at_rare_point"]
@@ -44,19 +44,23 @@ class _RarePointFault:
         self._context = context
         self._name = name
         self._delay_ns = delay_ns
-        self._seen: set[str] = set()
+        self._points_hit: set[str] = set()
         self._restore_speed: Heal | None = None
         self._healed = False
 
     def begin(self, point: str) -> None:
-        """Handle a failpoint hit, unless the fault is active or has fired at this failpoint before."""
-        if self._restore_speed is not None or point in self._seen:
+        """Slow the disk for a while, and schedule a reset, because the member has hit a rare failpoint.
+
+        Do nothing if the disk is still slow, or if the fault has fired at this failpoint before.
+        """
+        is_disk_slow = self._restore_speed is not None
+        if is_disk_slow or point in self._points_hit:
             return
-        self._seen.add(point)
+        self._points_hit.add(point)
         sim = self._context.sim
         host = sim.host(self._name)
         host.count("fault-at-rare-point")
-        self._restore_speed = self._context.overrides.put(host.disk, "slow_factor", _SLOW_FACTOR, 1)
+        self._restore_speed = self._context.overrides.put(host.disk, "slow_factor", _SLOW_FACTOR, default=1)
         sim.engine.after(self._delay_ns, self._reset_connections)
         sim.engine.after(_SLOW_SECONDS * SECOND, self._restore_disk)
 
@@ -71,7 +75,7 @@ class _RarePointFault:
             return False
         sim = self._context.sim
         reset_count = 0
-        for peer in others(self._context, (self._name,)):
+        for peer in nodes_except(self._context, (self._name,)):
             reset_count += sim.network.reset_between(sim.host(self._name), sim.host(peer))
         return reset_count > 0
 

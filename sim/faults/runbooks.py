@@ -68,11 +68,13 @@ _STORAGE: Final = ObjectId.component(Component.STORAGE)
 async def follow_runbook(name: str, cluster: Cluster, nemesis: Nemesis) -> Violation | None:
     """Perform a procedure of ``RUNBOOKS``, and return a violation if it breaks a promise.
 
-    The cluster must be idle and healthy, and is unusable afterward. Nothing happens if it has a learner, or
-    fewer than ``VOTERS_MIN`` voters.
+    The cluster must be idle and healthy, and is unusable afterward. Nothing happens if it has a learner,
+    fewer than ``VOTERS_MIN`` voters, or a different number of members than of hosts.
     """
     members = cluster.nodes[cluster.names[0]].members()
-    if any(member.is_learner for member in members) or not VOTERS_MIN <= len(members) == len(cluster.names):
+    has_learner = any(member.is_learner for member in members)
+    has_host_per_member = len(members) == len(cluster.names)
+    if has_learner or not has_host_per_member or len(members) < VOTERS_MIN:
         return None
     nemesis.nodes = cluster.names  # the run may have replaced members
     procedure = _Procedure(cluster, nemesis)
@@ -98,7 +100,7 @@ class _Procedure:
         self._rng = stream(cluster.sim.seed, "runbook")
         self._key_numbers = itertools.count()
         #: The revision of each key that must survive. A lease may expire, so these keys have none.
-        self._revisions = _revisions_of(self._machine(cluster.names[0]))
+        self._surviving_revisions = _revisions_of(self._machine_of(cluster.names[0]))
 
     # -- Recover from a lost quorum ---------------------------------------------------------------
 
@@ -112,45 +114,58 @@ class _Procedure:
         cluster = self._cluster
         names = self._rng.sample(cluster.names, len(cluster.names))
         has_pending_change = self._rng.random() < _PENDING_CHANGE_PROBABILITY
-        if has_pending_change:  # only the leader will have it in its log
+        if has_pending_change:  # only the leader will have the change in its log, so it must be the survivor
             names.sort(key=lambda name: name != cluster.leader())
-        quorum = names[: len(names) // 2 + 1]
-        survivor = quorum[0]
-        for name in names[len(quorum) :]:
-            self._begin("kill", name)
-            cluster.leave(name)
-        if not await self._is_recovery_rejected(names[-1]):
-            detail = "the command recovered this member, although the others were running and had a quorum"
-            await self._fail("needless recovery is rejected", detail, names[-1], _MEMBERSHIP)
-
-        # Every write needs the survivor now, so the survivor has acknowledged it, to a client or to a leader.
-        await self._wait_until_serving(quorum)
-        await self._write_keys(quorum)
-        if has_pending_change:
-            await self._begin_membership_change(survivor, lost=quorum[1:])
-        for name in quorum:
-            self._begin("power-cut", name)
-        for name in quorum[1:]:
-            cluster.leave(name)
+        quorum_size = len(names) // 2 + 1
+        survivor = names[0]
+        await self._lose_minority(names[quorum_size:])
+        await self._lose_quorum(survivor, lost=names[1:quorum_size], has_pending_change=has_pending_change)
 
         uses_flag = self._rng.random() < 0.5
-        if uses_flag:
-            await self._start_with_flag(survivor)
-        else:
-            await self._run_recover_command(survivor)
-            cluster.start_one(survivor)
-        await self._check_data("recovery keeps acknowledged writes", survivor)
-        if (count := len(cluster.nodes[survivor].members())) != 1:
-            detail = f"after the recovery, its cluster has {count} members"
-            await self._fail("recovery leaves one member", detail, survivor, _MEMBERSHIP)
-
+        await self._recover_survivor(survivor, uses_flag=uses_flag)
         added = await self._add_member(learner=False)
         await self._check_data("recovery keeps acknowledged writes", added)
         if uses_flag:
             await self._check_flag_is_spent(survivor, added)
 
+    async def _lose_minority(self, minority: Sequence[str]) -> None:
+        """Kill these members for good, and check that the command refuses to recover one of them."""
+        for name in minority:
+            self._inject("kill", name)
+            self._cluster.leave(name)
+        if not await self._is_recovery_rejected(minority[-1]):
+            detail = "the command recovered this member, although the others were running and had a quorum"
+            await self._fail_promise("needless recovery is rejected", detail, minority[-1], _MEMBERSHIP)
+
+    async def _lose_quorum(self, survivor: str, lost: Sequence[str], *, has_pending_change: bool) -> None:
+        """Write some keys, and then cut the power of the remaining members. Only ``survivor`` will return."""
+        quorum = [survivor, *lost]
+        # These members are a bare quorum, so no write commits without the survivor. The recovery must
+        # therefore keep every write that is acknowledged.
+        await self._wait_until_serving(quorum)
+        await self._write_keys(quorum)
+        if has_pending_change:
+            await self._begin_membership_change(survivor, lost)
+        for name in quorum:
+            self._inject("power-cut", name)
+        for name in lost:
+            self._cluster.leave(name)
+
+    async def _recover_survivor(self, survivor: str, *, uses_flag: bool) -> None:
+        """Recover a member with ``--force-new-cluster`` or the command. Check its data and its members."""
+        if uses_flag:
+            await self._start_with_flag(survivor)
+        else:
+            await self._run_recover_command(survivor)
+            self._cluster.start_one(survivor)
+        await self._check_data("recovery keeps acknowledged writes", survivor)
+        member_count = len(self._cluster.nodes[survivor].members())
+        if member_count != 1:
+            detail = f"after the recovery, its cluster has {member_count} members"
+            await self._fail_promise("recovery leaves one member", detail, survivor, _MEMBERSHIP)
+
     async def _begin_membership_change(self, survivor: str, lost: Sequence[str]) -> None:
-        """Request a change that the members that will be lost do not receive, so that it cannot commit."""
+        """Request a membership change that cannot commit, because the ``lost`` members do not receive it."""
         async with self._rpc_client([survivor]) as client:
             method, request = self._rng.choice(
                 (
@@ -159,10 +174,11 @@ class _Procedure:
                     ("MemberRemove", rpc.MemberRemoveRequest(ID=self._cluster.nodes[lost[0]].member_id)),
                 )
             )
-            with suppress(TercetError):  # this logs in, which needs the log
+            # This call logs in if necessary. A login needs a quorum, so it must precede the fault.
+            with suppress(TercetError):
                 await call_unary(client, "Cluster/MemberList", rpc.MemberListRequest())
             for name in lost:
-                self._begin("no-appends", name)
+                self._inject("no-appends", name)
             with self._sim.world_for(_HOST).clock.timeout(_RETRY_SECONDS), suppress(TercetError):
                 await call_unary(client, f"Cluster/{method}", request)
 
@@ -183,28 +199,28 @@ class _Procedure:
     async def _run_recover_command(self, name: str) -> None:
         """Run ``tercetutl recover``, and repeat it if a power cut interrupts it. Then cut the power."""
         command = partial(_recover_command, self._cluster.config(name))
-        with self._fault("crash-at-disk", name, amount=self._rng.randint(1, 8)):
+        with self._injecting("crash-at-disk", name, amount=self._rng.randint(1, 8)):
             await self._sim.start(name, command).done.wait()
         await self._wait_until("the command ends", name, lambda: not self._sim.running(name))
         await self._sim.sleep(_DISK_SECONDS)
-        self._begin("power-cut", name)
+        self._inject("power-cut", name)
 
     async def _start_with_flag(self, name: str) -> None:
         """Start a member with ``--force-new-cluster``, and possibly cut its power during that start."""
         self._cluster.reconfigure(name, force_new_cluster=True)
-        with self._fault("crash-at-disk", name, amount=self._rng.randint(1, 20)):
+        with self._injecting("crash-at-disk", name, amount=self._rng.randint(1, 20)):
             self._cluster.start_one(name)
             await self._sim.sleep(self._cluster.config(name).request_timeout + _DISK_SECONDS)
 
     async def _check_flag_is_spent(self, survivor: str, added: str) -> None:
         """Restart the survivor alone, still with the flag. It must not remove the new member."""
-        self._begin("kill", added)
-        with self._fault("power-cut", survivor):
+        self._inject("kill", added)
+        with self._injecting("power-cut", survivor):
             await self._sim.sleep(_POLL_SECONDS)
         await self._sim.sleep(self._cluster.config(survivor).request_timeout + _DISK_SECONDS)
         if len(self._cluster.nodes[survivor].members()) == 1:
             detail = f"at its second start with --force-new-cluster, it removed {added}"
-            await self._fail("a new cluster is forced once", detail, survivor, _MEMBERSHIP)
+            await self._fail_promise("a new cluster is forced once", detail, survivor, _MEMBERSHIP)
 
     # -- Restore after a disaster -----------------------------------------------------------------
 
@@ -212,42 +228,51 @@ class _Procedure:
         """Save a snapshot from a member that lags, lose all disks, and restore every member."""
         cluster = self._cluster
         source = self._rng.choice([name for name in cluster.names if name != cluster.leader()])
-        others = [name for name in cluster.names if name != source]
-        # The snapshot is requested while its source lacks acknowledged writes. It must contain them
-        # nevertheless.
-        async with trio.open_nursery() as nursery:
-            with self._fault("no-appends", source):
-                await self._write_keys(others)
-                backups: list[bytes] = []
-                nursery.start_soon(self._save_snapshot, source, backups.append)
-                await self._sim.sleep(_RETRY_SECONDS)
-        accounts = _accounts_of(self._machine(source))
-
+        backup = await self._back_up_lagging_member(source)
+        accounts = _accounts_of(self._machine_of(source))
         bump = self._rng.choice((0, _REVISION_BUMP))
-        for name in cluster.names:
-            self._begin("power-cut", name)
-            self._sim.host(name).disk.wipe()
-        for name in cluster.names:
-            await self._sim.start(name, partial(self._restore_command, name, backups[0], bump)).done.wait()
-        await self._sim.sleep(_DISK_SECONDS)
-        for name in cluster.names:
-            self._begin("power-cut", name)
-        # The first start converts the directory from etcd's layout.
-        with self._fault("crash-at-disk", source, amount=self._rng.randint(1, 40)):
+        await self._wipe_and_restore_all(backup, bump)
+        # The first start converts the directory from etcd's layout, which must survive a power cut.
+        with self._injecting("crash-at-disk", source, amount=self._rng.randint(1, 40)):
             cluster.start()
             await self._sim.sleep(_DISK_SECONDS)
-
         for name in cluster.names:
-            await self._check_data("a backup has all earlier writes", name)
-            machine = self._machine(name)
-            if _accounts_of(machine) != accounts:
-                detail = "its users, roles or authentication setting differ from those before the backup"
-                await self._fail(
-                    "a backup has all accounts", detail, name, ObjectId.component(Component.AUTH)
-                )
-            if bump and machine.store.compacted < bump:
-                detail = f"after --bump-revision {bump}, its history begins at {machine.store.compacted}"
-                await self._fail("a restore bumps the revision", detail, name, _STORAGE)
+            await self._check_restored_member(name, accounts, bump)
+
+    async def _back_up_lagging_member(self, source: str) -> bytes:
+        """Request a snapshot while ``source`` lacks acknowledged writes, which it must contain anyway."""
+        other_members = [name for name in self._cluster.names if name != source]
+        backups: list[bytes] = []
+        async with trio.open_nursery() as nursery:
+            with self._injecting("no-appends", source):
+                await self._write_keys(other_members)
+                nursery.start_soon(self._save_snapshot, source, backups.append)
+                await self._sim.sleep(_RETRY_SECONDS)
+        return backups[0]
+
+    async def _wipe_and_restore_all(self, backup: bytes, bump: int) -> None:
+        """Erase every member's disk, and restore the backup to it. Then cut the power, to test durability."""
+        cluster = self._cluster
+        for name in cluster.names:
+            self._inject("power-cut", name)
+            self._sim.host(name).disk.wipe()
+        for name in cluster.names:
+            await self._sim.start(name, partial(self._restore_command, name, backup, bump)).done.wait()
+        await self._sim.sleep(_DISK_SECONDS)
+        for name in cluster.names:
+            self._inject("power-cut", name)
+
+    async def _check_restored_member(self, name: str, accounts: object, bump: int) -> None:
+        """Check that a member has all keys and ``accounts``, and no history before the revision ``bump``."""
+        await self._check_data("a backup has all earlier writes", name)
+        machine = self._machine_of(name)
+        if _accounts_of(machine) != accounts:
+            detail = "its users, roles or authentication setting differ from those before the backup"
+            auth = ObjectId.component(Component.AUTH)
+            await self._fail_promise("a backup has all accounts", detail, name, auth)
+        if bump and machine.store.compacted < bump:
+            detail = f"after --bump-revision {bump}, its history begins at {machine.store.compacted}"
+            await self._fail_promise("a restore bumps the revision", detail, name, _STORAGE)
 
     async def _save_snapshot(self, name: str, store: Callable[[bytes], None]) -> None:
         """Download a snapshot as ``tercetctl snapshot save`` does."""
@@ -262,7 +287,11 @@ class _Procedure:
             return b"".join(pieces)
 
         async with self._rpc_client([name]) as client:
-            store(await self._retry("a snapshot is saved", name, partial(with_login, client, download)))
+            store(
+                await self._retry_until_success(
+                    "a snapshot is saved", name, partial(with_login, client, download)
+                )
+            )
 
     async def _restore_command(self, name: str, backup: bytes, bump: int, world: World) -> None:
         """Take the steps of ``tercetutl snapshot restore`` on a member's empty disk."""
@@ -291,10 +320,12 @@ class _Procedure:
         async with Client(connection, auto_sync_interval=_SYNC_SECONDS) as syncing_client:
             learner = await self._add_member(learner=True)
             url = cluster.client_url(learner)
-            obstacle = self._rng.choice((self._cut_off_learner, self._starve_learner, self._refuse_dials))
-            await obstacle(learner, self._rng.choice(voters))
+            disturb = self._rng.choice((self._cut_off_learner, self._starve_learner, self._refuse_dials))
+            await disturb(learner, self._rng.choice(voters))
             if url in connection.endpoints and not self._is_promoted(learner):
-                await self._fail("a client dials only voters", f"it lists the learner {learner}", _HOST)
+                await self._fail_promise(
+                    "a client dials only voters", f"it lists the learner {learner}", _HOST
+                )
             await self._wait_for_promotion(learner)
             await self._wait_until(
                 "a client learns of a new voter", _HOST, lambda: url in connection.endpoints
@@ -303,8 +334,8 @@ class _Procedure:
             await self._remove_member(retired)
             # Cut the client off from all earlier voters, so that only the new member can serve it.
             for name in voters:
-                self._begin("one-way", _HOST, name)
-            await self._retry(
+                self._inject("one-way", _HOST, name)
+            await self._retry_until_success(
                 "a client follows the membership", _HOST, partial(syncing_client.get, _UNUSED_KEY)
             )
         await self._check_data("a new member has all writes", learner)
@@ -315,26 +346,33 @@ class _Procedure:
         It must be connected to that voter for ``_HEALTHY_SECONDS`` after the fault has ended.
         """
         await self._sim.sleep(self._rng.uniform(0, _HEALTHY_SECONDS / 2))
-        with self._fault("one-way", learner, voter):
+        with self._injecting("one-way", learner, voter):
             await self._sim.sleep(_HEALTHY_SECONDS * 1.2)
         await self._sim.sleep(_HEALTHY_SECONDS * _CLOCK_TOLERANCE)
         if self._is_promoted(learner):
             detail = f"it was promoted before it had been connected to {voter} for {_HEALTHY_SECONDS:g} s"
-            await self._fail("only a healthy learner is promoted", detail, learner, _MEMBERSHIP)
+            await self._fail_promise("only a healthy learner is promoted", detail, learner, _MEMBERSHIP)
 
     async def _starve_learner(self, learner: str, voter: str) -> None:
-        """Withhold one entry from the learner. It has enough of the log for ``member promote``."""
+        """Withhold one entry from the learner, and check that it is not promoted without that entry.
+
+        The learner has enough of the log for ``member promote``, so the automatic promotion must be stricter.
+        """
         await self._sim.sleep(_HEALTHY_SECONDS / 4)
-        with self._fault("no-appends", learner):
-            await self._wait_until_serving([voter])
-            index = self._machine(voter).applied_index
+        with self._injecting("no-appends", learner):
+            await self._wait_until_serving([voter])  # writes the entry
+            index = self._machine_of(voter).applied_index
             await self._sim.sleep(_HEALTHY_SECONDS * 1.2)
-            if self._is_promoted(learner) and self._machine(learner).applied_index < index:
+            if self._is_promoted(learner) and self._machine_of(learner).applied_index < index:
                 detail = f"it was promoted although it had not applied entry {index}"
-                await self._fail("only a healthy learner is promoted", detail, learner, _MEMBERSHIP)
+                await self._fail_promise("only a healthy learner is promoted", detail, learner, _MEMBERSHIP)
 
     async def _refuse_dials(self, learner: str, voter: str) -> None:
-        """Let the learner accept no connection, and make its first reverse dials to one voter fail too."""
+        """Check that a learner that refuses all incoming connections is promoted nevertheless.
+
+        The voters must then ask the learner for reverse connections. Its first attempts to open one to
+        ``voter`` fail too.
+        """
         cluster = self._cluster
 
         def is_connected(source: str, target: str) -> bool:
@@ -342,18 +380,19 @@ class _Procedure:
 
         # A voter that is still dialing may get its reverse connection before it can refuse one.
         await self._wait_until("members connect", voter, partial(is_connected, voter, learner))
-        with self._fault("refuse", learner):
-            self._nemesis.end(self._begin("reset-peers", learner))
+        with self._injecting("refuse", learner):
+            reset = self._inject("reset-peers", learner)
+            self._nemesis.end(reset)
             await self._sim.sleep(_POLL_SECONDS)
             await self._wait_until("members connect", learner, partial(is_connected, learner, voter))
             # The voter asks for a reverse connection at the learner's second or third ping.
-            with self._fault("refuse", voter):
+            with self._injecting("refuse", voter):
                 await self._sim.sleep(self._rng.uniform(2.5, 4.5) * PING_SECONDS)
             await self._wait_for_promotion(learner)
 
     def _is_promoted(self, learner: str) -> bool:
         """Return whether any member has applied the promotion. The learner may be the last to do so."""
-        machines = map(self._machine, self._cluster.names)
+        machines = map(self._machine_of, self._cluster.names)
         return any(voter.name == learner for machine in machines for voter in machine.members.voters())
 
     async def _wait_for_promotion(self, learner: str) -> None:
@@ -376,7 +415,7 @@ class _Procedure:
                 await db.add_member(url, learner=learner)
 
         async with Client(self._rpc_client(peers)) as db:
-            await self._retry("a member is added", _HOST, add)
+            await self._retry_until_success("a member is added", _HOST, add)
         if learner:
             cluster.options_of[name] = {"auto_promote": True, **_LEARNER_TIMING}
         cluster.join(name, peers)
@@ -398,7 +437,7 @@ class _Procedure:
                 await db.remove_member(member_id)
 
         async with Client(self._rpc_client(self._cluster.names)) as db:
-            await self._retry("a member is removed", _HOST, remove)
+            await self._retry_until_success("a member is removed", _HOST, remove)
 
     # -- data -------------------------------------------------------------------------------------
 
@@ -413,7 +452,7 @@ class _Procedure:
                     key = b"runbook/%d" % next(self._key_numbers)
                     with suppress(TercetError):  # the database may be full
                         response = await with_login(client, partial(client.put, key, key))
-                        self._revisions[key] = response.header.revision
+                        self._surviving_revisions[key] = response.header.revision
                     if next(attempt_numbers) >= last_attempt:
                         nursery.cancel_scope.cancel()
 
@@ -424,21 +463,21 @@ class _Procedure:
     async def _check_data(self, promise: str, name: str) -> None:
         """Wait until a member serves requests, and check that it has every key that must survive."""
         await self._wait_until_serving([name])
-        revisions = _revisions_of(self._machine(name))
-        for key, revision in self._revisions.items():
+        revisions = _revisions_of(self._machine_of(name))
+        for key, revision in self._surviving_revisions.items():
             if revisions.get(key) != revision:
                 seen = f"has revision {revisions[key]}" if key in revisions else "is missing"
                 detail = f"the key {key!r} was written at revision {revision}, but it {seen}"
-                await self._fail(promise, detail, name, ObjectId.key(key), _STORAGE)
+                await self._fail_promise(promise, detail, name, ObjectId.key(key), _STORAGE)
 
     async def _wait_until_serving(self, names: Sequence[str]) -> None:
         """Wait until each member has served a write, which changes nothing."""
         for name in names:
             async with self._rpc_client([name]) as client:
                 write = partial(with_login, client, partial(client.delete, _UNUSED_KEY))
-                await self._retry("a member serves writes", name, write)
+                await self._retry_until_success("a member serves writes", name, write)
 
-    def _machine(self, name: str) -> Machine:
+    def _machine_of(self, name: str) -> Machine:
         return self._cluster.nodes[name].machine
 
     def _rpc_client(self, names: Sequence[str]) -> RpcClient:
@@ -447,18 +486,18 @@ class _Procedure:
 
     # -- faults, waits and failures ---------------------------------------------------------------
 
-    def _begin(self, kind: str, *targets: str, amount: int = 0) -> int:
-        """Inject a fault, and return the number that ends it. No fault has the number 0."""
+    def _inject(self, kind: str, *targets: str, amount: int = 0) -> int:
+        """Inject a fault. Return the number for ``Nemesis.end``, which is 0 if the fault did not apply."""
         return self._nemesis.begin(Fault(0, kind, targets=targets, amount=amount)) or 0
 
     @contextmanager
-    def _fault(self, kind: str, *targets: str, amount: int = 0) -> Iterator[None]:
+    def _injecting(self, kind: str, *targets: str, amount: int = 0) -> Iterator[None]:
         """Inject a fault while the body runs. A host that it has stopped restarts its program afterward."""
-        number = self._begin(kind, *targets, amount=amount)
+        number = self._inject(kind, *targets, amount=amount)
         yield
         self._nemesis.end(number)
 
-    async def _retry(self, promise: str, host: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_until_success(self, promise: str, host: str, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call until it succeeds. The promise is broken if that takes too long."""
         problem = "no response"
         with self._sim.world_for(_HOST).clock.timeout(_STEP_SECONDS) as scope:
@@ -479,9 +518,9 @@ class _Procedure:
             await self._sim.sleep(_POLL_SECONDS)
 
     async def _time_out(self, promise: str, detail: str, host: str) -> None:
-        await self._fail(promise, detail, host, _MEMBERSHIP, ObjectId.component(Component.PEERS))
+        await self._fail_promise(promise, detail, host, _MEMBERSHIP, ObjectId.component(Component.PEERS))
 
-    async def _fail(self, promise: str, detail: str, host: str, *objects: ObjectId) -> None:
+    async def _fail_promise(self, promise: str, detail: str, host: str, *objects: ObjectId) -> None:
         """Record a broken promise, and end the procedure."""
         objects = objects or (ObjectId.client(_HOST), _MEMBERSHIP)
         self.violation = Violation(Checker.RUNBOOK, promise, detail, host, self._sim.now, objects=objects)

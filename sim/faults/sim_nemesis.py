@@ -40,7 +40,7 @@ class SimNemesis(Nemesis):
         #: Describes the trigger of the fault that is being injected, or is "".
         self._cause = ""
         #: How many faults cut each link before that fault.
-        self._cuts_before: dict[tuple[str, str], int] = {}
+        self._cuts_before_fault: dict[tuple[str, str], int] = {}
         self.sim.observe(self.on_io, self.on_event)
 
     def on_io(self, host: str, event: str, peer: str) -> None:
@@ -68,26 +68,28 @@ class SimNemesis(Nemesis):
         due = self._triggers.take_due(host, event, peer, self.sim.engine.now, members)
         if not due:
             return due
-        # For an event on any other host, the next member is the first one.
+        # ``OTHER`` stands for the member after ``host``, or for the first member if ``host`` is no member.
         next_position = members.index(host) + 1 if host in members else 0
-        names = {SELF: host}
+        host_by_placeholder = {SELF: host}
         if members:
-            names[OTHER] = members[next_position % len(members)]
-        return [
-            replace(fault, host=host, targets=tuple(names.get(name, name) for name in fault.targets))
-            for fault in due
-        ]
+            host_by_placeholder[OTHER] = members[next_position % len(members)]
+        resolved = []
+        for fault in due:
+            targets = tuple(host_by_placeholder.get(name, name) for name in fault.targets)
+            resolved.append(replace(fault, host=host, targets=targets))
+        return resolved
 
     def _fire_before_send(self, fault: Fault, peer: str) -> None:
         """Pause a host that is sending a message, which then leaves only when the pause ends.
 
-        The caller cannot always wait here: a Trio task sends between two ``await``. So the message waits.
+        The sender cannot always be suspended here, because a Trio task sends between two ``await``. So the
+        link holds the message for the duration of the pause.
         """
         fired_before = len(self.events)
         cause = f"right before {fault.host} sends to {peer}{self._describe_caller('send')}"
         self._begin_triggered(fault, cause, caller=None)
-        # Hold the message only if the pause has taken effect.
-        if len(self.events) > fired_before:
+        has_paused = len(self.events) > fired_before
+        if has_paused:
             [link] = self.sim.network.links([fault.host], [peer])
             link.message_faults.insert(0, MessageFault("hold", fault.duration * _MS))
 
@@ -119,13 +121,13 @@ class SimNemesis(Nemesis):
         """Start a fault now. ``caller`` is the process that has caused the event, or None."""
         self._cause = cause
         try:
-            return self._begin(fault)
+            return self._begin_scheduled(fault)
         finally:
             self._cause = ""
 
     def begin(self, fault: Fault) -> int | None:
         """Inject a fault now. See ``Nemesis.begin``."""
-        self._cuts_before = self.sim.network.cuts()
+        self._cuts_before_fault = self.sim.network.cuts()
         return super().begin(fault)
 
     def _add_details(self, event: FaultEvent) -> None:
@@ -134,7 +136,7 @@ class SimNemesis(Nemesis):
         cut: list[tuple[str, str]] = []
         if Trait.ARMED not in KINDS[event.fault].traits:  # an armed fault fires long after ``begin``
             cuts = self.sim.network.cuts()
-            cut = [link for link, count in cuts.items() if count > self._cuts_before.get(link, 0)]
+            cut = [link for link, count in cuts.items() if count > self._cuts_before_fault.get(link, 0)]
         if self._cause:
             event.details += (self._cause,)
         if cut:

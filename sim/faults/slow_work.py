@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
+from random import Random
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -74,8 +75,8 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
     applier: Any = None if node is None else node._applier
     if type(applier) is not Applier:  # the member has never started, or another such fault is active
         return
-    batch_end = 0
-    due_at = 0.0
+    batch_end = 0  # the index of the last entry of the current batch
+    due_at = 0.0  # when that batch may be applied
 
     def is_due() -> bool:
         nonlocal batch_end, due_at
@@ -86,6 +87,7 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
             due_at = operator.sim.now + task.fault.amount / 1000
         return task.ending or operator.sim.now >= due_at
 
+    # Change the class in place, so that every existing reference to the applier sees the delay.
     vars(applier)["is_due"] = is_due
     applier.__class__ = _SlowApplier
     try:
@@ -100,26 +102,31 @@ class _SlowReads:
 
     def __init__(self, scheduler: ReadScheduler) -> None:
         self._scheduler = scheduler
-        self._held: dict[Client, None] = {}
-        self._released: dict[Client, None] = {}
-        self._steps: Counter[object] = Counter()  # by job
+        self._held_clients: dict[Client, None] = {}
+        self._released_clients: dict[Client, None] = {}
+        self._held_steps: Counter[object] = Counter()  # by job
         vars(scheduler).update(is_full=lambda _: True, _serve=partial(self._serve, scheduler._serve))
+
+    @staticmethod
+    def is_applied_to(scheduler: ReadScheduler) -> bool:
+        return "_serve" in vars(scheduler)
 
     def _serve(self, serve: Callable[[Client], None], client: Client) -> None:
         """Run the next step of a client's read with ``serve``, or hold it until ``release``."""
-        job = self._scheduler._queues[client][0].steps
-        if client in self._released or self._steps[job] >= _SLOW_STEPS:
-            self._released.pop(client, None)
+        oldest_read = self._scheduler._queues[client][0]
+        job = oldest_read.steps  # identifies the read
+        if client in self._released_clients or self._held_steps[job] >= _SLOW_STEPS:
+            self._released_clients.pop(client, None)
             serve(client)
         else:
-            self._steps[job] += 1
-            self._held[client] = None
+            self._held_steps[job] += 1
+            self._held_clients[client] = None
 
     def release(self) -> None:
         """Let each client that is held run one step."""
-        held = self._held
-        self._held = {}
-        self._released |= held
+        held = self._held_clients
+        self._held_clients = {}
+        self._released_clients |= held
         for client in held:
             self._scheduler._schedule(client)
 
@@ -137,9 +144,9 @@ async def read_slowly(operator: SimOperator, client: RpcClient, task: Task) -> N
         while not task.ending:
             for name, services in operator.cluster.services.items():
                 scheduler = services.read_scheduler
-                # A restarted member has a new scheduler. One that another such fault has wrapped is left to
-                # that.
-                if "_serve" not in vars(scheduler):
+                # A restarted member has a new scheduler. If another fault of this kind has wrapped a
+                # scheduler, it is not in ``slow``, and that fault releases its reads.
+                if not _SlowReads.is_applied_to(scheduler):
                     slow[scheduler] = _SlowReads(scheduler)
                     healing.callback(slow[scheduler].close)
                 elif scheduler in slow and not operator.sim.host(name).blocked:
@@ -172,26 +179,33 @@ async def stop_reading(operator: SimOperator, client: RpcClient, task: Task) -> 
     except TercetError:
         return
     revision = response.header.revision
-    everything = rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True).SerializeToString()
-
-    def random_call(*, only_watches: bool) -> tuple[str, bytes]:
-        if not only_watches and rng.random() < 0.5:
-            return rng.choice(("/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream")), everything
-        # A watch from an old revision has events to send immediately. 0 means the current revision.
-        start = rng.choice((0, rng.randint(1, revision), rng.randint(1, revision)))
-        create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start, prev_kv=True)
-        return _WATCH, rpc.WatchRequest(create_request=create).SerializeToString()
 
     with ExitStack() as connections:
         with suppress(OSError), world.clock.timeout(task.fault.duration / 1000):
             for number in range(_CONNECTIONS):
                 connection = await dial(world, client.endpoints[0])
                 connections.callback(connection.close)
-                # The first connection has many watches, for the limit per connection.
+                # The first connection has many watches, so that it reaches the memory limit per connection.
                 if number == 0:
-                    calls = [random_call(only_watches=True) for _ in range(5 * _STREAMS)]
+                    calls = [_random_watch(rng, revision) for _ in range(5 * _STREAMS)]
                 else:
-                    calls = [random_call(only_watches=False) for _ in range(_STREAMS)]
+                    calls = [_random_read_or_watch(rng, revision) for _ in range(_STREAMS)]
                 await connection.send_all(grpc_without_window(calls, client.metadata))
         while not task.ending:
             await world.clock.sleep(_POLL_SECONDS)
+
+
+def _random_read_or_watch(rng: Random, revision: int) -> tuple[str, bytes]:
+    """Return the path and the request of a call that reads or watches all keys."""
+    if rng.random() >= 0.5:
+        return _random_watch(rng, revision)
+    path = rng.choice(("/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"))
+    return path, rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True).SerializeToString()
+
+
+def _random_watch(rng: Random, revision: int) -> tuple[str, bytes]:
+    """Return the path and the request of a watch on all keys. ``revision`` is the latest one."""
+    # A watch from an old revision has events to send immediately. 0 means the current revision.
+    start = rng.choice((0, rng.randint(1, revision), rng.randint(1, revision)))
+    create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start, prev_kv=True)
+    return _WATCH, rpc.WatchRequest(create_request=create).SerializeToString()

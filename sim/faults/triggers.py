@@ -30,6 +30,12 @@ class _Trigger:
         self.armed_at = armed_at
         self.events_left = fault.count
 
+    def matches(self, host: str, peer: str, members: Collection[str]) -> bool:
+        """Return whether an event counts. By default, those of all members and with all peers do."""
+        fault = self.fault
+        is_its_host = host == fault.host if fault.host else host in members
+        return is_its_host and fault.peer in ("", peer)
+
 
 class Triggers:
     """The faults that wait for their events. Times are in virtual ns."""
@@ -48,16 +54,18 @@ class Triggers:
         self._waiting.clear()
 
     def take_due(self, host: str, event: str, peer: str, now: int, members: Collection[str]) -> list[Fault]:
-        """Count an event. Remove and return the faults that it triggers."""
+        """Count an event of ``host``, and remove and return the faults that it triggers.
+
+        ``peer`` is the other end of a message, and "" for any other event.
+        """
         due = []
         for trigger in tuple(self._waiting.get(event, ())):
-            fault = trigger.fault
-            is_its_host = host == fault.host if fault.host else host in members
-            if trigger.armed_at <= now and is_its_host and fault.peer in ("", peer):
-                trigger.events_left -= 1
-                if trigger.events_left <= 0:
-                    self._waiting[event].remove(trigger)
-                    due.append(fault)
+            if now < trigger.armed_at or not trigger.matches(host, peer, members):
+                continue
+            trigger.events_left -= 1
+            if trigger.events_left <= 0:
+                self._waiting[event].remove(trigger)
+                due.append(trigger.fault)
         if due and not self._waiting[event]:
             del self._waiting[event]
         return due

@@ -65,14 +65,13 @@ def _zero_sector(disk: SimDisk, rng: random.Random) -> bool:
     for segment in _segments(disk):
         record_starts = _record_offsets(segment)[:-1]
         if record_starts:
-            sectors += [
-                (segment, start) for start in range(HEADER_BYTES, record_starts[-1] - SECTOR + 1, SECTOR)
-            ]
+            latest_start = record_starts[-1] - SECTOR  # the sector must end before the last record
+            sectors += [(segment, start) for start in range(HEADER_BYTES, latest_start + 1, SECTOR)]
     if not sectors:
         return False
     segment, start = rng.choice(sectors)
     segment.write(start, bytes(SECTOR))
-    segment.commit(segment.written)
+    segment.commit(segment.written)  # makes the zeros durable
     return True
 
 
@@ -178,11 +177,17 @@ def _backend_rows(disk: SimDisk, bucket: str) -> dict[bytes, bytes]:
 def _lose_applied_entries(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the records of the newest segment, if the backend has applied one of its entries."""
     segment = _segments(disk)[-1]
-    # After a snapshot installation, the WAL may lack the applied entries anyway.
     row = _backend_rows(disk, META_BUCKET).get(META_KEY)
-    meta = None if row is None else decode_meta(row)
+    if row is None:
+        return False
+    meta = decode_meta(row)
+    if meta.installed:  # after a snapshot installation, the WAL may lack the applied entries anyway
+        return False
+    first_index = _header(segment).first_index
     # An empty first segment looks like that of a new member, which writes its initial entries again.
-    if meta is None or meta.installed or not 1 < _header(segment).first_index <= meta.index:
+    is_first_segment = first_index <= 1
+    has_applied_entries = first_index <= meta.index
+    if is_first_segment or not has_applied_entries:
         return False
     segment.write(HEADER_BYTES, bytes(_end_of_records(segment) - HEADER_BYTES))
     return True
@@ -202,7 +207,11 @@ def _move_values(disk: SimDisk, rng: random.Random) -> bool:
 
 
 def _shorten_row(disk: SimDisk, rng: random.Random) -> bool:
-    """Remove the first byte of the meta row or of a list of dropped records, or of the key of a chunk."""
+    """Remove the first byte from one row of the backend.
+
+    In the index of chunks, shorten the row's key. In the meta row and in a list of dropped records, shorten
+    its value.
+    """
     bucket = rng.choice((META_BUCKET, GONE_BUCKET, INDEX_BUCKET))
     rows = _backend_rows(disk, bucket)
     if not rows:

@@ -130,7 +130,7 @@ class TestbedNemesis(SimNemesis):
             host.disarm()
             host.paused = False
 
-    def _begin(self, fault: Fault) -> bool:
+    def _begin_scheduled(self, fault: Fault) -> bool:
         """Also note the hosts with disk faults, and keep the calling thread from being suspended meanwhile.
 
         A thread that was suspended and then killed while it injects a fault would never schedule its end.
@@ -140,7 +140,7 @@ class TestbedNemesis(SimNemesis):
         was_injecting = self.kernel.is_injecting_fault
         self.kernel.is_injecting_fault = True
         try:
-            return super()._begin(fault)
+            return super()._begin_scheduled(fault)
         finally:
             self.kernel.is_injecting_fault = was_injecting
 
