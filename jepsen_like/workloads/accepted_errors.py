@@ -85,25 +85,16 @@ def is_inconclusive(error: TercetError) -> bool:
 def find_unjustified_no_space(history: History, result: Result) -> Violation | None:
     """Return a violation for the first call of any workload that got NOSPACE although the database had room.
 
-    The fault ``database-full`` justifies the error from its start until the cluster has recovered, because a
-    member that lags may still have the alarm. A disk that has been full justifies it until the run ends,
-    because no operator disarms that alarm.
-
     Args:
-        result: Of a simulated run whose members have a quota that its workloads cannot reach.
+        result: The result of a simulated run whose members have a quota that its workloads cannot reach.
     """
-    periods: list[tuple[float, float]] = []  # in ns
-    for event in result.timeline:
-        if isinstance(event, FaultEvent) and event.fault == "database-full":
-            periods.append((event.at * 1e9, result.recovered or inf))
-    if any(fault.kind in _FULL_DISKS for fault in result.schedule):
-        periods.append((0, inf))
-
+    full_periods = _periods_without_space(result)
     for call in history.operations:
-        # The v2 API and the client library add their own text to the message.
+        # Search for the message, because the v2 API and the client library add their own text to it.
         if call.outcome != "fail" or call.returned is None or errors.NO_SPACE.message not in call.error:
             continue
-        if not any(start <= call.returned and call.invoke <= end for start, end in periods):
+        is_justified = any(start <= call.returned and call.invoke <= end for start, end in full_periods)
+        if not is_justified:
             return Violation(
                 "errors",
                 "justified rejection",
@@ -112,3 +103,19 @@ def find_unjustified_no_space(history: History, result: Result) -> Violation | N
                 objects=(ObjectId.component(Component.ALARMS),),
             )
     return None
+
+
+def _periods_without_space(result: Result) -> list[tuple[float, float]]:
+    """Return the start and the end, in ns, of each period in which a fault justifies NOSPACE.
+
+    The fault ``database-full`` justifies it from its start until the cluster has recovered, because a member
+    that lags may still have the alarm. A full disk justifies it throughout the run, because no operator
+    disarms that alarm.
+    """
+    periods: list[tuple[float, float]] = []
+    for event in result.timeline:
+        if isinstance(event, FaultEvent) and event.fault == "database-full":
+            periods.append((event.at * 1e9, result.recovered or inf))
+    if any(fault.kind in _FULL_DISKS for fault in result.schedule):
+        periods.append((0, inf))
+    return periods

@@ -58,12 +58,12 @@ class _Maintenance:
         latest = await self._latest_revision()
         if not latest:
             return
-        age = rng.choice((0, 1, 5, 50, 200, -1000))  # in revisions; the last one is in the future
+        age = rng.choice((0, 1, 5, 50, 200, -1000))  # in revisions; a negative age is a future revision
         revision = max(latest - age, 1)
         request = rpc.CompactionRequest(revision=revision, physical=rng.random() < 0.5)
         operation = Operation(self.context.number, "compact", 0, at=revision)
         if await self.recorder.call(operation, partial(self._compact, request), self.context.now):
-            self.recorder.oldest = revision
+            self.recorder.compacted_revision = revision
 
     async def _compact(self, request: rpc.CompactionRequest) -> Response:
         response = await call_unary(self.client, "KV/Compact", request)
@@ -73,8 +73,9 @@ class _Maintenance:
         """Request the hash of the same revision from every member. A checker compares them after the run."""
         revision = await self._latest_revision()
         if self.rng.random() < 0.5:
-            revision = max(revision - self.rng.randrange(20), 0)
-        if not revision:
+            age = self.rng.randrange(20)
+            revision = max(revision - age, 0)
+        if not revision:  # the read has failed, or the store has no revision that is so old
             return
         for url in self.context.endpoints:
             client = open_client(self.context.world, (url,), request_timeout=_CALL_SECONDS, login=LOGIN)

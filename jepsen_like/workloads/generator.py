@@ -100,8 +100,8 @@ class ClientView:
 
     def old_revision(self) -> int:
         """Return a revision to read at: usually a recent one, occasionally an old or future one."""
-        if self.revision < 2:
-            return 0
+        if self.revision < 2:  # the client has seen no write yet
+            return 0  # the current revision
         roll = self.rng.random()
         if roll < 0.85:
             return max(self.revision - self.rng.randrange(25), 1)
@@ -119,15 +119,16 @@ class ClientView:
             if known is None or known.mod_revision < kv.mod_revision:
                 self.seen[kv.key] = kv
         if operation.f == "put":
-            old = self.seen.get(operation.key)
-            created = old.create_revision if old else response.revision
-            version = old.version + 1 if old else 1
-            value = str(operation.value or "")
-            self.seen[operation.key] = Kv(
-                operation.key, value, created, response.revision, version, operation.lease
-            )
+            self._observe_own_put(operation, response.revision)
         elif operation.f == "delete" and not operation.range_end:
             self.seen.pop(operation.key, None)
+
+    def _observe_own_put(self, put: Operation, revision: int) -> None:
+        """Guess the key's new state, which the response lacks. Assume that no other client has written it."""
+        old = self.seen.get(put.key)
+        created = old.create_revision if old else revision
+        version = old.version + 1 if old else 1
+        self.seen[put.key] = Kv(put.key, str(put.value or ""), created, revision, version, put.lease)
 
 
 def _keys_in(response: Response) -> Iterator[Kv]:
@@ -145,7 +146,8 @@ def _put(client_view: ClientView, operation: Operation) -> Operation:
     """Put a new value. Occasionally keep the key's value, its lease, or both."""
     roll = client_view.rng.random()
     operation = replace(operation, f="put", value=client_view.value(), prev_kv=roll < 0.25)
-    if roll > 0.94 and operation.key in client_view.seen:  # the put would usually be rejected for other keys
+    # Only an existing key has a value or a lease to keep. For any other key, the put would be rejected.
+    if roll > 0.94 and operation.key in client_view.seen:
         keep = client_view.rng.choice(("value", "lease", "both"))
         return replace(operation, keep=keep, value=operation.value if keep == "lease" else "")
     return operation
@@ -227,10 +229,10 @@ def _list(client_view: ClientView, operation: Operation) -> Operation:
 def _append(client_view: ClientView, operation: Operation) -> Operation:
     """Append to a list by read-modify-write. The list must never lose an acknowledged element."""
     known = client_view.seen.get(operation.key)
-    old = []
-    if known and "*" not in known.value:  # an abbreviated long value is no list
-        old = known.value.split()[-9:]  # so that the value does not grow without bound
-    new = " ".join([*old, f"{client_view.name}.{client_view.serial}"])
+    kept_elements = []
+    if known and "*" not in known.value:  # "*" marks an abbreviated long value, which is not a list
+        kept_elements = known.value.split()[-9:]  # so that the value does not grow without bound
+    new = " ".join([*kept_elements, f"{client_view.name}.{client_view.serial}"])
     client_view.serial += 1
     guard = Comparison(operation.key, "mod", "=", known.mod_revision if known else 0)
     txn = Txn((guard,), (Request("put", operation.key, new),), (Request("get", operation.key),))
@@ -268,11 +270,9 @@ def _txn(client_view: ClientView, operation: Operation) -> Operation:
 def _fill(client_view: ClientView, operation: Operation) -> Operation:
     """Put many small keys in one transaction, so that ranges have results."""
     first = client_view.rng.randrange(_SMALL_KEY_COUNT - 10)
-    steps = tuple(
-        Request("put", f"{PREFIX}m/{number:02}", client_view.value())
-        for number in range(first, first + client_view.rng.randrange(5, 30))
-        if number < _SMALL_KEY_COUNT
-    )
+    end = min(first + client_view.rng.randrange(5, 30), _SMALL_KEY_COUNT)
+    keys = [f"{PREFIX}m/{number:02}" for number in range(first, end)]
+    steps = tuple(Request("put", key, client_view.value()) for key in keys)
     return replace(operation, f="txn", key="", value=Txn((), steps))
 
 
@@ -286,7 +286,11 @@ def _random_txn(client_view: ClientView, written: set[str], depth: int) -> Txn:
 
 
 def _random_branch(client_view: ClientView, written: set[str], depth: int) -> Iterator[Request]:
-    """Yield a few steps that write no key twice, which etcd rejects. It adds its keys to ``written``."""
+    """Yield a few random steps of a transaction, and add the keys that they write to ``written``.
+
+    No key is written twice, because etcd rejects such a transaction. A nested transaction is therefore the
+    only step of its branch that writes.
+    """
     rng = client_view.rng
     for _ in range(rng.choice((0, 1, 1, 2, 2, 3, 5))):
         key = client_view.key()
@@ -297,7 +301,7 @@ def _random_branch(client_view: ClientView, written: set[str], depth: int) -> It
             yield Request("get", start, range_end=end, view=view)
         elif roll < 0.35 and depth > 1 and not written:
             yield Request("txn", txn=_random_txn(client_view, written, depth - 1))
-            return  # the keys that it writes depend on its comparisons
+            return  # ``written`` lacks the keys of the nested transaction
         elif key not in written:
             written.add(key)
             prev_kv = rng.random() < 0.3
@@ -321,7 +325,8 @@ def _random_comparison(client_view: ClientView) -> Comparison:
     }  # fmt: skip
     if rng.random() < 0.15:
         start, end = client_view.span()
-        return Comparison(start, target if target != "value" else "mod", ">", 0, end)
+        numeric_target = "mod" if target == "value" else target
+        return Comparison(start, numeric_target, ">", 0, end)
     return Comparison(key, target, rng.choice(_RELATIONS), known_operands[target])
 
 

@@ -37,6 +37,11 @@ __all__ = ["KvClient", "Requests", "lease_client"]
 
 _PAUSE_FRACTION: Final = 0.5  # fraction of bursts that are followed by a pause
 _BACKOFF_SECONDS: Final = 0.1  # backoff after a failed operation
+# The numbers of the clients that have further roles.
+_RECORDING_CLIENT: Final = 0  # records all events
+_MAINTENANCE_CLIENT: Final = 1
+_GATEWAY_WATCH_CLIENT: Final = 1
+_GATEWAY_REQUEST_CLIENT: Final = 2
 
 
 class KvClient(msgspec.Struct, frozen=True):
@@ -52,9 +57,8 @@ class KvClient(msgspec.Struct, frozen=True):
     async def __call__(self, recorder: Recorder, context: ClientContext, pause_ms: int) -> None:
         """Run one client until ``context.stop``, and finish its in-flight operations.
 
-        The client's number selects its further roles. The first ``watchers`` clients watch, and client 0
-        records all events. If they are enabled, client 1 runs the maintenance and watches through the
-        gateway, and client 2 sends its requests through the gateway.
+        The client's number selects its further roles. The first ``watchers`` clients also watch, and wait for
+        the newest revision at the end.
         """
         async with (
             context.client(request_timeout=self.request_seconds, login=USER) as client,
@@ -65,25 +69,28 @@ class KvClient(msgspec.Struct, frozen=True):
             watcher = None
             if context.number < self.watchers:
                 span = (PREFIX, PREFIX_END)
-                watcher = WatchClient(watch_client, recorder, context, span, records_all=context.number == 0)
+                records_all = context.number == _RECORDING_CLIENT
+                watcher = WatchClient(watch_client, recorder, context, span, records_all=records_all)
                 watcher.limited = self.limited
                 background.start_soon(watcher.run)
             async with trio.open_nursery() as nursery:
-                if self.maintenance and context.number == 1:
+                if self.maintenance and context.number == _MAINTENANCE_CLIENT:
                     nursery.start_soon(run_maintenance, recorder, context)
-                if self.gateway and context.number == 2:
+                if self.gateway and context.number == _GATEWAY_REQUEST_CLIENT:
                     async with GatewayClient(client, USER) as gateway:
                         await self.work(recorder, context, gateway, pause_ms)
                 else:
                     await self.work(recorder, context, client, pause_ms)
             if watcher is not None:
-                await watcher.finish(recorder.newest)
+                await watcher.finish(recorder.newest_revision)
             background.cancel_scope.cancel()
 
     def _watch_client(self, context: ClientContext) -> RpcClient:
         """Return the client to use for watches."""
         client = context.client(login=USER)
-        return GatewayClient(client, USER) if self.gateway and context.number == 1 else client
+        if self.gateway and context.number == _GATEWAY_WATCH_CLIENT:
+            return GatewayClient(client, USER)
+        return client
 
 
 async def _record_healing(recorder: Recorder, context: ClientContext) -> None:
@@ -135,7 +142,8 @@ class Requests(msgspec.Struct, frozen=True):
             """Make one random request. After a failure, back off; after NOSPACE, free space first."""
             pacer.count_call()
             kind = rng.choices(kinds, weights)[0]
-            operation = GENERATORS[kind](view, Operation(context.number, kind, 0, key=view.key()))
+            blank = Operation(context.number, kind, 0, key=view.key())
+            operation = GENERATORS[kind](view, blank)
             action = partial(with_login, client, partial(perform, client, operation))
             response = await recorder.call(operation, action, context.now)
             if isinstance(response, Response):

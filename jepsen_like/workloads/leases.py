@@ -26,6 +26,7 @@ __all__ = ["LINGER_SECONDS", "hold_leases"]
 LINGER_SECONDS: Final = 6.5
 #: Choices for the number of renewals. They are low, so that most leases expire during a fault.
 _RENEWALS: Final = (0, 0, 0, 1, 2, 4, 8)
+_REVOKE_FRACTION: Final = 0.4  # the other leases are left to expire
 
 
 async def hold_leases(
@@ -74,27 +75,41 @@ class _Holder:
 
     async def hold_one_lease(self) -> None:
         """Grant a lease, attach a key, renew it a few times, and revoke or abandon it."""
-        number = self.context.number
-        now = self.context.now
         self.serial += 1
-        operation = Operation(number, "grant", 0, value=self.rng.randrange(*self.ttls))
-        granted = await self.recorder.call(operation, self._as_user(partial(self._grant, operation)), now)
-        if not isinstance(granted, tuple) or not isinstance(granted[0], int):
-            return  # the grant has failed
-        lease = granted[0]
-        # From now on, an expiry may explain a revision that no call has created.
-        self.recorder.note(Operation(number, "expire", self.recorder.time(now()), lease=lease))
-        key = f"{self.prefix}{number}.{self.serial}"
-        put = Operation(number, "put", 0, key=key, value=f"leased {number}.{self.serial}", lease=lease)
-        await self.recorder.call(put, self._as_user(partial(perform, self.client, put)), now)
+        lease = await self._grant_lease()
+        if lease is None:
+            return
+        await self._attach_new_key(lease)
         for _ in range(self.rng.choice(_RENEWALS)):
             if not self.context.stop.is_set():
                 await self.pause(max_ms=1200)
-            if self.context.stop.is_set() or not await self._renew(lease):
+            if self.context.stop.is_set():
                 return
-        if self.rng.random() < 0.4:
-            revoke = Operation(number, "revoke", 0, lease=lease)
-            await self.recorder.call(revoke, self._as_user(partial(self._revoke, lease)), now)
+            may_be_alive = await self._renew(lease)
+            if not may_be_alive:
+                return
+        if self.rng.random() < _REVOKE_FRACTION:
+            revoke = Operation(self.context.number, "revoke", 0, lease=lease)
+            await self.recorder.call(revoke, self._as_user(partial(self._revoke, lease)), self.context.now)
+
+    async def _grant_lease(self) -> int | None:
+        """Grant a lease with a random TTL. Return its ID, or None if the call fails."""
+        number = self.context.number
+        now = self.context.now
+        operation = Operation(number, "grant", 0, value=self.rng.randrange(*self.ttls))
+        id_and_ttl = await self.recorder.call(operation, self._as_user(partial(self._grant, operation)), now)
+        if not isinstance(id_and_ttl, tuple) or not isinstance(id_and_ttl[0], int):
+            return None
+        lease = id_and_ttl[0]
+        # From now on, an expiry may explain a revision that no call has created.
+        self.recorder.note(Operation(number, "expire", self.recorder.time(now()), lease=lease))
+        return lease
+
+    async def _attach_new_key(self, lease: int) -> None:
+        number = self.context.number
+        key = f"{self.prefix}{number}.{self.serial}"
+        put = Operation(number, "put", 0, key=key, value=f"leased {number}.{self.serial}", lease=lease)
+        await self.recorder.call(put, self._as_user(partial(perform, self.client, put)), self.context.now)
 
     def _as_user(self, call: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
         return partial(with_login, self.client, call)

@@ -169,7 +169,8 @@ class _ProgressCheck:
             async with trio.open_nursery() as nursery:
                 for client in self._clients:
                     nursery.start_soon(complete, client)
-        await trio.lowlevel.checkpoint_if_cancelled()  # the faults may have ended before the bound
+        # If the faults have ended before the bound, this task is cancelled, and the round proves nothing.
+        await trio.lowlevel.checkpoint_if_cancelled()
         late = ", ".join(f"{_member_of(client)} ({error})" for client, error in pending.items())
         text = f"a {what} did not complete within {seconds:.3g} s on {late}"
         is_on_time = len(pending) <= excused
@@ -177,7 +178,7 @@ class _ProgressCheck:
         feature.check(is_on_time, f"{text}; the fault excuses {excused} of the members", *calls)
 
     def _unfinished_calls(self, began: int) -> list[int]:
-        """Return the invocation times of the calls without a result in the round that began then, in ns."""
+        """Return the invocation times of the calls since ``began`` that have not succeeded, all in ns."""
         call_names = [f"{_NAME}.{f}" for f in ("grant", "get", "put", "renew", "event")]
         return [
             operation.invoke
@@ -220,17 +221,17 @@ class _ProgressCheck:
         """Run the writers of ``load``, and compact their history periodically, until cancelled."""
         feature = self._feature
         first_member = feature.rng.randrange(len(clients))
-        revision = 0  # of the latest put since the last compaction; 0 if there is none
+        last_put_revision = 0  # 0 if no put has succeeded since the last compaction
 
         async def write(writer: int) -> None:
             """Overwrite this writer's keys in turn. After an error, continue on the next member."""
-            nonlocal revision
+            nonlocal last_put_revision
             member = first_member
             for number in cycle(range(load.keys)):
                 key = b"%s/bulk/%d/%d" % (self._prefix, writer, number)
                 put = partial(clients[member].put, key, bytes(load.value_bytes))
                 try:
-                    revision = (await self._call("bulk-put", put)).header.revision
+                    last_put_revision = (await self._call("bulk-put", put)).header.revision
                 except TercetError:
                     member = (member + 1) % len(clients)
                     await feature.clock.sleep(_RETRY_SECONDS)
@@ -241,11 +242,11 @@ class _ProgressCheck:
                 nursery.start_soon(write, writer)
             while True:
                 await feature.clock.sleep(_COMPACTION_SECONDS)
-                compacted = revision
-                revision = 0
-                if compacted:
+                revision = last_put_revision
+                last_put_revision = 0
+                if revision:
                     with suppress(Indeterminate):
-                        await feature.compact(compacted)
+                        await feature.compact(revision)
 
 
 def _member_of(client: RpcClient) -> str:

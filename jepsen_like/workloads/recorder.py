@@ -66,8 +66,8 @@ class Recorder:
         self.invoked = 0  # the number of operations that have begun
         self.last_error = ""  # error of the last finished operation; "" after a success
         self.shared: dict[str, Any] = {}  # state shared between cooperating clients
-        self.newest = 0  # the highest revision in any response
-        self.oldest = 1  # the revision of the last successful compaction
+        self.newest_revision = 0  # the highest revision in any response
+        self.compacted_revision = 1  # that of the last successful compaction
         #: Called after each indeterminate outcome to decide whether to retry, as a new operation.
         self.tries_again: Callable[[], bool] = _never
         self.idle: Sequence[Idle] = ()  # what shrinking has removed
@@ -79,7 +79,7 @@ class Recorder:
         #: The objects and values of each anomaly of a feature workload, by the time of its note.
         self.discrepancies: dict[int, Discrepancy] = {}
         self._ended: list[Operation] = []
-        self._open: dict[int, Operation] = {}  # by their numbers from ``_begin``
+        self._open: dict[int, Operation] = {}  # by their numbers from ``_record_invocation``
         self._watches: list[WatchRecord] = []
         self._last_timestamp = 0
         self._last_number = 0  # see ``unique_number``
@@ -88,8 +88,8 @@ class Recorder:
         """Return an unused timestamp at or just after ``now`` (ns).
 
         Args:
-            is_passive: It is for a record that only reports need. It has no effect on ``unique_number``, so
-                adding such a record to a workload changes no key or value, and no digest.
+            is_passive: The timestamp is for a record that is needed only in reports. It then has no effect on
+                ``unique_number``, so adding such a record to a workload changes no key, value or digest.
         """
         if not is_passive:
             self._last_number = max(now, self._last_number + 1)
@@ -141,44 +141,45 @@ class Recorder:
         *,
         is_passive: bool = False,
     ) -> tuple[Result | None, bool]:
-        """Execute and record an operation without retries. Return its result and whether it is definite.
+        """Execute and record an operation without retries. ``is_passive`` is as for ``time``.
 
-        ``is_passive`` is as for ``time``.
+        Returns:
+            The result, or None after an error, and whether the outcome is known: a success or a rejection.
         """
         time = partial(self.time, is_passive=is_passive)
-        number = self._begin(invoked, time(now()))
+        number = self._record_invocation(invoked, time(now()))
         try:
             result = await action()
         except Rejected as error:
             self.last_error = str(error)
-            self._end(number, outcome="fail", returned=time(now()), error=str(error))
+            self._record_completion(number, outcome="fail", returned=time(now()), error=str(error))
             return None, True
         except OutcomeUnknown as error:
             self.last_error = str(error)
-            self._end(number, error=str(error))
+            self._record_completion(number, error=str(error))
             return None, False
         self.last_error = ""
         if isinstance(result, Response):
-            self.newest = max(self.newest, result.revision)
-        self._end(number, outcome="ok", returned=time(now()), result=result)
+            self.newest_revision = max(self.newest_revision, result.revision)
+        self._record_completion(number, outcome="ok", returned=time(now()), result=result)
         return result, True
 
     @contextmanager
     def interval(self, invoked: Operation, now: Callable[[], int]) -> Iterator[int]:
         """Record the body as an operation, such as holding a lock. Yield its invocation time."""
-        number = self._begin(invoked, self.time(now()))
+        number = self._record_invocation(invoked, self.time(now()))
         try:
             yield self.latest
         finally:
-            self._end(number, outcome="ok", returned=self.time(now()))
+            self._record_completion(number, outcome="ok", returned=self.time(now()))
 
-    def _begin(self, invoked: Operation, time: int) -> int:
-        """Record the invocation of an operation, and return its number for ``_end``."""
+    def _record_invocation(self, invoked: Operation, time: int) -> int:
+        """Record the invocation of an operation, and return its number for ``_record_completion``."""
         self.invoked += 1
         self._open[self.invoked] = msgspec.structs.replace(invoked, invoke=time)
         return self.invoked
 
-    def _end(self, number: int, **outcome_fields: object) -> None:
+    def _record_completion(self, number: int, **outcome_fields: object) -> None:
         self._ended.append(msgspec.structs.replace(self._open.pop(number), **outcome_fields))
 
     def report_anomaly(self, invoked: Operation, now: int, text: str) -> None:
@@ -188,7 +189,7 @@ class Recorder:
             for number, operation in self._open.items()
             if operation.process == invoked.process and operation.f == invoked.f
         )
-        self._end(number, outcome="ok", returned=self.time(now), error=text)
+        self._record_completion(number, outcome="ok", returned=self.time(now), error=text)
 
     def mark_healed(self, now: int) -> None:
         """Record the time at which all faults healed. The last call wins."""

@@ -239,28 +239,32 @@ def is_limited(name: str) -> bool:
 
 
 def faults_for(names: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
-    """Return the schedule with the ``faults`` that it lacks and the ``bursts`` of these workloads."""
+    """Return the schedule, extended by the ``faults`` and the ``bursts`` that these workloads need."""
     run_ms = round(seconds * 1000)
     workloads = list(_built_in(names))
-    faults = list(schedule)
+    faults = [*schedule, *_missing_faults(workloads, schedule, run_ms), *_bursts(workloads, run_ms)]
+    return tuple(sorted(faults))
 
+
+def _missing_faults(workloads: Sequence[Workload], schedule: Schedule, run_ms: int) -> Iterator[Fault]:
+    """Yield a fault of each kind that the workloads need and the schedule lacks, from 5% of the run on."""
     amounts = {kind: amount for workload in workloads for kind, amount in workload.faults.items()}
-    # A missing fault starts after 5% of the run, and lasts until its end.
+    scheduled_kinds = {fault.kind for fault in schedule}
     start_ms = run_ms // 20
-    for kind in amounts.keys() - {fault.kind for fault in schedule}:
+    for kind in amounts.keys() - scheduled_kinds:
         _, longest_ms = KINDS[kind].durations  # 0 for a fault that is a single event
         duration_ms = run_ms - start_ms if longest_ms else 0
-        faults.append(Fault(start_ms, kind, duration_ms, (), amounts[kind]))
+        yield Fault(start_ms, kind, duration_ms, amount=amounts[kind])
 
-    # A workload's first burst fills the third quarter of the run, and its second one the fourth.
+
+def _bursts(workloads: Sequence[Workload], run_ms: int) -> Iterator[Fault]:
+    """Yield each workload's bursts. Its first fills the third quarter of the run, its second the fourth."""
     quarter_ms = run_ms // 4
     for workload in workloads:
         for number, kind in enumerate(workload.bursts):
             _, largest_amount = KINDS[kind].amounts
-            faults.append(
-                Fault(run_ms // 2 + number * quarter_ms, kind, quarter_ms, (LEADER,), largest_amount)
-            )
-    return tuple(sorted(faults))
+            start_ms = run_ms // 2 + number * quarter_ms
+            yield Fault(start_ms, kind, quarter_ms, targets=(LEADER,), amount=largest_amount)
 
 
 def knobs_for(names: Iterable[str], knobs: Mapping[str, int], seed: int) -> dict[str, int]:

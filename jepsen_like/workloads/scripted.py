@@ -86,10 +86,13 @@ class ScriptedWorkload:
             await self._run_steps(context, self._steps_by_client[context.number])
         elif context.number == len(self._steps_by_client):
             await context.stop.wait()
-            for member in range(len(context.endpoints)):
-                async with context.client(member, login=USER) as client:
-                    read = Operation(context.number, "get", 0, key=PREFIX, range_end=PREFIX_END)
-                    await self._call(context, client, read)
+            await self._read_from_each_member(context)
+
+    async def _read_from_each_member(self, context: ClientContext) -> None:
+        for member in range(len(context.endpoints)):
+            async with context.client(member, login=USER) as client:
+                read = Operation(context.number, "get", 0, key=PREFIX, range_end=PREFIX_END)
+                await self._call(context, client, read)
 
     async def _run_steps(self, context: ClientContext, steps: Sequence[Step]) -> None:
         """Send each step to its member at its time, until ``context.stop``."""
@@ -106,7 +109,8 @@ class ScriptedWorkload:
                 if member not in connections:
                     client = context.client(member, _REQUEST_SECONDS, USER)
                     connections[member] = await stack.enter_async_context(client)
-                view.rng = stream(self._seed, f"step/{step.at}/{step.key}")  # independent of earlier steps
+                # Each step has its own random stream, so that removing one does not change the others' draws.
+                view.rng = stream(self._seed, f"step/{step.at}/{step.key}")
                 blank = Operation(context.number, step.operation, 0, key=view.hot[step.key])
                 operation = GENERATORS[step.operation](view, blank)
                 response = await self._call(context, connections[member], operation)

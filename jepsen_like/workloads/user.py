@@ -56,13 +56,18 @@ def load_workload(file: str) -> ModuleType:
         spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:
         raise ValueError(f"{file} cannot be loaded: {type(error).__name__}: {error}") from error
+    _require_functions(file, module)
+    return module
+
+
+def _require_functions(file: str, module: ModuleType) -> None:
+    """Raise ``ValueError`` if a required async function is missing, or if a synchronous one is async."""
     for name, parameters in (("client", "db, rng"), ("check", "db")):
         if not inspect.iscoroutinefunction(getattr(module, name, None)):
             raise ValueError(f"{file} needs a function: async def {name}({parameters})")
     for name in ("check_operations", "faults"):
         if inspect.iscoroutinefunction(getattr(module, name, None)):
             raise ValueError(f"{file}: {name} must not be async")
-    return module
 
 
 def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
@@ -93,7 +98,7 @@ class UserWorkload:
         self.recorder = Recorder(Header(model="user", seed=seed))
         self._file = file
         self._pause_ms = pause_ms
-        self._ready = trio.Event()  # the setup has succeeded
+        self._setup_done = trio.Event()
         self._finished_clients = 0
 
     @property
@@ -141,9 +146,9 @@ class UserWorkload:
         async with Client(context.client()) as db:
             # A fault can kill the first client during the setup. It then restarts with a higher number.
             is_first_client = context.number % context.count == 0
-            if is_first_client and not self._ready.is_set():
+            if is_first_client and not self._setup_done.is_set():
                 await self._prepare(db, context)
-            await self._ready.wait()
+            await self._setup_done.wait()
             while not context.stop.is_set():
                 await self._call("client", partial(self.module.client, db, rng), context)
                 await context.world.clock.sleep(rng.randrange(1, self._pause_ms + 1) / 1000)
@@ -153,13 +158,14 @@ class UserWorkload:
 
     async def _prepare(self, db: Client, context: ClientContext) -> None:
         """Retry ``setup`` until it succeeds, because faults may already be active."""
-        while hasattr(self.module, "setup"):
+        needs_setup = hasattr(self.module, "setup")
+        while needs_setup:
             try:
                 await self.module.setup(db)
-                break
+                needs_setup = False
             except TercetError:
                 await context.world.clock.sleep(_RETRY_SECONDS)
-        self._ready.set()
+        self._setup_done.set()
 
     async def _call(self, name: str, call: Callable[[], Awaitable[object]], context: ClientContext) -> None:
         """Run and record a function of the file. Any exception but a ``TercetError`` is an anomaly."""

@@ -72,7 +72,10 @@ class _Caller:
         self.serial = 0
 
     async def make_random_call(self) -> None:
-        """Run an operation of a random kind. Skip one that needs a key with a TTL, if there is none yet."""
+        """Run an operation of a random kind. Skip one that needs a key with a TTL, if there is none yet.
+
+        The history stores a TTL in ``Operation.lease``, and the expected index of a cas in ``Operation.at``.
+        """
         kind = self.rng.choices(list(_KIND_WEIGHTS), list(_KIND_WEIGHTS.values()))[0]
         key = self.rng.choice(self.keys)
         request = Operation(self.context.number, kind, 0, key=key)
@@ -80,7 +83,8 @@ class _Caller:
             self.serial += 1
             key = f"{TIMED}/{self.context.number}.{self.serial}"
             self.timed_keys.append(key)
-            request = replace(request, f="put", key=key, lease=self.rng.choice(_TTLS))
+            ttl = self.rng.choice(_TTLS)
+            request = replace(request, f="put", key=key, lease=ttl)
         elif kind in ("refresh", "look"):
             if not self.timed_keys:
                 return
@@ -175,7 +179,7 @@ class _Watcher:
         invoked = self.recorder.time(self.context.now())
         start = self.next_index
         await client.begin("GET", PERMANENT, **fields)
-        record = None
+        record = None  # created at the first event, whose response has the member's index
         while (reply := await client.next()) is not None:
             if reply.status != 200:  # the requested index is no longer in the event history
                 self.next_index = 0

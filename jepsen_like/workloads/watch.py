@@ -48,6 +48,7 @@ _CANCEL_MS: Final = 2000
 _EARLY_LOSS_FRACTION: Final = 0.5  # of the library's watches lose their stream before the first event
 _LOSS_FRACTION: Final = 0.05  # of its batches are followed by such a loss
 _LOSS_MS: Final = 500
+_FIRST_WRITE_REVISION: Final = 2  # an empty store has revision 1
 _MAIN_WATCH: Final = 1  # the ID of a stream's first watch, which resumes that of the previous stream
 
 
@@ -82,6 +83,11 @@ class WatchClient:
         self._caught_up = trio.Event()
         self._stream_scope = trio.CancelScope()  # cancels the current stream
 
+    @property
+    def _is_finishing(self) -> bool:
+        """Whether the client only waits for the final revision, after all faults have healed."""
+        return self._final_revision != 0
+
     async def run(self) -> None:
         """Watch until canceled.
 
@@ -90,7 +96,7 @@ class WatchClient:
         """
         rng = self.rng
         while True:
-            needs_every_event = self.records_all or self._final_revision
+            needs_every_event = self.records_all or self._is_finishing
             lifetime = _FOREVER_SECONDS if needs_every_event else rng.randrange(*_STREAM_SECONDS)
             try:
                 with self.context.world.clock.timeout(lifetime) as self._stream_scope:
@@ -106,16 +112,16 @@ class WatchClient:
     async def finish(self, revision: int) -> None:
         """Reconnect and wait for ``revision``. If it does not arrive, report the latest watch as stalled."""
         self._final_revision = revision
-        # A watch that resumes after the newest revision receives nothing, not even progress.
-        self._check_caught_up()
+        # Check now, because a watch that resumes after the newest revision receives not even progress.
+        self._signal_if_caught_up()
         self._stream_scope.cancel()
         with self.context.world.clock.timeout(_LAST_SECONDS * self.context.timeout_factor) as scope:
             await self._caught_up.wait()
         if scope.cancelled_caught and self.main_record is not None:
             self.main_record.mark_missing(revision)
 
-    def _check_caught_up(self) -> None:
-        if self._final_revision and self.next_revision > self._final_revision:
+    def _signal_if_caught_up(self) -> None:
+        if self._is_finishing and self.next_revision > self._final_revision:
             self._caught_up.set()
 
     async def _reauthenticate(self, reason: str) -> None:
@@ -178,9 +184,10 @@ class WatchClient:
 
     def _resume_revision(self) -> int:
         """Return where the main watch starts: usually after its last event, and sometimes earlier."""
-        if self.records_all or self._final_revision or not self.next_revision or self.rng.random() < 0.7:
+        may_rewind = self.next_revision != 0 and not (self.records_all or self._is_finishing)
+        if not may_rewind or self.rng.random() < 0.7:
             return self.next_revision
-        return max(self.next_revision - self.rng.randrange(200), 2)
+        return max(self.next_revision - self.rng.randrange(200), _FIRST_WRITE_REVISION)
 
     def _random_start_revision(self) -> int:
         """Pick a start revision: the current one, an old one, the compaction boundary, or a future one.
@@ -188,19 +195,19 @@ class WatchClient:
         The final stream has no future watch, which would suppress requested progress for the whole stream.
         """
         rng = self.rng
-        newest = self.recorder.newest
-        compacted = self.recorder.oldest
+        newest = self.recorder.newest_revision
+        compacted = self.recorder.compacted_revision
         past = max(newest - rng.randrange(100), 1)
         future = newest + rng.choice((5, 100))  # other workloads soon pass a near one
         near_compaction = max(0, compacted + rng.randrange(-1, 2))
         start = rng.choice((0, past, near_compaction, future))
-        return min(start, self._final_revision) if self._final_revision else start
+        return min(start, self._final_revision) if self._is_finishing else start
 
     async def _request_progress(self, call: Call) -> None:
         """Request progress notifications at random intervals, which are short while finishing."""
         pause_ms = 0 if self.rng.random() < 0.3 else self.rng.randrange(50, 2000)
         while True:
-            if self._final_revision:
+            if self._is_finishing:
                 pause_ms = min(pause_ms, 300)
             await self.context.world.clock.sleep(pause_ms / 1000)
             pause_ms = self.rng.randrange(50, 1000)
@@ -215,7 +222,12 @@ class WatchClient:
             call.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
 
     async def _listen(self, call: Call, requests: dict[int, rpc.WatchCreateRequest], invoked: int) -> None:
-        """Record responses until the stream or its main watch ends. ``requests`` is by watch ID."""
+        """Record responses until the stream or its main watch ends, or the member rejects a watch.
+
+        Args:
+            requests: The request of each watch, by its ID. A watch is removed from it when it is canceled.
+            invoked: When the requests were sent, on the history's clock.
+        """
         records: dict[int, WatchRecord] = {}  # of the watches that are created and not canceled
         fragments: dict[int, list[Event]] = {}  # the events of each watch's incomplete response
         is_slow_reader = not self.records_all and self.rng.random() < 0.15
@@ -237,20 +249,23 @@ class WatchClient:
                 fragments.setdefault(watch_id, []).extend(map(event_of, message.events))
                 if not message.fragment:
                     self._record_batch(watch_id, records[watch_id], revision, fragments.pop(watch_id))
-            elif watch_id < 0 and len(records) == len(requests):  # progress of all watches of the stream
+            elif watch_id < 0 and len(records) == len(requests):
+                # A response to a progress request has no watch ID, and covers the whole stream. It is
+                # recorded only once the member has confirmed the creation of every watch.
                 for other_id, record in records.items():
-                    self._record_batch(other_id, record, revision, [])
-            if is_slow_reader and not self._final_revision:
+                    self._record_batch(other_id, record, revision, received=[])
+            if is_slow_reader and not self._is_finishing:
                 await self.context.world.clock.sleep(self.rng.randrange(100) / 1000)
 
     async def _next_message(self, call: Call, *, has_watches: bool) -> bytes | None:
-        """Return the next message, or None if the stream has ended.
+        """Return the next message, or None if the stream has ended or the client gives up on it.
 
         With ``records_all``, give up on a member that does not even send progress. While finishing, every
         client gives up on a member that creates no watch, because that member may have been removed and be
         unable to start.
         """
-        if not self.records_all and (has_watches or not self._final_revision):
+        gives_up_on_silence = self.records_all or (self._is_finishing and not has_watches)
+        if not gives_up_on_silence:
             return await call.receive()
         data: bytes | None = None
         with self.context.world.clock.timeout(_SILENCE_SECONDS):
@@ -280,18 +295,18 @@ class WatchClient:
 
     def _record_batch(self, watch_id: int, record: WatchRecord, revision: int, received: list[Event]) -> None:
         """Record a complete response. One without events reports progress up to ``revision``."""
-        events = tuple(map(_event, received))
+        events = tuple(map(_to_history_event, received))
         record.add(WatchBatch(self.recorder.time(self.context.now()), revision, events))
         if watch_id == _MAIN_WATCH:
             reached = events[-1].kv.mod_revision if events else revision
             self.next_revision = max(self.next_revision, reached + 1)
-            self._check_caught_up()
+            self._signal_if_caught_up()
 
     # -- client library watches -------------------------------------------------------------------
 
     async def _run_library_watch(self) -> None:
         """Run one client library watch across reconnects. No event may be missing or duplicated."""
-        resumes = self.records_all or self._final_revision or self.rng.random() < 0.5
+        resumes = self.records_all or self._is_finishing or self.rng.random() < 0.5
         start = self.next_revision if resumes else 0
         invoked = self.recorder.time(self.context.now())
         watch = self.client.watch(
@@ -303,22 +318,13 @@ class WatchClient:
         record: WatchRecord | None = None
         try:
             async with watch:
-                request = rpc.WatchCreateRequest(
-                    key=self.key.encode(),
-                    range_end=self.range_end.encode(),
-                    start_revision=watch.next_revision,
-                )
-                record = self.recorder.watch(_to_watch(self.context.number, request, invoked, created=0))
-                self.main_record = record
-                # A client's first watch may start after the last write, and then receives nothing.
-                self.next_revision = self.next_revision or watch.next_revision
-                self._check_caught_up()
+                record = self._start_recording(watch, invoked)
                 await self._maybe_lose_stream(watch, _EARLY_LOSS_FRACTION)
                 async for batch in watch:
-                    received = tuple(_event(event) for event in batch.events)
+                    received = tuple(_to_history_event(event) for event in batch.events)
                     record.add(WatchBatch(self.recorder.time(self.context.now()), batch.revision, received))
                     self.next_revision = max(self.next_revision, watch.next_revision)
-                    self._check_caught_up()
+                    self._signal_if_caught_up()
                     await self._maybe_lose_stream(watch, _LOSS_FRACTION)
         except Compacted as error:
             self.next_revision = max(self.next_revision, error.compact_revision)
@@ -327,9 +333,21 @@ class WatchClient:
         except WatchCancelled as error:
             await self._reauthenticate(str(error))
 
+    def _start_recording(self, watch: LibraryWatch, invoked: int) -> WatchRecord:
+        """Make a library watch that has just been created the main watch, and return its record."""
+        request = rpc.WatchCreateRequest(
+            key=self.key.encode(), range_end=self.range_end.encode(), start_revision=watch.next_revision
+        )
+        record = self.recorder.watch(_to_watch(self.context.number, request, invoked, created=0))
+        self.main_record = record
+        # A client's first watch may start after the last write. It then receives nothing, but has caught up.
+        self.next_revision = self.next_revision or watch.next_revision
+        self._signal_if_caught_up()
+        return record
+
     async def _maybe_lose_stream(self, watch: LibraryWatch, probability: float) -> None:
         """Sometimes end the stream and let others write, so that the watch resumes from every state."""
-        if not self._final_revision and self.rng.random() < probability:
+        if not self._is_finishing and self.rng.random() < probability:
             watch.close_stream()
             await self.context.world.clock.sleep(self.rng.randrange(_LOSS_MS) / 1000)
 
@@ -352,6 +370,6 @@ def _to_watch(process: int, request: rpc.WatchCreateRequest, invoked: int, creat
     )
 
 
-def _event(event: Event) -> WatchEvent:
+def _to_history_event(event: Event) -> WatchEvent:
     prev = None if event.prev is None else kv_of(event.prev)
     return WatchEvent("delete" if event.kind == "delete" else "put", kv_of(event.kv), prev)

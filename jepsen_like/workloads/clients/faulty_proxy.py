@@ -48,6 +48,7 @@ from .http2_variants import (
 
 __all__ = ["AFTER_REQUEST", "BEFORE_REQUEST", "CallFault", "EndpointFault", "FaultyProxy", "open_proxy"]
 
+_ALL_ENDPOINTS: Final = ""
 _PENDING_BYTES_MAX: Final = 64 << 20
 _REFRAMED_FRACTION: Final = 0.3  # of the connections
 #: The fraction of responses that ``losses_left`` applies to. The recipes make decisions in transactions.
@@ -115,6 +116,7 @@ async def open_proxy(
     Args:
         report_fault: ``ClientContext.report_fault``.
     """
+    # The nursery is entered by hand, because ``async with`` would wrap the body's exception in a group.
     manager = trio.open_nursery()
     nursery = await manager.__aenter__()
     try:
@@ -165,7 +167,7 @@ class FaultyProxy:
         self._links: list[_Link] = []  # the open connections
         self._methods: Sequence[str] = ()  # the calls that ``_call_faults`` apply to
         self._call_faults: deque[CallFault] = deque()  # for the next of these calls, one each
-        self._endpoint_faults: dict[str, EndpointFault] = {}  # by endpoint; "" stands for all
+        self._endpoint_faults: dict[str, EndpointFault] = {}  # by endpoint, or ``_ALL_ENDPOINTS``
 
     @contextmanager
     def failing_calls(self, methods: Sequence[str], faults: Sequence[CallFault]) -> Iterator[None]:
@@ -177,7 +179,7 @@ class FaultyProxy:
         finally:
             self._call_faults.clear()
             if CallFault.OUTAGE in faults:
-                self._endpoint_faults.pop("", None)
+                self._endpoint_faults.pop(_ALL_ENDPOINTS, None)
 
     @contextmanager
     def failing_endpoint(self, fault: EndpointFault, endpoint: str = "") -> Iterator[None]:
@@ -217,7 +219,7 @@ class FaultyProxy:
             yield
         finally:
             self._delays_watches = False
-            for link in self._links_to(""):
+            for link in self._links_to(_ALL_ENDPOINTS):
                 link.resume()
 
     @property
@@ -237,7 +239,7 @@ class FaultyProxy:
         self._hang_up_all()
 
     def _hang_up_all(self) -> None:
-        for link in self._links_to(""):
+        for link in self._links_to(_ALL_ENDPOINTS):
             link.hang_up()
 
     def stall_connections(self) -> None:
@@ -288,10 +290,10 @@ class FaultyProxy:
             link.apply(fault)
 
     def _links_to(self, endpoint: str) -> list[_Link]:
-        return [link for link in self._links if endpoint in ("", link.remote)]
+        return [link for link in self._links if endpoint in (_ALL_ENDPOINTS, link.remote)]
 
     def _fault_of(self, endpoint: str) -> EndpointFault | None:
-        return self._endpoint_faults.get(endpoint) or self._endpoint_faults.get("")
+        return self._endpoint_faults.get(endpoint) or self._endpoint_faults.get(_ALL_ENDPOINTS)
 
     def _count_call_and_take_fault(self, method: str) -> CallFault | None:
         self.calls[method] += 1
@@ -315,23 +317,23 @@ class _Link(ReceiveLoop):
         self._is_http2: bool | None = None  # None: the client has sent nothing yet
         self._reframes = proxy.rng.random() < proxy.reframed_fraction  # see ``http2_variants.reframed``
         self._decoder = HeaderDecoder()  # of the client's headers
-        self._from_client = b""  # an incomplete frame
-        self._from_member = b""  # the same in the other direction
+        self._partial_request_frame = b""
+        self._partial_response_frame = b""
         self._to_client = bytearray()  # not yet received
         self._readable = trio.Event()  # ``_to_client`` has grown, or the connection has ended
         self._has_ended = False  # the client receives EOF after ``_to_client``
         self._is_closed = False  # by the client
         self._is_going_away = False  # a GOAWAY has excluded all later streams
-        self._open: dict[int, str] = {}  # the method of each forwarded stream that has not ended
-        self._withheld: set[int] = set()  # the streams that were not forwarded
-        self._faults: dict[int, CallFault] = {}  # by stream, until the response arrives
-        self._ignored: set[int] = set()  # the streams whose responses are dropped
-        self._delayed: bytes | None = None  # the requests that wait for ``resume``; None: no delay
+        self._open_methods: dict[int, str] = {}  # of the forwarded streams that have not ended
+        self._withheld_streams: set[int] = set()  # the streams that were not forwarded
+        self._stream_faults: dict[int, CallFault] = {}  # by stream, until the response arrives
+        self._ignored_streams: set[int] = set()  # the streams whose responses are dropped
+        self._delayed_requests: bytes | None = None  # they wait for ``resume``; None: no delay
 
     @property
     def is_idle(self) -> bool:
         """Whether every forwarded call has ended."""
-        return not self._open
+        return not self._open_methods
 
     async def run(self) -> None:
         """Exchange data with the member until the connection ends."""
@@ -364,14 +366,14 @@ class _Link(ReceiveLoop):
 
     def resume(self) -> None:
         """Forward the delayed requests."""
-        delayed = self._delayed
-        self._delayed = None
+        delayed = self._delayed_requests
+        self._delayed_requests = None
         if delayed:
             self._forward_requests(delayed)
 
     def end_streams(self) -> None:
         """See ``FaultyProxy.end_streams``."""
-        for stream in list(self._open):
+        for stream in list(self._open_methods):
             self._end_stream(stream)
 
     # -- the client's side ------------------------------------------------------------------------
@@ -419,39 +421,43 @@ class _Link(ReceiveLoop):
     # -- requests ---------------------------------------------------------------------------------
 
     def _forward_requests(self, data: bytes) -> None:
-        if self._delayed is not None:
-            self._delayed += data
+        if self._delayed_requests is not None:
+            self._delayed_requests += data
         elif data and not self._upstream.send(data):
             self.hang_up()
 
     def _filter_requests(self, data: bytes) -> bytes:
         """Return the part of the client's data that the member receives."""
         forwarded = []
-        if self._is_http2 is None:
+        if self._is_http2 is None:  # the first bytes reveal the protocol
             self._is_http2 = data.startswith(PREFACE)
             if self._is_http2:
                 forwarded.append(PREFACE)
                 data = data.removeprefix(PREFACE)
         if not self._is_http2:
             return data
-        frames, self._from_client = split_frames(self._from_client + data)
+        frames, self._partial_request_frame = split_frames(self._partial_request_frame + data)
         for frame in frames:
-            if frame.kind == FrameType.HEADERS:
-                self._begin_call(frame)
-            elif frame.kind == FrameType.DATA and frame.stream in self.unfinished:
-                self.unfinished[frame.stream] += frame.payload
-            elif frame.kind == FrameType.RST_STREAM:
-                self._open.pop(frame.stream, None)
-                self._faults.pop(frame.stream, None)
-            if frame.ends_stream:
-                self.unfinished.pop(frame.stream, None)
-            # Forward neither a withheld call, nor the acknowledgment of a PING that the proxy has sent.
-            if frame.stream in self._withheld:
+            self._track_request_frame(frame)
+            acknowledges_own_ping = frame.kind == FrameType.PING and frame.payload == PROXY_PING
+            if frame.stream in self._withheld_streams:
                 if frame.kind == FrameType.DATA and frame.payload:  # return its credit, as the member would
                     self._deliver(window_frame(0, len(frame.payload)))
-            elif (frame.kind, frame.payload) != (FrameType.PING, PROXY_PING):
+            elif not acknowledges_own_ping:
                 forwarded.append(frame.encode())
         return b"".join(forwarded)
+
+    def _track_request_frame(self, frame: Frame) -> None:
+        """Update the state of the call to which a frame from the client belongs."""
+        if frame.kind == FrameType.HEADERS:
+            self._begin_call(frame)
+        elif frame.kind == FrameType.DATA and frame.stream in self.unfinished:
+            self.unfinished[frame.stream] += frame.payload
+        elif frame.kind == FrameType.RST_STREAM:
+            self._open_methods.pop(frame.stream, None)
+            self._stream_faults.pop(frame.stream, None)
+        if frame.ends_stream:
+            self.unfinished.pop(frame.stream, None)
 
     def _begin_call(self, headers: Frame) -> None:
         """Count a call that the client starts, and choose its fault: reject it now, or forward it."""
@@ -474,22 +480,23 @@ class _Link(ReceiveLoop):
             # The client may start more calls before it reads the GOAWAY, which covers them too.
             self._is_going_away = True
             self._report(CallFault.GO_AWAY, method)
-            self._withhold(stream, goaway_frame(max(self._open, default=0), ErrorCode.NO_ERROR))
+            last_forwarded_stream = max(self._open_methods, default=0)
+            self._withhold(stream, goaway_frame(last_forwarded_stream, ErrorCode.NO_ERROR))
         else:
-            self._open[stream] = method
+            self._open_methods[stream] = method
             proxy.forwarded_at[method] = proxy.world.clock.monotonic()
             if fault is not None:
-                self._faults[stream] = fault
-            if method == "Watch" and proxy._delays_watches and self._delayed is None:
+                self._stream_faults[stream] = fault
+            if method == "Watch" and proxy._delays_watches and self._delayed_requests is None:
                 proxy._report_fault("delays Watch and the later requests of its connection")
-                self._delayed = b""
+                self._delayed_requests = b""
 
     def _report(self, fault: CallFault, method: str) -> None:
         self._proxy._report_fault(_CALL_FAULT_TEXTS[fault].format(method))
 
     def _withhold(self, stream: int, response: bytes) -> None:
         """Respond to a call in place of the member, which receives none of its frames."""
-        self._withheld.add(stream)
+        self._withheld_streams.add(stream)
         self._deliver(response)
 
     # -- responses --------------------------------------------------------------------------------
@@ -499,7 +506,7 @@ class _Link(ReceiveLoop):
         if not self._is_http2:
             self._deliver(data)
             return True
-        frames, self._from_member = split_frames(self._from_member + data)
+        frames, self._partial_response_frame = split_frames(self._partial_response_frame + data)
         for frame in frames:
             if self.is_stalled or self._has_ended:
                 break
@@ -508,21 +515,25 @@ class _Link(ReceiveLoop):
         return True
 
     def _drop_response(self, frame: Frame) -> bool:
-        """Apply ``ignored_method`` and ``losses_left``. Return whether the frame was dropped."""
+        """Decide whether the client loses a frame of a response, and return True if it does.
+
+        A response to the proxy's ``ignored_method`` is lost silently, with all later frames of its stream.
+        While the proxy has ``losses_left``, any other response may be lost together with its connection.
+        """
         proxy = self._proxy
         is_data = frame.kind == FrameType.DATA
-        if is_data and frame.stream in self._open and frame.stream not in self._ignored:
-            method = self._open[frame.stream]
+        if is_data and frame.stream in self._open_methods and frame.stream not in self._ignored_streams:
+            method = self._open_methods[frame.stream]
             if method == proxy.ignored_method:
                 proxy.ignored_method = ""
                 proxy._report_fault(f"drops the response to {method}, and keeps the connection open")
-                self._ignored.add(frame.stream)
+                self._ignored_streams.add(frame.stream)
             elif proxy.losses_left and proxy.rng.random() < _LOSS_RATES.get(method, _LOSS_RATE):
                 proxy.losses_left -= 1
                 self._report(CallFault.CLOSE, method)
                 self.hang_up()
                 return True
-        if frame.stream not in self._ignored:
+        if frame.stream not in self._ignored_streams:
             return False
         if is_data and frame.payload:  # the client cannot return the credit for data that it never sees
             self._forward_requests(window_frame(0, len(frame.payload)))
@@ -530,33 +541,39 @@ class _Link(ReceiveLoop):
 
     def _forward_response(self, frame: Frame) -> None:
         """Deliver one frame. If it begins the response of a call with a fault, inject that fault first."""
-        proxy = self._proxy
         fault = None
         if frame.ends_stream or frame.kind == FrameType.DATA:  # a member may send the headers in advance
-            fault = self._faults.pop(frame.stream, None)
+            fault = self._stream_faults.pop(frame.stream, None)
         if fault is CallFault.TRUNCATE and frame.kind == FrameType.DATA:
-            # A gRPC message begins with a flag byte and its length in 4 bytes.
-            message_bytes = 5 + int.from_bytes(frame.payload[1:5], "big")
-            self._deliver(Frame(FrameType.DATA, 0, frame.stream, frame.payload[:message_bytes]).encode())
+            self._deliver(_first_message_of(frame).encode())
         if fault is not None:
-            self._report(fault, self._open.get(frame.stream, "a call"))
+            self._report(fault, self._open_methods.get(frame.stream, "a call"))
             self._inject(fault, frame.stream)
-        if proxy.replacement and frame.kind == FrameType.DATA and self._open.get(frame.stream) == "Watch":
-            changed = frame._replace(payload=frame.payload.replace(*proxy.replacement))
-            if changed != frame:
-                proxy.replaced += 1
-                proxy._report_fault("changes a response to Watch")
-            frame = changed
+        if frame.kind == FrameType.DATA and self._open_methods.get(frame.stream) == "Watch":
+            frame = self._apply_replacement(frame)
         if frame.ends_stream:
-            self._open.pop(frame.stream, None)
-        # The frames of a stream that a fault has ended still count for HPACK and flow control.
-        self._deliver(reframed(proxy.rng, frame) if self._reframes else frame.encode())
+            self._open_methods.pop(frame.stream, None)
+        # Deliver the frame even if a fault has ended its stream, because it counts for HPACK and flow
+        # control. After a fault that has closed or stalled the connection, ``_deliver`` discards it.
+        self._deliver(reframed(self._proxy.rng, frame) if self._reframes else frame.encode())
+
+    def _apply_replacement(self, frame: Frame) -> Frame:
+        """Return a DATA frame of a watch with the proxy's ``replacement`` applied, if there is one."""
+        proxy = self._proxy
+        if not proxy.replacement:
+            return frame
+        changed = frame._replace(payload=frame.payload.replace(*proxy.replacement))
+        if changed != frame:
+            proxy.replaced += 1
+            proxy._report_fault("changes a response to Watch")
+        return changed
 
     def _inject(self, fault: CallFault, stream: int) -> None:
         """Inject a fault at the start of a response."""
         if fault in (CallFault.DRAIN, CallFault.DRAIN_AND_CLOSE):
             self._is_going_away = True
-            self._deliver(goaway_frame(max(self._open), ErrorCode.NO_ERROR))
+            last_stream = max(self._open_methods)
+            self._deliver(goaway_frame(last_stream, ErrorCode.NO_ERROR))
         if fault is CallFault.FAIL:
             self._end_stream(stream)
         elif fault is CallFault.GARBLE:
@@ -565,13 +582,20 @@ class _Link(ReceiveLoop):
         elif fault is CallFault.STALL:
             self.is_stalled = True
         elif fault is CallFault.OUTAGE:
-            self._proxy._fail_endpoint(EndpointFault.DOWN, "")
+            self._proxy._fail_endpoint(EndpointFault.DOWN, _ALL_ENDPOINTS)
         elif fault is not CallFault.DRAIN:  # CLOSE, DRAIN_AND_CLOSE or TRUNCATE
             self.hang_up()
 
     def _end_stream(self, stream: int) -> None:
         """Fail a call for the client in a way that leaves its outcome open, and cancel it on the member."""
-        del self._open[stream]
-        self._faults.pop(stream, None)
+        del self._open_methods[stream]
+        self._stream_faults.pop(stream, None)
         self._deliver(ambiguous_ending(self._proxy.rng, stream))
         self._upstream.send(reset_frame(stream, ErrorCode.CANCEL))
+
+
+def _first_message_of(frame: Frame) -> Frame:
+    """Return a DATA frame that ends after its first gRPC message, and does not end its stream."""
+    # A gRPC message begins with a flag byte and its length in 4 bytes.
+    message_bytes = 5 + int.from_bytes(frame.payload[1:5], "big")
+    return Frame(FrameType.DATA, 0, frame.stream, frame.payload[:message_bytes])

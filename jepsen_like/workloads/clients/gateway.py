@@ -15,7 +15,7 @@ import trio
 from google.protobuf.json_format import MessageToJson
 
 from tercet.core.rpc_errors import Status
-from tercet.core.wire.services import METHODS
+from tercet.core.wire.services import METHODS, Method
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
 from tercet.net.http_client import READ_BYTES, HttpExchange
@@ -97,7 +97,10 @@ class GatewayConnection:
         metadata: tuple[tuple[str, str], ...] = (),
         is_retryable: bool = False,
     ) -> bytes:
-        """See ``GrpcConnection.unary``. HTTP/1.1 has no PING, so a retryable call waits like any other."""
+        """Send a protobuf request as JSON, and return the response as protobuf; see ``GrpcConnection.unary``.
+
+        ``is_retryable`` has no effect, because HTTP/1.1 has no PING with which to detect a dead connection.
+        """
         if not self.usable:
             raise NotProcessed("the connection has been closed")
         if path in _BLOCKING:
@@ -115,14 +118,7 @@ class GatewayConnection:
             self._close_if_idle()
         if exchange.loss_reason:
             raise ConnectionLost(exchange.loss_reason)
-        body = b"".join(http.chunks)
-        # Some servers have no gateway. A gateway's 404 for a missing lease or member has a JSON body.
-        if http.status == 404 and not body.startswith(b"{"):
-            raise rpc_error(Status.UNIMPLEMENTED, "the server has no JSON gateway")
-        response = msgspec.json.decode(body)
-        if http.status != 200:
-            raise rpc_error(response["code"], response["message"])
-        return serialize_response(response, method)
+        return _decode_response(http, method)
 
     async def _send(self, exchange: _Exchange, chunks: list[bytes]) -> None:
         """Send one request after the earlier ones. A partial request makes the connection unusable."""
@@ -179,6 +175,18 @@ class GatewayConnection:
         self._connection.close()
         while self._in_flight:
             self._in_flight.popleft().lose(reason)
+
+
+def _decode_response(http: HttpExchange, method: Method) -> bytes:
+    """Return the protobuf encoding of a complete JSON response, or raise the error that it contains."""
+    body = b"".join(http.chunks)
+    # Some servers have no gateway. A gateway's 404 for a missing lease or member has a JSON body.
+    if http.status == 404 and not body.startswith(b"{"):
+        raise rpc_error(Status.UNIMPLEMENTED, "the server has no JSON gateway")
+    response = msgspec.json.decode(body)
+    if http.status != 200:
+        raise rpc_error(response["code"], response["message"])
+    return serialize_response(response, method)
 
 
 class _Exchange:

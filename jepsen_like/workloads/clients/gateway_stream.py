@@ -69,13 +69,13 @@ class GatewayStream:
         self._queued: list[str] = []  # messages queued until the handshake
         self._unsent = b""  # frames that the connection has not accepted yet
         self._may_post = True  # no request follows the first one
-        self._texts: deque[str | bytes] = deque()  # received but not yet consumed
+        self._responses: deque[str | bytes] = deque()  # received but not yet consumed
         self._partial_message = b""  # incomplete WebSocket message
 
     @property
     def messages(self) -> deque[str | bytes]:
         """The responses that have arrived and were not received yet, as JSON text."""
-        return self._texts
+        return self._responses
 
     # -- sending ----------------------------------------------------------------------------------
 
@@ -112,13 +112,19 @@ class GatewayStream:
         host, _, port = self._authority.partition(":")
         connection = await self._world.net.connect(host, int(port))
         self._connection = connection
-        if not self._method.server_streaming or (self._may_post and self._rng.random() < _POST_FRACTION):
-            body = "".join(self._queued).encode()
-            self._http, chunks = encode_request(
-                self._rng, connection, "POST", self._path, self._headers, body
-            )
-            await send_pieces(self._world.clock, connection, chunks)
-            return
+        needs_post = not self._method.server_streaming
+        if needs_post or (self._may_post and self._rng.random() < _POST_FRACTION):
+            await self._send_post(connection)
+        else:
+            await self._send_websocket_handshake(connection)
+
+    async def _send_post(self, connection: Connection) -> None:
+        """Send all queued messages as the body of one request."""
+        body = "".join(self._queued).encode()
+        self._http, pieces = encode_request(self._rng, connection, "POST", self._path, self._headers, body)
+        await send_pieces(self._world.clock, connection, pieces)
+
+    async def _send_websocket_handshake(self, connection: Connection) -> None:
         upgrade = [
             ("Connection", "Upgrade"), ("Upgrade", "websocket"),
             ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", _WEBSOCKET_KEY),
@@ -129,18 +135,22 @@ class GatewayStream:
     # -- receiving --------------------------------------------------------------------------------
 
     async def receive(self) -> bytes | None:
-        """See ``Call.receive``."""
+        """Return the next response, or None at the end of the stream; see ``Call.receive``."""
         try:
             if self._connection is None:
                 await self._connect()
-            while not self._texts and not self.ended:
+            while not self._responses and not self.ended:
                 await self._receive_more()
         except _BROKEN as problem:
             self.cancel()
             raise ConnectionLost(f"{self._authority}: {problem}") from problem
-        if not self._texts:
+        if not self._responses:
             return None
-        response: dict[str, Any] = msgspec.json.decode(self._texts.popleft())
+        return self._decode_response(self._responses.popleft())
+
+    def _decode_response(self, text: str | bytes) -> bytes:
+        """Return the protobuf encoding of a JSON response. If it is an error, end the call and raise it."""
+        response: dict[str, Any] = msgspec.json.decode(text)
         if "code" in response:  # the request was rejected before the stream began
             self.cancel()
             raise rpc_error(response["code"], response["message"])
@@ -177,9 +187,9 @@ class GatewayStream:
             self._unsent = b"".join(map(self._framed, self._queued))
             self._read_frames(self._frames)
             return
-        self._texts += http.take_lines()
+        self._responses += http.take_lines()
         if http.complete:
-            self._texts += http.chunks  # a last line without a newline
+            self._responses += http.chunks  # a last line without a newline
             self.cancel()
 
     def _read_frames(self, frames: Frames) -> None:
@@ -187,7 +197,7 @@ class GatewayStream:
             if isinstance(event, TextMessage):
                 self._partial_message += event.data.encode()
                 if event.message_finished:
-                    self._texts.append(self._partial_message)
+                    self._responses.append(self._partial_message)
                     self._partial_message = b""
             elif isinstance(event, CloseConnection):
                 self.cancel()

@@ -90,26 +90,41 @@ def split_frames(data: bytes) -> tuple[list[Frame], bytes]:
 def reframed(rng: Random, frame: Frame) -> bytes:
     """Return frames that mean the same as a member's frame, with padding, continuations or more settings."""
     if frame.kind == FrameType.SETTINGS and not frame.flags & Flag.ACK:
-        more_settings = struct.pack(">HI", Setting.MAX_FRAME_SIZE, _PAYLOAD_BYTES_MAX)
-        more_settings += struct.pack(">HI", Setting.MAX_CONCURRENT_STREAMS, rng.choice(_STREAM_LIMITS))
-        extras = Frame(FrameType.PING, 0, 0, PROXY_PING).encode() + Frame(_UNKNOWN_TYPE, 0, 0).encode()
-        return frame._replace(payload=frame.payload + more_settings).encode() + extras
-    if frame.flags & (Flag.PADDED | Flag.PRIORITY) or len(frame.payload) > _PAYLOAD_BYTES_MAX // 2:
-        return frame.encode()  # it already has the extras, or they might exceed the size limit
+        return _with_more_settings(rng, frame)
+    has_extra_fields = frame.flags & (Flag.PADDED | Flag.PRIORITY)
+    may_exceed_size_limit = len(frame.payload) > _PAYLOAD_BYTES_MAX // 2
+    if has_extra_fields or may_exceed_size_limit:
+        return frame.encode()
     if frame.kind == FrameType.DATA:
-        cut = rng.randint(0, len(frame.payload))
-        first = _padded(rng, frame._replace(flags=0, payload=frame.payload[:cut]))
-        return first.encode() + frame._replace(payload=frame.payload[cut:]).encode()
+        return _split_data(rng, frame)
     if frame.kind == FrameType.HEADERS:
-        cut = rng.randint(0, len(frame.payload))
-        flags = frame.flags & ~Flag.END_HEADERS | Flag.PRIORITY
-        priority = bytes(5)  # no dependency, and the lowest weight
-        first = _padded(rng, frame._replace(flags=flags, payload=priority + frame.payload[:cut]))
-        rest = Frame(
-            FrameType.CONTINUATION, frame.flags & Flag.END_HEADERS, frame.stream, frame.payload[cut:]
-        )
-        return first.encode() + rest.encode()
+        return _split_headers(rng, frame)
     return frame.encode()
+
+
+def _with_more_settings(rng: Random, frame: Frame) -> bytes:
+    """Return a SETTINGS frame with two more settings, followed by a PING and a frame of an unknown type."""
+    more_settings = struct.pack(">HI", Setting.MAX_FRAME_SIZE, _PAYLOAD_BYTES_MAX)
+    more_settings += struct.pack(">HI", Setting.MAX_CONCURRENT_STREAMS, rng.choice(_STREAM_LIMITS))
+    extras = Frame(FrameType.PING, 0, 0, PROXY_PING).encode() + Frame(_UNKNOWN_TYPE, 0, 0).encode()
+    return frame._replace(payload=frame.payload + more_settings).encode() + extras
+
+
+def _split_data(rng: Random, frame: Frame) -> bytes:
+    """Split a DATA frame into two. The first one is padded, and only the second one may end the stream."""
+    cut = rng.randint(0, len(frame.payload))
+    first = _padded(rng, frame._replace(flags=0, payload=frame.payload[:cut]))
+    return first.encode() + frame._replace(payload=frame.payload[cut:]).encode()
+
+
+def _split_headers(rng: Random, frame: Frame) -> bytes:
+    """Split a HEADERS frame into one with padding and a priority, and a CONTINUATION."""
+    cut = rng.randint(0, len(frame.payload))
+    flags = (frame.flags & ~Flag.END_HEADERS) | Flag.PRIORITY
+    priority = bytes(5)  # no dependency, and the lowest weight
+    first = _padded(rng, frame._replace(flags=flags, payload=priority + frame.payload[:cut]))
+    rest = Frame(FrameType.CONTINUATION, frame.flags & Flag.END_HEADERS, frame.stream, frame.payload[cut:])
+    return first.encode() + rest.encode()
 
 
 def _padded(rng: Random, frame: Frame) -> Frame:
@@ -145,21 +160,22 @@ def ambiguous_ending(rng: Random, stream: int) -> bytes:
 
 
 def protocol_violation(rng: Random, stream: int) -> bytes:
-    """Return frames that are a connection error."""
-    unfinished = Frame(FrameType.HEADERS, 0, stream).encode()
+    """Return frames that violate HTTP/2, so that the client must close the connection."""
+    unfinished = Frame(FrameType.HEADERS, 0, stream).encode()  # lacks END_HEADERS
     return rng.choice((
         FRAME.pack(1 << 8, 0, FrameType.DATA, 0, stream),  # announces 64 KiB
-        unfinished + Frame(FrameType.DATA, 0, stream).encode(),
+        unfinished + Frame(FrameType.DATA, 0, stream).encode(),  # interrupts a header block
+        # A header block of 80 KiB that does not end:
         unfinished + Frame(FrameType.CONTINUATION, 0, stream, bytes(_PAYLOAD_BYTES_MAX)).encode() * 5,
-        Frame(FrameType.CONTINUATION, Flag.END_HEADERS, stream).encode(),
+        Frame(FrameType.CONTINUATION, Flag.END_HEADERS, stream).encode(),  # continues nothing
         Frame(FrameType.HEADERS, Flag.END_HEADERS, stream, b"\x80").encode(),  # HPACK has no index 0
-        Frame(FrameType.DATA, Flag.PADDED, stream, b"\x05").encode(),
-        Frame(FrameType.PING, 0, 0).encode(),
-        Frame(FrameType.RST_STREAM, 0, stream).encode(),
-        Frame(FrameType.GOAWAY, 0, 0).encode(),
-        Frame(FrameType.PUSH_PROMISE, 0, stream).encode(),
-        Frame(FrameType.SETTINGS, 0, 0, b"\0").encode(),
+        Frame(FrameType.DATA, Flag.PADDED, stream, b"\x05").encode(),  # more padding than payload
+        Frame(FrameType.PING, 0, 0).encode(),  # lacks its payload
+        Frame(FrameType.RST_STREAM, 0, stream).encode(),  # lacks its payload
+        Frame(FrameType.GOAWAY, 0, 0).encode(),  # lacks its payload
+        Frame(FrameType.PUSH_PROMISE, 0, stream).encode(),  # gRPC has no server push
+        Frame(FrameType.SETTINGS, 0, 0, b"\0").encode(),  # an incomplete setting
         settings_frame(((Setting.INITIAL_WINDOW_SIZE, MAX_WINDOW + 1),)),
         settings_frame(((Setting.MAX_FRAME_SIZE, 1),)),
-        window_frame(0, 0),
+        window_frame(0, 0),  # an increment of 0
     ))  # fmt: skip

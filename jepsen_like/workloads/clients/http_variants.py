@@ -22,22 +22,22 @@ _VARIANTS: Final = {"plain": 12, "odd": 3, "late": 2, "chunks": 3}
 def encode_request(
     rng: Random, connection: Connection, method: str, target: str, headers: Headers, body: bytes
 ) -> tuple[HttpExchange, list[bytes]]:
-    """Return a new exchange, and its request as pieces to send separately."""
+    """Encode a request in a random variant. Return its exchange, and 1 or 2 pieces to send separately."""
     (variant,) = rng.choices(list(_VARIANTS), list(_VARIANTS.values()))
     in_chunks = variant == "chunks" and len(body) > 1
     length_header = ("Transfer-Encoding", "chunked") if in_chunks else ("Content-Length", str(len(body)))
     unusual_headers = [("Accept-Charset", "utf-8")] if variant == "odd" else []
-    middle = len(body) // 2 if in_chunks else 0
+    split_at = len(body) // 2 if in_chunks else 0  # with 0, the whole body is in the second part
     exchange = HttpExchange(
         connection,
         method,
         target,
         [*headers, *unusual_headers, length_header],
-        [body[:middle], body[middle:]],
+        [body[:split_at], body[split_at:]],
     )
-    head, first_half, second_half, end = exchange.request_parts
-    first = head + first_half
-    rest = second_half + end
+    head, first_part, second_part, end = exchange.request_parts
+    first = head + first_part
+    rest = second_part + end
     if rest and variant in ("late", "chunks"):
         return exchange, [first, rest]
     return exchange, [first + rest]

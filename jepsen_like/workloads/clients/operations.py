@@ -34,19 +34,24 @@ async def perform(client: net.RpcClient, operation: Operation) -> Response:
     """
     key = operation.key.encode()
     end = operation.range_end.encode()
-    if operation.f == "put" and operation.keep:  # the library's put method has no such option
+    # The library's ``put`` cannot keep a key's value or lease, so that needs a raw request.
+    if operation.f == "put" and operation.keep:
         message = _put(operation, bytes_of(str(operation.value or ""))).request()
-        return _response(values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString)))
+        return _to_history_response(
+            values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString))
+        )
     if operation.f == "put":
         value = bytes_of(str(operation.value))
-        return _response(await client.put(key, value, lease=operation.lease, prev_kv=operation.prev_kv))
+        return _to_history_response(
+            await client.put(key, value, lease=operation.lease, prev_kv=operation.prev_kv)
+        )
     if operation.f == "get":
-        return _response(await _get(client, operation, operation.view or _DEFAULT_VIEW))
+        return _to_history_response(await _get(client, operation, operation.view or _DEFAULT_VIEW))
     if operation.f == "delete":
-        return _response(await client.delete(key, range_end=end, prev_kv=operation.prev_kv))
+        return _to_history_response(await client.delete(key, range_end=end, prev_kv=operation.prev_kv))
     if operation.f == "txn" and isinstance(operation.value, Txn):
         txn = _txn(operation.value, serializable=operation.serializable)
-        return _response(await client.txn(txn.compares, txn.success, txn.failure))
+        return _to_history_response(await client.txn(txn.compares, txn.success, txn.failure))
     raise ValueError(f"etcd has no operation {operation.f!r} with {operation.value!r}")
 
 
@@ -74,17 +79,17 @@ def _range(operation: Operation | Request, view: View, *, serializable: bool = F
     return net.Get(
         operation.key.encode(),
         operation.range_end.encode(),
-        serializable,
-        operation.at,
-        view.limit,
-        view.keys_only,
-        view.count_only,
-        view.order,
-        view.target or "key",
-        view.max_create,
-        view.min_create,
-        view.min_mod,
-        view.max_mod,
+        serializable=serializable,
+        revision=operation.at,
+        limit=view.limit,
+        keys_only=view.keys_only,
+        count_only=view.count_only,
+        sort_order=view.order,
+        sort_target=view.target or "key",
+        max_create_revision=view.max_create,
+        min_create_revision=view.min_create,
+        min_mod_revision=view.min_mod,
+        max_mod_revision=view.max_mod,
     )
 
 
@@ -162,7 +167,8 @@ def kv_of(kv: net.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
     )
 
 
-def _response(result: values.Result) -> Response:
+def _to_history_response(result: values.Result) -> Response:
+    """Convert a result. For a put or a deletion, ``kvs`` has the previous state of the keys."""
     revision = result.header.revision
     if isinstance(result, net.PutResult):
         return Response(revision, kvs=() if result.prev is None else (kv_of(result.prev),))
@@ -170,4 +176,6 @@ def _response(result: values.Result) -> Response:
         return Response(revision, kvs=tuple(map(kv_of, result.kvs)), count=result.count, more=result.more)
     if isinstance(result, net.DeleteResult):
         return Response(revision, kvs=tuple(map(kv_of, result.prevs)), count=result.deleted)
-    return Response(revision, succeeded=result.succeeded, responses=tuple(map(_response, result.responses)))
+    return Response(
+        revision, succeeded=result.succeeded, responses=tuple(map(_to_history_response, result.responses))
+    )

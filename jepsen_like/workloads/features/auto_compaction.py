@@ -80,7 +80,7 @@ class _Iteration:
         self.keys = KvModel(feature, feature.name())
         feature.involve(ObjectId.component(Component.COMPACTION))
         self.serial = 0
-        self.compacted = 0  # the highest revision that was reported as compacted
+        self.highest_compacted = 0  # of the revisions that were reported as compacted
 
     async def finish(self) -> None:
         """Verify the keys and their events. After healing, also require the first revision's compaction."""
@@ -124,22 +124,23 @@ class _Iteration:
         )
 
     async def watch_before_compaction(self) -> None:
-        """Check on one member that a watch from the last compacted revision is canceled."""
+        """Check that a member cancels a watch that starts just before the oldest revision that it has."""
         await self.put()  # a watch that is not canceled delivers at least this
         context = self.feature.context
         with self.feature.clock.timeout(_WATCH_SECONDS), suppress(TercetError):
             async with context.client(context.number, login=LOGIN) as client:
                 # A watch from revision 1 reveals the member's compaction revision, if it has compacted.
-                oldest = await self._compact_revision(client, 1)
+                oldest = await self._probe_compact_revision(client, 1)
                 if oldest > 1:
+                    reported = await self._probe_compact_revision(client, oldest - 1)
                     self.feature.check(
-                        await self._compact_revision(client, oldest - 1) >= oldest,
+                        reported >= oldest,
                         f"the compact revision is {oldest}, but a watch from {oldest - 1} was accepted",
                         violates="compacted start",
                         objects=[self.keys.watch, ObjectId.revision(oldest)],
                     )
 
-    async def _compact_revision(self, client: RpcClient, start: int) -> int:
+    async def _probe_compact_revision(self, client: RpcClient, start: int) -> int:
         """Return the compact revision with which a watch from ``start`` is canceled, or 0 if it delivers."""
         try:
             async with client.watch(self.keys.prefix, range_end=self.keys.end, start_revision=start) as watch:
@@ -150,7 +151,10 @@ class _Iteration:
         return 0
 
     async def _try_read_at(self, revision: int) -> bool:
-        """Read and verify the keys at a revision. Return False if it is compacted, which must be final."""
+        """Read and verify the keys at a revision, or return False if it is compacted.
+
+        Once a revision has been reported as compacted, neither it nor an earlier one may be readable.
+        """
         get = partial(self.client.get, self.keys.prefix, range_end=self.keys.end, revision=revision)
         response = await self.feature.request("get", get, value=revision)
         if isinstance(response, RpcError):
@@ -161,13 +165,13 @@ class _Iteration:
                 self.feature.last_call,
                 objects=[ObjectId.revision(revision)],
             )
-            self.compacted = max(self.compacted, revision)
+            self.highest_compacted = max(self.highest_compacted, revision)
             return False
         self.feature.check(
-            revision > self.compacted,
-            f"revision {revision} is readable, but {self.compacted} was compacted",
+            revision > self.highest_compacted,
+            f"revision {revision} is readable, but {self.highest_compacted} was compacted",
             self.feature.last_call,
-            objects=[ObjectId.revision(revision), ObjectId.revision(self.compacted)],
+            objects=[ObjectId.revision(revision), ObjectId.revision(self.highest_compacted)],
         )
         self.feature.check_equal(
             f"the keys at revision {revision}",

@@ -113,7 +113,8 @@ class Anomaly(Exception):
         feature = _CURRENT_FEATURE.get()
         objects = (*objects, *_CURRENT_OBJECTS.get())
         if feature is not None:
-            if not objects and not any(calls):
+            names_nothing = not objects and not any(calls)
+            if names_nothing:  # it is then about the whole iteration
                 objects = feature.involved()
             self.seen_at = feature.timestamp()
             process = CURRENT_PROCESS.get(None)
@@ -229,13 +230,13 @@ class FeatureClient:
         self.involve(ObjectId.component(Component.CLIENT, "" if process is None else process.host.name))
 
     def involved(self) -> tuple[ObjectId, ...]:
-        """Return what the current iteration is about, the latest first."""
+        """Return what the current iteration is about: its objects, the latest first, and then components."""
         components = [item for item in self._involved if item.kind == ObjectKind.COMPONENT]
-        others = [item for item in self._involved if item.kind != ObjectKind.COMPONENT]
-        if not any(item.kind == ObjectKind.KEY for item in others):
+        specific = [item for item in self._involved if item.kind != ObjectKind.COMPONENT]
+        if not any(item.kind == ObjectKind.KEY for item in specific):
             prefixes = [ObjectId.prefix(name) for name in self._names[-_NAMES_MAX:]]
-            others = prefixes + others
-        return (*reversed(others), *components)
+            specific = prefixes + specific
+        return (*reversed(specific), *components)
 
     def timestamp(self) -> int:
         """Return the current time on the history's clock, in ns."""
@@ -301,7 +302,11 @@ class FeatureClient:
         value: str | int | None = None,
         client: RpcClient | None = None,
     ) -> T | RpcError:
-        """Make a call and return its response or error. Pass ``client`` if the call uses another client.
+        """Make and record a call, and return its response or its rejection.
+
+        Args:
+            f: The name of the call in the history. ``key`` and ``value`` are recorded with it.
+            client: The client that the call uses, if that is not ``self.client``. It logs in if necessary.
 
         Raises:
             Indeterminate: The outcome is unknown, or the error is transient.
@@ -491,21 +496,28 @@ class FeatureClient:
                 if self.recorder.admit(self.kind, self.context.number, self.context.now()):
                     await self._run_iteration(iteration)
                 await self._pacer.between_iterations(self.rng.randrange(1, pause_ms + 1) / 1000)
-            if self.checked and self.kind in self.recorder.pacing.brief:
+            skips_final_iteration = self.checked > 0 and self.kind in self.recorder.pacing.brief
+            if skips_final_iteration:
                 await self._run_iteration(FeatureClient._run_deferred_check)
             else:
                 await self._run_final_iteration(iteration)
         except Anomaly as anomaly:
             self._report(anomaly, checks)
         except BaseException:  # the client is killed, or the run stops
-            # A shrunk run stops right after its violation, while ``concurrently`` may still hold the anomaly.
-            # A check that fails only now may be a result of the cancellation.
-            if self.anomalies and (self.anomalies[0].seen_at or inf) < self.context.now():
-                self._report(self.anomalies[0], checks)
+            self._report_interrupted_anomaly(checks)
             raise
         finally:  # also if the client is killed or the run stops early
             _CURRENT_FEATURE.reset(token)
             self.record("checked", value=self.checked)
+
+    def _report_interrupted_anomaly(self, checks: str) -> None:
+        """Report an anomaly that had not reached ``run`` when the workload was cancelled.
+
+        A shrunk run stops right after its violation, while ``concurrently`` may still hold the anomaly.
+        Ignore a check that fails only at the time of the cancellation, because it may be a result of that.
+        """
+        if self.anomalies and (self.anomalies[0].seen_at or inf) < self.context.now():
+            self._report(self.anomalies[0], checks)
 
     def _report(self, anomaly: Anomaly, checks: str) -> None:
         """Add an anomaly to the history, at the time when its check failed."""
@@ -537,10 +549,12 @@ class FeatureClient:
             attempts += 1
             is_full = rpc_errors.NO_SPACE.message in self._last_error  # the v2 API wraps it
             if is_full and not self.checked:
-                await recover_from_quota(self.context, self.recorder)  # or the run would be inconclusive
+                # A workload that has checked nothing would make the run inconclusive, so free some space.
+                await recover_from_quota(self.context, self.recorder)
             if attempts < _FINAL_ATTEMPTS:
                 continue
-            if self.clocks_jump or is_full or self.timeout_scale > 1:
+            has_slow_hosts = self.timeout_scale > 1
+            if self.clocks_jump or is_full or has_slow_hosts:
                 return
             if self.now >= deadline:
                 text = f"no iteration completed after all faults had healed: {self._last_error}"
@@ -575,18 +589,23 @@ class FeatureClient:
             return False
         except TercetError as error:
             self._last_error = str(error)
-            if is_inconclusive(error):
+            if self._can_fault_explain(error):
                 return False
-            if self.clocks_jump and cause_of(error) is ErrorCause.LEASE_EXPIRED:
-                return False
-            anomaly = unjustified(str(error), error)
-            # ``concurrently`` may have held the error back while other tasks finished.
-            raised_at = (time for held, time in self._held_errors if held is error)
-            anomaly.seen_at = min(raised_at, default=anomaly.seen_at)
-            raise anomaly from error
+            raise self._anomaly_of_error(error) from error
         finally:
             self.iterations += 1
         return True
+
+    def _can_fault_explain(self, error: TercetError) -> bool:
+        return is_inconclusive(error) or (self.clocks_jump and cause_of(error) is ErrorCause.LEASE_EXPIRED)
+
+    def _anomaly_of_error(self, error: TercetError) -> Anomaly:
+        """Return the anomaly for an unjustified error, with the time at which the error was first raised."""
+        anomaly = unjustified(str(error), error)
+        # ``concurrently`` may have held the error back while other tasks finished.
+        raised_at = (time for held, time in self._held_errors if held is error)
+        anomaly.seen_at = min(raised_at, default=anomaly.seen_at)
+        return anomaly
 
     async def _run_deferred_check(self) -> None:
         """Run the check that the last iteration has left, if any, at most once.

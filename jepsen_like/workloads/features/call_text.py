@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import traceback
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -49,26 +50,37 @@ def describe_response(value: object) -> str:
     if isinstance(value, Message):
         return "(" + _HEADER.sub(r"\1", MessageToString(value, as_one_line=True)) + ")"
     if isinstance(value, msgspec.Struct):
-        fields = {name: getattr(value, name) for name in value.__struct_fields__}
-        if header := fields.pop("header", None):
-            fields["revision"] = header.revision
-        shown = (
-            f"{name}={describe_response(item)}" for name, item in fields.items() if item or item is False
-        )
-        return f"({', '.join(shown)})"
+        return _describe_struct(value)
     if isinstance(value, tuple | list):
-        more = [f"... {len(value) - _ITEMS_MAX} more"] if len(value) > _ITEMS_MAX else []
-        return f"[{', '.join([*map(describe_response, value[:_ITEMS_MAX]), *more])}]"
-    # The history has the text of an error.
+        return _describe_items(value)
+    # One word is enough for an error, because the history already has its text.
     if isinstance(value, OutcomeUnknown):
         return "unknown"
     return "rejected" if isinstance(value, RpcRejected) else format_value(value)
 
 
+def _describe_struct(struct: msgspec.Struct) -> str:
+    fields = {name: getattr(struct, name) for name in struct.__struct_fields__}
+    header = fields.pop("header", None)
+    if header:
+        fields["revision"] = header.revision
+    # False is not an empty field: it is the outcome of a transaction, for example.
+    shown = (f"{name}={describe_response(item)}" for name, item in fields.items() if item or item is False)
+    return f"({', '.join(shown)})"
+
+
+def _describe_items(items: Sequence[object]) -> str:
+    shown = [describe_response(item) for item in items[:_ITEMS_MAX]]
+    if len(items) > _ITEMS_MAX:
+        shown.append(f"... {len(items) - _ITEMS_MAX} more")
+    return f"[{', '.join(shown)}]"
+
+
 def request_that_raised(error: BaseException) -> tuple[str, tuple[ObjectId, ...]]:
     """Return the text and the objects of the unary request that has got an error, or "" if there is none.
 
-    This also finds a request that the history lacks, because a recipe has sent it.
+    It searches the error's traceback for a method of ``RpcClient`` with a local variable ``request``. So it
+    also finds a request that a recipe has sent, which the history lacks.
     """
     from tercet.sim.story.messages import MessageReader  # imported lazily: a passing run does not need it
 

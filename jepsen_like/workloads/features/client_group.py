@@ -81,8 +81,8 @@ class ClientGroup:
         #: The exceptions of the tasks and of the body. The first one cancels all others.
         self.errors: list[Exception] = []
         self._nursery = nursery
-        self._step = "its first step"  # what the body waits for
-        self._steps = 0  # the number of steps that have begun
+        self._awaited = "its first step"  # describes what the body waits for
+        self._steps_begun = 0
 
     def start(self, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
         """Run a task until it returns or the group closes."""
@@ -103,8 +103,8 @@ class ClientGroup:
 
     def begin_step(self, what: str) -> None:
         """Restart the deadline. ``what`` completes the sentence "A client still waits for ..."."""
-        self._step = what
-        self._steps += 1
+        self._awaited = what
+        self._steps_begun += 1
 
     async def until(self, what: str, condition: Callable[[], object]) -> None:
         """Wait until a condition on this host's memory holds."""
@@ -136,9 +136,10 @@ class ClientGroup:
 
     @asynccontextmanager
     async def disturbing(self, *participants: Participant, compacts: bool = True) -> AsyncIterator[None]:
-        """Let some participants miss the body's changes, and often compact the revisions of these.
+        """Make some participants miss the body's changes. With ``compacts``, often compact those changes.
 
-        A participant is offline, or it reconnects and reads before the body and watches only after it.
+        Each participant may lose a response. In addition, 30% are offline during the body. Another 25% must
+        reconnect and read the state before the body, but their watches start only after it.
         """
         rng = self.feature.rng
         with ExitStack() as faults:
@@ -162,8 +163,8 @@ class ClientGroup:
     async def _compact(self) -> None:
         """Try to compact all history so far. Do nothing if that would disturb another workload."""
         feature = self.feature
-        # After healing, other workloads need the history to finish. An automatic compaction is only
-        # checked if it is the one that removes a revision.
+        # After healing, other workloads need the history to finish. With a retention, the workload
+        # auto-compaction can check the members' compactions only if no client compacts first.
         if feature.context.stop.is_set() or feature.recorder.header.retention:
             return
         try:
@@ -183,20 +184,22 @@ class ClientGroup:
         feature = self.feature
         await feature.context.stop.wait()
         while True:
-            steps_before = self._steps
+            steps_before = self._steps_begun
             for seconds in _STALL_SECONDS:
                 await feature.clock.sleep(seconds * feature.timeout_scale)
-                if steps_before != self._steps:
+                if steps_before != self._steps_begun:
                     break
                 await self._write_filler_key()  # ends the iteration if the cluster accepts no writes
-            if steps_before == self._steps:
-                text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._step}"
-                # The anomaly names the calls that have been pending throughout the last wait.
-                last_wait_began_ns = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
-                stuck_calls = sorted(
-                    invoked for invoked in feature.pending_calls if invoked < last_wait_began_ns
-                )
-                raise Anomaly(text, *stuck_calls, violates="progress", objects=feature.involved())
+            if steps_before == self._steps_begun:
+                raise self._stall_anomaly()
+
+    def _stall_anomaly(self) -> Anomaly:
+        """Return the anomaly for a missed deadline. It names the calls that outlasted the last wait."""
+        feature = self.feature
+        text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._awaited}"
+        last_wait_began_ns = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
+        stuck_calls = sorted(invoked for invoked in feature.pending_calls if invoked < last_wait_began_ns)
+        return Anomaly(text, *stuck_calls, violates="progress", objects=feature.involved())
 
 
 @asynccontextmanager
@@ -218,7 +221,12 @@ async def open_group(
             with group.collecting_errors():
                 yield group
             nursery.cancel_scope.cancel()
-    for error in group.errors:
+    _raise_first_error(feature, group.errors)
+
+
+def _raise_first_error(feature: FeatureClient, errors: list[Exception]) -> None:
+    """Raise the first error that shows a bug, as an ``Anomaly``. Otherwise raise the first error, if any."""
+    for error in errors:
         if isinstance(error, Anomaly):
             raise error
         if isinstance(error, Compacted):
@@ -226,8 +234,8 @@ async def open_group(
                 f"a recipe has not recovered from a compaction: {error}",
                 objects=[*feature.involved(), ObjectId.component(Component.COMPACTION)],
             )
-    if group.errors:
-        raise group.errors[0]
+    if errors:
+        raise errors[0]
 
 
 async def _open_participant(

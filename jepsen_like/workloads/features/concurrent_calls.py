@@ -52,11 +52,12 @@ async def run_concurrent_calls(feature: FeatureClient) -> None:
     async with first, second:
         await feature.concurrently(*(partial(slot.create, first) for slot in slots))
         for _ in range(_BURSTS):
-            calls = [
-                partial(call, rng.choice((first, first, second)))
-                for slot in slots
-                for call in rng.sample((slot.get, slot.txn, slot.put, slot.renew, slot.ttl, slot.abandon), 3)
-            ]
+            calls = []
+            for slot in slots:
+                methods = (slot.get, slot.txn, slot.put, slot.renew, slot.ttl, slot.abandon)
+                for method in rng.sample(methods, 3):
+                    client = rng.choice((first, first, second))
+                    calls.append(partial(method, client))
             await feature.concurrently(*calls)
             await feature.clock.sleep(rng.randrange(_PAUSE_MS) / 1000)
     for slot in slots:

@@ -62,10 +62,10 @@ class KvModel:
         row = KeyValue(
             key,
             old.value if value is None else value,
-            old.create_revision,
-            revision,
-            old.version + 1,
-            old.lease if lease is None else lease,
+            create_revision=old.create_revision,
+            mod_revision=revision,
+            version=old.version + 1,
+            lease=old.lease if lease is None else lease,
         )
         self.rows[key] = row
         self._events.append(ModelEvent(revision, key, row))
@@ -141,7 +141,7 @@ class KvModel:
         with self.feature.clock.timeout(_WATCH_SECONDS) as scope:
             while since <= self.revision:
                 try:
-                    await self._watch(since, received)
+                    await self._receive_events(since, received)
                     break
                 except Compacted as error:
                     self._check_compaction(since, error.compact_revision)
@@ -165,7 +165,7 @@ class KvModel:
             objects=[self.watch, ObjectId.revision(since), ObjectId.component(Component.COMPACTION)],
         )
 
-    async def _watch(self, since: int, received: list[ModelEvent]) -> None:
+    async def _receive_events(self, since: int, received: list[ModelEvent]) -> None:
         """Append the events from revision ``since`` to ``received``, up to the model's last change."""
         client = self.feature.client
         async with client.watch(self.prefix, range_end=self.end, start_revision=since) as watch:

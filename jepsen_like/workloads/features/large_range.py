@@ -138,7 +138,7 @@ class _Iteration:
         self.serial = 0
         self._revisions: list[int] = []  # revisions with changes
         self._states: list[_Rows] = []  # the state from each of those revisions on
-        self._unchecked: list[_CompletedRead] = []
+        self._unchecked_reads: list[_CompletedRead] = []
 
     async def finish(self) -> None:
         """Verify the keys and their watch events."""
@@ -201,12 +201,11 @@ class _Iteration:
         try:
             for _ in range(self.rng.randrange(*_SLOW_READS)):
                 revision = self.rng.choice((0, 0, *self._revisions[-2:]))
-                read = _SlowRead(
-                    self.feature, reader, Get(self.keys.prefix, self.keys.end, revision=revision)
-                )
-                reads.append(read)
+                request = Get(self.keys.prefix, self.keys.end, revision=revision)
+                read = _SlowRead(self.feature, reader, request)
+                reads.append(read)  # before it begins, so that it is also canceled after an error
                 error = await self.feature.request("begin", read.begin, value=revision, client=reader)
-                _allow_compacted(error)
+                _raise_unless_compacted(error)
                 if error is not None:  # its revision is compacted, so there is nothing to finish
                     reads.pop()
             self.rng.shuffle(reads)
@@ -214,15 +213,19 @@ class _Iteration:
                 # A physical compaction would wait for the reads that only this loop finishes.
                 await self.change_and_compact(may_be_physical=False)
                 await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
-                response = await self.feature.request("rest", read.finish, value=read.request.revision)
-                if isinstance(response, RpcError):
-                    _allow_compacted(response)
-                else:
-                    self._unchecked.append(_CompletedRead(read.request, response.header.revision, response))
+                await self._finish_slow_read(read)
         finally:
             for read in reads:
                 read.cancel()
         self._check_reads()
+
+    async def _finish_slow_read(self, read: _SlowRead) -> None:
+        """Receive the rest of a read, and keep it for ``_check_reads``. A compaction may reject it."""
+        response = await self.feature.request("rest", read.finish, value=read.request.revision)
+        if isinstance(response, RpcError):
+            _raise_unless_compacted(response)
+        else:
+            self._unchecked_reads.append(_CompletedRead(read.request, response.header.revision, response))
 
     async def save(self) -> None:
         """Check that a snapshot matches the state at its revision. The member that serves it may lag."""
@@ -239,7 +242,7 @@ class _Iteration:
 
     async def read(self) -> None:
         """Read a random range."""
-        await self._read(self._some_range())
+        await self._read(self._random_range())
 
     async def _read(self, request: Get) -> None:
         """Read a range, and keep the response for ``_check_reads``. A compaction may reject it."""
@@ -256,28 +259,28 @@ class _Iteration:
         acknowledged = self._revisions[-1]
         response = await self.feature.request("range", call, key=request.key.decode(), value=request.revision)
         if isinstance(response, RpcError):
-            _allow_compacted(response)
+            _raise_unless_compacted(response)
         else:
             self._check_fresh(response.header.revision, acknowledged)
-            self._unchecked.append(_CompletedRead(request, response.header.revision, response))
+            self._unchecked_reads.append(_CompletedRead(request, response.header.revision, response))
 
     async def read_in_txn(self) -> None:
         """Read several ranges in one transaction, which must see a single revision."""
-        requests = [self._some_range() for _ in range(self.rng.randrange(1, 4))]
+        requests = [self._random_range() for _ in range(self.rng.randrange(1, 4))]
         # A transaction is linearizable unless all of its reads are serializable.
         requests[1:] = [msgspec.structs.replace(request, serializable=True) for request in requests[1:]]
         call = partial(self.client.txn, (), requests)
         acknowledged = self._revisions[-1]
         result = await self.feature.request("txn", call, value=len(requests))
         if isinstance(result, RpcError):
-            _allow_compacted(result)
+            _raise_unless_compacted(result)
             return
         self._check_fresh(result.header.revision, acknowledged)
         for request, response in zip(requests, result.responses, strict=True):
             assert isinstance(response, GetResult)
-            self._unchecked.append(_CompletedRead(request, result.header.revision, response))
+            self._unchecked_reads.append(_CompletedRead(request, result.header.revision, response))
 
-    def _some_range(self) -> Get:
+    def _random_range(self) -> Get:
         """Return a read of all or some keys, at the current or a recent revision, with random options."""
         start = self.keys.prefix
         end = self.keys.end
@@ -300,12 +303,12 @@ class _Iteration:
 
     def _check_reads(self) -> None:
         """Compare each unchecked read with the state at its revision."""
-        reads = self._unchecked
-        self._unchecked = []
+        reads = self._unchecked_reads
+        self._unchecked_reads = []
         for request, header_revision, response in reads:
             revision = request.revision or header_revision
             rows = [row for row in self._rows_at(revision) if request.key <= row.key < request.range_end]
-            expected = _expected(request, rows)
+            expected = _expected_rows(request, rows)
             self.feature.check_equal(
                 f"the response to {request} at revision {revision}", response.kvs, expected
             )
@@ -331,7 +334,7 @@ class _Iteration:
         return self._states[position - 1] if position else ()
 
 
-def _expected(request: Get, rows: Sequence[KeyValue[bytes]]) -> _Rows:
+def _expected_rows(request: Get, rows: Sequence[KeyValue[bytes]]) -> _Rows:
     """Return the expected result of a request for these rows, which are sorted by key."""
     sort_key = attrgetter(request.sort_target)
     selected = sorted(rows, key=sort_key, reverse=request.sort_order == "descend")
@@ -342,7 +345,7 @@ def _expected(request: Get, rows: Sequence[KeyValue[bytes]]) -> _Rows:
     return tuple(selected)
 
 
-def _allow_compacted(response: object) -> None:
+def _raise_unless_compacted(response: object) -> None:
     """Raise any error except a compaction error, which other clients' compactions may cause."""
     if isinstance(response, RpcError) and response != rpc_errors.COMPACTED:
         raise response

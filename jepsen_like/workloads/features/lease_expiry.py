@@ -64,7 +64,7 @@ async def _grant_and_revoke(feature: FeatureClient) -> None:
     for _ in range(_REVOKED):
         granted = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
         call = partial(feature.client.lease_revoke, granted.id)
-        _allow_not_found(await feature.request("revoke", call, value=granted.id))
+        _raise_unless_not_found(await feature.request("revoke", call, value=granted.id))
 
 
 async def _grant(feature: FeatureClient, key: str) -> _Lease:
@@ -88,7 +88,8 @@ async def _race_expiry(feature: FeatureClient, name: str, number: int) -> None:
     """Grant one lease and race its expiry."""
     await feature.clock.sleep(number * _APART_SECONDS)
     lease = await _grant(feature, f"{name}/{number}")
-    await _renew(feature, lease)  # the leader may have seen the grant late; a renewal fixes the deadline
+    # The leader may have applied the grant late. After a renewal, the client knows the leader's deadline.
+    await _renew(feature, lease)
     deadline = feature.now + lease.ttl
     renew_at = deadline + feature.rng.uniform(*_AROUND_SECONDS)
     await feature.clock.sleep(max(0.0, renew_at - feature.now))
@@ -106,8 +107,9 @@ async def _renew(feature: FeatureClient, lease: _Lease) -> None:
         "renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id
     )
     text = f"lease {lease.id} was renewed after it had ended"
-    feature.check(not ttl or not lease.has_ended, text, feature.last_call)
-    if ttl:
+    is_renewed = ttl != 0  # the TTL is 0 if the lease does not exist
+    feature.check(not (is_renewed and lease.has_ended), text, feature.last_call)
+    if is_renewed:
         lease.alive_until = sent_at + ttl * (1 - feature.fast_clocks)
     else:
         lease.has_ended = True
@@ -125,7 +127,7 @@ async def _verify(feature: FeatureClient, lease: _Lease) -> None:
             violates="final expiry",
             objects=[ObjectId.lease(lease.id)],
         )
-        await _renew(feature, lease)
+        await _renew(feature, lease)  # checks that the lease has not come back
     elif feature.now < lease.alive_until:
         feature.check_equal(
             f"the key count of renewed lease {lease.id}",
@@ -142,11 +144,11 @@ async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
 
     async def put() -> None:
         call = partial(feature.client.put, late_key, b"", lease=lease.id)
-        _allow_not_found(await feature.request("put", call, key=late_key.decode(), value=lease.id))
+        _raise_unless_not_found(await feature.request("put", call, key=late_key.decode(), value=lease.id))
 
     async def revoke() -> None:
         call = partial(feature.client.lease_revoke, lease.id)
-        _allow_not_found(await feature.request("revoke", call, value=lease.id))
+        _raise_unless_not_found(await feature.request("revoke", call, value=lease.id))
         lease.has_ended = True
 
     async def renew() -> None:
@@ -157,7 +159,7 @@ async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
     actions = [put, revoke, renew]
     feature.rng.shuffle(actions)
     await feature.concurrently(*actions)
-    await _renew(feature, lease)
+    await _renew(feature, lease)  # checks that the lease has not come back
     call = partial(feature.client.get, lease.key, range_end=late_key + b"\0")
     response = await feature.expect_ok("range", call, key=lease.key.decode())
     feature.check_equal(
@@ -169,7 +171,7 @@ async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
     )
 
 
-def _allow_not_found(response: object) -> None:
+def _raise_unless_not_found(response: object) -> None:
     """Raise any error except "lease not found"."""
     if isinstance(response, RpcError) and response != rpc_errors.LEASE_NOT_FOUND:
         raise response

@@ -15,7 +15,7 @@ import msgspec
 
 from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Compare, Delete, Get, Put
+from tercet.net.client.rpc import Compare, Delete, Event, Get, Put
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import PutResult
 from tercet.sim.objects import ObjectId
@@ -32,6 +32,7 @@ _SHORT_TTL: Final = 2  # TTL in seconds of a lease that is left to expire
 _STEPS: Final = (8, 24)
 _EXPIRY_FRACTION: Final = 0.3  # fraction of iterations that race a lease's expiry
 _LATE_SECONDS: Final = 3.0  # an election plus the expiry sweep interval
+_TTL_TOLERANCE_SECONDS: Final = 1  # by which a reported TTL may be too low
 _TTL_PATH: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
 
 
@@ -74,7 +75,8 @@ async def run_leases(feature: FeatureClient) -> None:
     if feature.clocks_jump:
         feature.checked += 1  # a clock jump can expire any lease at any time, so nothing can be checked
         raise Indeterminate("clocks may jump")
-    if feature.rng.random() < _EXPIRY_FRACTION or not feature.checked:  # so that even a short run has one
+    # Until something has been checked, always race an expiry, so that even a short run has such a race.
+    if feature.rng.random() < _EXPIRY_FRACTION or not feature.checked:
         await run_lease_expiry(feature)
         return
     iteration = _Iteration(feature)
@@ -117,14 +119,14 @@ class _Iteration:
         self.revoked: list[int] = []  # revoked leases
         self.serial = 0
 
-    def _value(self) -> bytes:
+    def _unique_value(self) -> bytes:
         self.serial += 1
         return b"%d" % self.serial
 
-    def _key(self) -> bytes:
+    def _random_key(self) -> bytes:
         return self.keys.key(self.rng.randrange(6))
 
-    def _some_lease_id(self) -> int:
+    def _random_lease_id(self) -> int:
         """Return a random lease ID, or 0 for no lease."""
         return self.rng.choice([0, *self.leases])
 
@@ -136,6 +138,9 @@ class _Iteration:
     def _set_deadline(self, lease: _Lease, until: float) -> None:
         """Set the guaranteed lifetime. Responses after the earliest possible expiry are inconclusive."""
         lease.alive_until = until
+        self._update_known_until()
+
+    def _update_known_until(self) -> None:
         self.feature.known_until = min((other.alive_until for other in self.leases.values()), default=inf)
 
     async def renew_expiring(self) -> None:
@@ -157,9 +162,14 @@ class _Iteration:
     # -- steps ------------------------------------------------------------------------------------
 
     async def grant(self, ttl: int = 0) -> _Lease:
-        """Grant a lease. If the client chose the ID, check that a second grant with that ID fails."""
+        """Grant a lease, by default with a random TTL.
+
+        Sometimes the client chooses the ID. A second grant with that ID must then fail.
+        """
         wanted = ttl or self.rng.randrange(*_TTLS)
-        chosen_id = self.rng.getrandbits(60) + 1 if self.rng.random() < 0.4 else 0
+        chosen_id = 0  # the member chooses
+        if self.rng.random() < 0.4:
+            chosen_id = self.rng.getrandbits(60) + 1
         call = partial(self.client.lease_grant, wanted, lease_id=chosen_id)
         sent_at = self.feature.now
         granted = await self.feature.expect_ok("grant", call, value=wanted)
@@ -179,9 +189,9 @@ class _Iteration:
 
     async def put(self, lease_id: int | None = None) -> None:
         """Put a key on a lease, which detaches it from its previous one. None: a random lease, or none."""
-        key = self._key()
-        value = self._value()
-        lease = self._some_lease_id() if lease_id is None else lease_id
+        key = self._random_key()
+        value = self._unique_value()
+        lease = self._random_lease_id() if lease_id is None else lease_id
         call = partial(self.client.put, key, value, lease=lease, prev_kv=True)
         response = await self.feature.expect_ok("put", call, key=key.decode(), value=lease)
         self.feature.check_equal("the previous value", response.prev, self.keys.rows.get(key))
@@ -192,20 +202,21 @@ class _Iteration:
         if not self.revoked:
             return
         lease = self.rng.choice(self.revoked)
-        call = partial(self.client.put, self._key(), b"lost", lease=lease)
+        call = partial(self.client.put, self._random_key(), b"lost", lease=lease)
         await self.feature.expect_error("put", call, rpc_errors.LEASE_NOT_FOUND, value=lease)
 
     async def move(self) -> None:
         """Change only the lease or only the value of several keys in one transaction."""
         if not self.keys.rows:
             return
-        chosen = self.rng.sample(sorted(self.keys.rows), self.rng.randint(1, min(3, len(self.keys.rows))))
+        count = self.rng.randint(1, min(3, len(self.keys.rows)))
+        chosen = self.rng.sample(sorted(self.keys.rows), count)
         puts = []
         for key in chosen:
             if self.rng.random() < 0.5:
-                puts.append(Put(key, b"", self._some_lease_id(), ignore_value=True))
+                puts.append(Put(key, b"", self._random_lease_id(), ignore_value=True))
             else:
-                puts.append(Put(key, self._value(), ignore_lease=True))
+                puts.append(Put(key, self._unique_value(), ignore_lease=True))
         response = await self.feature.expect_ok(
             "move", partial(self.client.txn, (), puts), key=chosen[0].decode()
         )
@@ -218,9 +229,9 @@ class _Iteration:
             self.keys.put(put.key, value, lease, response.header.revision)
 
     async def compare(self) -> None:
-        """Run a transaction that compares a key's lease."""
-        key = self._key()
-        lease = self._some_lease_id()
+        """Run a transaction that deletes a key if it has a given lease. A missing key has the lease 0."""
+        key = self._random_key()
+        lease = self._random_lease_id()
         row = self.keys.rows.get(key)
         when = [Compare.lease(key, "=", lease)]
         response = await self.feature.expect_ok(
@@ -241,7 +252,7 @@ class _Iteration:
 
     async def delete(self) -> None:
         """Delete one key, or several."""
-        key = self._key()
+        key = self._random_key()
         end = self.keys.end if self.rng.random() < 0.2 else b""
         matching = [other for other in self.keys.rows if (other >= key if end else other == key)]
         call = partial(self.client.delete, key, range_end=end)
@@ -268,12 +279,9 @@ class _Iteration:
         """
         keys = self.keys.on_lease(lease.id)
         if keys:
-            with self.feature.clock.timeout(timeout) as scope:
-                # Start as late as possible, because members may auto-compact.
-                since = max(self.keys.rows[keys[0]].mod_revision, self.keys.verified_revision) + 1
-                async with self.client.watch(keys[0], start_revision=since) as watch:
-                    event = (await watch.receive()).events[0]
-            if scope.cancelled_caught:
+            # All keys of a lease are deleted in one revision, so it is enough to watch one of them.
+            event = await self._next_event(keys[0], timeout)
+            if event is None:
                 return False
             self.feature.check_equal(
                 f"the event for {keys[0]!r}",
@@ -284,8 +292,18 @@ class _Iteration:
             self.keys.delete(keys, event.kv.mod_revision)
         del self.leases[lease.id]
         self.revoked.append(lease.id)
-        self._set_deadline(lease, 0.0)  # recomputes ``known_until`` without this lease
+        self._update_known_until()
         return True
+
+    async def _next_event(self, key: bytes, timeout: float) -> Event | None:
+        """Return the first change of a key that the model lacks, or None after ``timeout`` seconds."""
+        with self.feature.clock.timeout(timeout) as scope:
+            # Start as late as possible, because members may auto-compact.
+            since = max(self.keys.rows[key].mod_revision, self.keys.verified_revision) + 1
+            async with self.client.watch(key, start_revision=since) as watch:
+                batch = await watch.receive()
+                event = batch.events[0]
+        return None if scope.cancelled_caught else event
 
     # -- time -------------------------------------------------------------------------------------
 
@@ -299,7 +317,8 @@ class _Iteration:
         ttl = await self.feature.expect_ok(
             "renew", partial(self.client.lease_keep_alive_once, lease.id), value=lease.id
         )
-        if not ttl and self.feature.now > alive_until:
+        has_expired = ttl == 0
+        if has_expired and self.feature.now > alive_until:
             raise Indeterminate("the renewal came too late")
         self.feature.check_equal(
             "the renewed TTL", ttl, lease.ttl, self.feature.last_call, objects=[ObjectId.lease(lease.id)]
@@ -316,40 +335,45 @@ class _Iteration:
         parse_response = rpc.LeaseTimeToLiveResponse.FromString
         query = partial(self.client.call, _TTL_PATH, request, parse_response, idempotent=True)
         response = await self.feature.expect_ok("ttl", query, value=lease.id)
-        query_invoked = self.feature.last_call
-        check_equal = self.feature.check_equal
-        check_equal(
-            f"the keys of lease {lease.id}",
-            list(response.keys),
-            self.keys.on_lease(lease.id),
-            query_invoked,
-            objects=[ObjectId.lease(lease.id)],
-        )
-        check_equal(
-            "the lease's ID and granted TTL",
-            (response.ID, response.grantedTTL),
-            (lease.id, lease.ttl),
-            query_invoked,
-            objects=[ObjectId.lease(lease.id)],
-        )
-        # A member rounds the remaining TTL down to whole seconds. The bound has 1 s of tolerance beyond that.
-        remaining_min = floor(lease.alive_until - self.feature.now) - 1
-        self.feature.check(
-            remaining_min <= response.TTL <= lease.ttl,
-            f"{response.TTL} s left, should be {remaining_min} to {lease.ttl}",
-            query_invoked,
-            objects=[ObjectId.lease(lease.id)],
-        )
+        self._check_lease_state(lease, response, self.feature.last_call)
         header = response.header
         lease.reports.append(_TtlReport(header.member_id, header.raft_term, response.TTL, sent_at))
         self._check_ttl_decreases(lease)
+
+    def _check_lease_state(self, lease: _Lease, response: rpc.LeaseTimeToLiveResponse, invoked: int) -> None:
+        """Compare the response to a TTL query with the model. ``invoked`` is the time of that call."""
+        feature = self.feature
+        objects = [ObjectId.lease(lease.id)]
+        feature.check_equal(
+            f"the keys of lease {lease.id}",
+            list(response.keys),
+            self.keys.on_lease(lease.id),
+            invoked,
+            objects=objects,
+        )
+        feature.check_equal(
+            "the lease's ID and granted TTL",
+            (response.ID, response.grantedTTL),
+            (lease.id, lease.ttl),
+            invoked,
+            objects=objects,
+        )
+        # A member rounds the remaining TTL down to whole seconds.
+        remaining_min = floor(lease.alive_until - feature.now) - _TTL_TOLERANCE_SECONDS
+        feature.check(
+            remaining_min <= response.TTL <= lease.ttl,
+            f"{response.TTL} s left, should be {remaining_min} to {lease.ttl}",
+            invoked,
+            objects=objects,
+        )
 
     def _check_ttl_decreases(self, lease: _Lease) -> None:
         """Check that the remaining TTL falls with time. Only a new leader may raise it."""
         # A member adds its own term to the leader's response, so its first response in a term may come from
         # an earlier leader. Of 3 responses with the same member and term, the last 2 have the same leader.
         recent = lease.reports[-3:]
-        if len(recent) < 3 or len({(report.member_id, report.term) for report in recent}) > 1:
+        members_and_terms = {(report.member_id, report.term) for report in recent}
+        if len(recent) < 3 or len(members_and_terms) > 1:
             return
         _, earlier, later = recent
         elapsed = later.sent_at - earlier.sent_at
@@ -387,7 +411,8 @@ class _Iteration:
             self._set_deadline(lease, inf)  # for as long as the keepalive task reports it alive
             await feature.clock.sleep(_SHORT_TTL * 1.5)
             response = await self.keys.read()
-            if keepalive.lost.is_set() or feature.clock.monotonic() >= keepalive.alive_until:
+            may_have_expired = keepalive.lost.is_set() or feature.clock.monotonic() >= keepalive.alive_until
+            if may_have_expired:
                 feature.check(
                     not feature.is_final,
                     "a lease was lost although no fault was active",

@@ -74,7 +74,7 @@ async def _check_leader(feature: FeatureClient) -> None:
         objects=[ObjectId.component(Component.ELECTION)],
     )
     terms[member] = term
-    if status.leader:
+    if status.leader:  # 0: the member knows no leader
         leader = leaders.setdefault(term, status.leader)
         feature.check_equal(
             f"the leader of term {term} according to {member:x}",
@@ -111,21 +111,36 @@ class _MemberList:
 
     async def add_and_remove(self) -> None:
         """Add, update and remove a learner that never starts."""
+        await self._load_once_published()
+        await self._remove_leftover_learners()
+        client_urls = sorted(url for member in self.members for url in member.client_urls)
+        self.feature.check_equal(
+            "the members' client URLs", client_urls, sorted(self.feature.context.endpoints)
+        )
+        learner = await self._add_learner()
+        new_url = await self._change_peer_url(learner)
+        await self._expect_ok(Client.remove_member, learner.id)
+        self.members.pop()
+        await self.verify()
+        await self._expect_error(rpc_errors.MEMBER_NOT_FOUND, update_member, learner.id, new_url)
+
+    async def _load_once_published(self) -> None:
         await self._load()
         # A member that has just been replaced has no name and no client URLs until it publishes them.
         while any(not member.name and not member.is_learner for member in self.members):
             await self.feature.clock.sleep(_PUBLICATION_POLL_SECONDS)
             await self._load()
-        # An earlier iteration leaves its learner behind if one of its calls has timed out.
+
+    async def _remove_leftover_learners(self) -> None:
+        """Remove the learner that an earlier iteration leaves behind if one of its calls times out."""
         for leftover in [member for member in self.members if member.is_learner and not member.name]:
             await self._call(Client.remove_member, leftover.id)
             self.members.remove(leftover)
-        client_urls = sorted(url for member in self.members for url in member.client_urls)
-        self.feature.check_equal(
-            "the members' client URLs", client_urls, sorted(self.feature.context.endpoints)
-        )
+
+    async def _add_learner(self) -> Member:
+        """Add a learner and return it. Its URL must not be accepted again, and it must not be promoted."""
         url = self._unreachable_url()
-        learner = await self._expect_ok(Client.add_member, url, learner=True)
+        learner: Member = await self._expect_ok(Client.add_member, url, learner=True)
         self.feature.check_equal("the added member", learner, Member(learner.id, "", (url,), (), True))
         self.members.append(learner)
         await self.verify()
@@ -133,15 +148,16 @@ class _MemberList:
             rpc_errors.PEER_URL_EXISTS, Client.add_member, [self._unreachable_url(), url]
         )
         await self._expect_error(rpc_errors.LEARNER_NOT_READY, Client.promote_member, learner.id)
+        return learner
+
+    async def _change_peer_url(self, learner: Member) -> str:
+        """Give the learner, which is the last member of the list, a new peer URL. Return that URL."""
         url = self._unreachable_url()
         updated = await self._expect_ok(update_member, learner.id, url)
         self.members[-1] = msgspec.structs.replace(learner, peer_urls=(url,))
         self._compare("an update", updated)
         await self.verify()
-        await self._expect_ok(Client.remove_member, learner.id)
-        self.members.pop()
-        await self.verify()
-        await self._expect_error(rpc_errors.MEMBER_NOT_FOUND, update_member, learner.id, url)
+        return url
 
     async def verify(self) -> None:
         """Verify the member list on a random member."""

@@ -51,15 +51,17 @@ def describe_mismatch(what: str, actual: object, expected: object) -> Discrepanc
         path, actual, expected = difference
         what += path
         if actual is _ABSENT:
-            return Discrepancy(f"{what} is missing: {_short(expected)}", objects, _short(expected), "nothing")
+            return Discrepancy(
+                f"{what} is missing: {_short_repr(expected)}", objects, _short_repr(expected), "nothing"
+            )
         if expected is _ABSENT:
             return Discrepancy(
-                f"{what} should not exist: {_short(actual)}", objects, "nothing", _short(actual)
+                f"{what} should not exist: {_short_repr(actual)}", objects, "nothing", _short_repr(actual)
             )
-    detail = f"{what}: {_short(actual)}, should be {_short(expected)}"
+    detail = f"{what}: {_short_repr(actual)}, should be {_short_repr(expected)}"
     if isinstance(actual, TercetError) or isinstance(expected, TercetError):
         return Discrepancy(detail, objects, _outcome(expected), _outcome(actual))
-    return Discrepancy(detail, objects, _short(expected), _short(actual))
+    return Discrepancy(detail, objects, _short_repr(expected), _short_repr(actual))
 
 
 def _outcome(value: object) -> str:
@@ -71,9 +73,7 @@ def describe_wrong_event(
     watch: str, received: Sequence[ModelEvent], expected: Sequence[ModelEvent]
 ) -> Discrepancy:
     """Return a sentence about the first event that is missing, repeated or wrong. The events must differ."""
-    position = 0
-    while position < min(len(received), len(expected)) and received[position] == expected[position]:
-        position += 1
+    position = _common_prefix_length(received, expected)
 
     def discrepancy(detail: str, event: ModelEvent) -> Discrepancy:
         objects = (ObjectId.key(event.key), ObjectId.revision(event.revision))
@@ -90,14 +90,22 @@ def describe_wrong_event(
                 f"an event of revision {wrong.revision} for {wrong.key!r} should not have reached {watch}"
             )
             return discrepancy(detail, wrong)
-    due = expected[position]
-    if not _includes(received[position:], due):
-        return discrepancy(f"the event of revision {due.revision} is missing from {watch}", due)
-    if due.identity != received[position].identity:
-        return discrepancy(f"the event of revision {due.revision} reached {watch} out of order", due)
-    what = f"in the event of revision {due.revision} of {watch}, kv"
-    mismatch = describe_mismatch(what, received[position].row, due.row)
-    return mismatch._replace(objects=(ObjectId.key(due.key), ObjectId.revision(due.revision)))
+    # The watch has delivered no surplus event here, so the next expected one is missing, late or different.
+    awaited = expected[position]
+    if not _includes(received[position:], awaited):
+        return discrepancy(f"the event of revision {awaited.revision} is missing from {watch}", awaited)
+    if awaited.identity != received[position].identity:
+        return discrepancy(f"the event of revision {awaited.revision} reached {watch} out of order", awaited)
+    what = f"in the event of revision {awaited.revision} of {watch}, kv"
+    mismatch = describe_mismatch(what, received[position].row, awaited.row)
+    return mismatch._replace(objects=(ObjectId.key(awaited.key), ObjectId.revision(awaited.revision)))
+
+
+def _common_prefix_length(received: Sequence[ModelEvent], expected: Sequence[ModelEvent]) -> int:
+    length = 0
+    while length < min(len(received), len(expected)) and received[length] == expected[length]:
+        length += 1
+    return length
 
 
 def _includes(events: Sequence[ModelEvent], event: ModelEvent) -> bool:
@@ -117,8 +125,8 @@ def _first_difference(actual: object, expected: object) -> tuple[str, object, ob
     """Return the path and both values of the first part that differs, or None if there are no such parts."""
     if type(actual) is not type(expected):
         return None
-    actual_parts = _parts(actual)
-    expected_parts = _parts(expected)
+    actual_parts = _parts_by_path(actual)
+    expected_parts = _parts_by_path(expected)
     for path in {**expected_parts, **actual_parts}:
         actual_part = actual_parts.get(path, _ABSENT)
         expected_part = expected_parts.get(path, _ABSENT)
@@ -128,7 +136,11 @@ def _first_difference(actual: object, expected: object) -> tuple[str, object, ob
 
 
 def _differing_keys(actual: object, expected: object) -> list[ObjectId]:
-    """Return the keys of the innermost parts that have one, on the way to the first difference."""
+    """Return the store's keys that the first difference between two values is about.
+
+    Descend into the differing parts, and prefer the innermost one that has a key. For two lists of rows that
+    differ in one row's version, the result is the key of that row.
+    """
     keys = [*_keys_of(expected), *_keys_of(actual)]
     if isinstance(actual, Mapping) and isinstance(expected, Mapping):
         differing = (key for key in {**expected, **actual} if actual.get(key) != expected.get(key))
@@ -152,7 +164,7 @@ def _keys_of(value: object) -> Iterator[ObjectId]:
             yield from _keys_of(part)
 
 
-def _parts(value: object) -> dict[str, object]:
+def _parts_by_path(value: object) -> dict[str, object]:
     """Return the items or fields of a value, each by the expression that selects it."""
     if isinstance(value, msgspec.Struct):
         return {f".{name}": getattr(value, name) for name in value.__struct_fields__}
@@ -170,6 +182,6 @@ def _parts(value: object) -> dict[str, object]:
     return {}
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= _CHARACTERS_MAX else f"{text[:_CHARACTERS_MAX]}..."

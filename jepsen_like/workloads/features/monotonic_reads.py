@@ -58,7 +58,7 @@ class _Session:
         self._feature = feature
         self._client = client
         self._key = feature.name().encode()
-        self._highest: dict[int, int] = {}  # by member ID: a replacement may take over the endpoint
+        self._highest_revisions: dict[int, int] = {}  # by member ID: a new member may take the endpoint
         self._has_read_ended = False
 
     async def write(self) -> None:
@@ -69,7 +69,7 @@ class _Session:
             with suppress(Indeterminate):
                 put = await feature.request("put", partial(client.put, self._key, b"v"), client=client)
                 if not isinstance(put, RpcError):
-                    self._record(put.header.member_id, put.header.revision)
+                    self._record_revision(put.header.member_id, put.header.revision)
             await feature.clock.sleep(feature.rng.randint(1, _WRITE_PAUSE_MS) / 1000)
 
     async def read(self) -> None:
@@ -94,19 +94,20 @@ class _Session:
         """Read serializably, and compare with the revisions that the member had returned before this read."""
         feature = self._feature
         client = self._client
-        highest = dict(self._highest)  # a copy, because a write that ends during the read does not count
+        # Take a copy, because a write that ends during the read does not count.
+        highest_before_read = dict(self._highest_revisions)
         read = await feature.request("get", partial(client.get, self._key, serializable=True), client=client)
         if isinstance(read, RpcError):
             raise read
         revision = read.header.revision
-        before = highest.get(read.header.member_id, 0)
+        required = highest_before_read.get(read.header.member_id, 0)
         feature.check(
-            revision >= before,
-            f"a serializable read returned revision {revision} from a member that had returned {before}",
+            revision >= required,
+            f"a serializable read returned revision {revision} from a member that had returned {required}",
             feature.last_call,
-            objects=[ObjectId.revision(before), ObjectId.component(Component.STORAGE)],
+            objects=[ObjectId.revision(required), ObjectId.component(Component.STORAGE)],
         )
-        self._record(read.header.member_id, revision)
+        self._record_revision(read.header.member_id, revision)
 
-    def _record(self, member_id: int, revision: int) -> None:
-        self._highest[member_id] = max(revision, self._highest.get(member_id, 0))
+    def _record_revision(self, member_id: int, revision: int) -> None:
+        self._highest_revisions[member_id] = max(revision, self._highest_revisions.get(member_id, 0))

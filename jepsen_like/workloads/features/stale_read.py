@@ -81,7 +81,7 @@ class _Register:
                 response = await self.feature.request("put", call, value=number, client=self.writer)
                 if isinstance(response, RpcError):
                     raise response
-                self._record(response.header.revision)
+                self._record_revision(response.header.revision)
                 await self._read()
         finally:
             self.has_writer_ended = True
@@ -93,18 +93,18 @@ class _Register:
 
     async def _read(self) -> None:
         """Check that a read returns at least the revision that was acknowledged before it began."""
-        before = self.acknowledged
+        required = self.acknowledged
         revision = await self._read_mod_revision()
         self.feature.check(
-            revision >= before.revision,
-            f"a member returned revision {revision} after {before.revision} had been acknowledged",
-            before.call,
+            revision >= required.revision,
+            f"a member returned revision {revision} after {required.revision} had been acknowledged",
+            required.call,
             self.feature.last_call,
             violates="fresh read",
         )
-        self._record(revision)
+        self._record_revision(revision)
 
-    def _record(self, revision: int) -> None:
+    def _record_revision(self, revision: int) -> None:
         """Record the revision in the response of the call that has just ended."""
         self.acknowledged = max(self.acknowledged, _Observation(revision, self.feature.last_call))
 

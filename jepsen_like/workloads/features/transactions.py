@@ -47,7 +47,10 @@ _TARGETS: Final = ("value", "version", "create", "mod")
     knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000)},
 )
 async def run_transactions(feature: FeatureClient) -> None:
-    """Send rounds of concurrent transactions, each with an invalid one or, at last, with the revocation."""
+    """Send rounds of concurrent transactions.
+
+    The last round also revokes a lease, and each other round includes an invalid transaction.
+    """
     grant = partial(feature.client.lease_grant, _TTL)
     revoked_lease = await feature.expect_ok("grant", grant)
     kept_lease = await feature.expect_ok("grant", grant)
@@ -85,12 +88,12 @@ class _Iteration:
     async def fill(self) -> None:
         """Create the keys. One of them stays on the lease, so that the revocation has its own revision."""
         leased = Request("put", f"{self.start}leased", lease=self.lease)
-        await self._send(Txn((), (leased, *map(self._put, self.keys))))
+        await self._send(Txn((), (leased, *map(self._random_put, self.keys))))
         self.apply_responses()
 
     async def transact(self) -> None:
         """Send a random transaction."""
-        txn = self._txn(self.keys, depth=2)
+        txn = self._random_txn(self.keys, depth=2)
         await self._send(Txn(txn.compare, (*txn.then, self.marker_put), (*txn.otherwise, self.marker_put)))
 
     async def revoke(self) -> None:
@@ -106,7 +109,7 @@ class _Iteration:
         """Send a transaction whose last step fails only when it is applied, after a valid put."""
         key = self.rng.choice(self.keys)
         missing = f"{self.start}missing"
-        put = self._put(key)
+        put = self._random_put(key)
         error, step = self.rng.choice(
             [
                 (errors.LEASE_NOT_FOUND, Request("put", missing, lease=_UNUSED)),
@@ -143,44 +146,49 @@ class _Iteration:
         self.unapplied = []
         for revision, operation in sorted(responses, key=lambda pair: pair[0]):
             self.feature.check(revision > self.revisions[-1], f"{revision} followed {self.revisions[-1]}")
-            effects, mismatch = execute(operation, self.states[-1], revision - 1, self._state_at)
+            old_state = self.states[-1]
+            changes, mismatch = execute(operation, old_state, revision - 1, self._state_at)
             self.feature.check(not mismatch, f"the transaction of revision {revision} is wrong: {mismatch}")
-            changed = {**self.states[-1], **dict(effects)}
+            new_rows = {**old_state, **dict(changes)}  # None for a deleted key
             self.revisions.append(revision)
-            self.states.append({key: state for key, state in changed.items() if state is not None})
+            self.states.append({key: row for key, row in new_rows.items() if row is not None})
 
     def _state_at(self, revision: int) -> Store:
         return self.states[bisect(self.revisions, revision) - 1]
 
-    def _txn(self, keys: list[str], depth: int) -> Txn:
-        guards = tuple(self._guard() for _ in range(self.rng.randrange(3)))
-        return Txn(guards, tuple(self._steps(keys, depth)), tuple(self._steps(keys, depth)))
+    def _random_txn(self, keys: list[str], depth: int) -> Txn:
+        guards = tuple(self._random_guard() for _ in range(self.rng.randrange(3)))
+        return Txn(guards, tuple(self._random_steps(keys, depth)), tuple(self._random_steps(keys, depth)))
 
-    def _steps(self, keys: list[str], depth: int) -> Iterator[Request]:
-        """Yield reads of any keys, and writes that divide ``keys``, because none may be written twice."""
+    def _random_steps(self, keys: list[str], depth: int) -> Iterator[Request]:
+        """Yield the steps of a branch with up to ``depth`` levels, which writes only ``keys``.
+
+        No key may be written twice. So each group of 1 to 4 keys is put, deleted, left to a nested
+        transaction or skipped. Reads of any keys come in between.
+        """
         while keys:
             count = self.rng.randint(1, 4)
             roll = self.rng.random()
             written = keys[:count]
             keys = keys[count:]
             if roll < 0.5:
-                yield from map(self._put, written)
+                yield from map(self._random_put, written)
             elif roll < 0.7:
                 yield Request("delete", written[0], range_end=written[-1] + "\0", prev_kv=roll < 0.6)
             elif depth > 1:
-                yield Request("txn", txn=self._txn(written, depth - 1))
+                yield Request("txn", txn=self._random_txn(written, depth - 1))
             if self.rng.random() < 0.5:
-                yield self._get()
+                yield self._random_get()
 
-    def _put(self, key: str) -> Request:
+    def _random_put(self, key: str) -> Request:
         value = self.rng.choice(_PREFIXES) + f"{self.rng.getrandbits(40):x}"
         lease = self.rng.choice((0, self.lease, self.kept_lease))
         return Request("put", key, value, lease=lease, prev_kv=self.rng.random() < 0.3)
 
-    def _get(self) -> Request:
+    def _random_get(self) -> Request:
         """Return a read of a random range with random options, sometimes at an old revision."""
         choice = self.rng.choice
-        start, end = self._span()
+        start, end = self._random_span()
         view = View(
             limit=choice((0, 1, 3)),
             order=choice(("ascend", "descend")),
@@ -190,14 +198,14 @@ class _Iteration:
         old_revision = choice(self.revisions)
         return Request("get", start, range_end=end, view=view, at=choice((0, 0, 0, old_revision)))
 
-    def _guard(self) -> Comparison:
+    def _random_guard(self) -> Comparison:
         """Return a random comparison of a key or a range."""
-        start, end = self._span()
+        start, end = self._random_span()
         target = self.rng.choice(_TARGETS)
         operand = {"value": "8", "version": 2}.get(target, self.rng.choice(self.revisions))
         assert isinstance(operand, str | int)
         return Comparison(start, target, self.rng.choice(("!=", "!=", "<", ">", "=")), operand, end)
 
-    def _span(self) -> tuple[str, str]:
+    def _random_span(self) -> tuple[str, str]:
         first, last = sorted(self.rng.sample(self.keys, 2))
         return first, self.rng.choice(("", last, self.end))

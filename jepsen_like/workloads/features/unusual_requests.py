@@ -79,9 +79,13 @@ async def _write_twice(feature: FeatureClient, key: bytes) -> None:
 
 
 async def _read_too_much(feature: FeatureClient, key: bytes) -> None:
-    """A transaction whose response is discarded still makes the writes after its reads."""
-    if feature.is_final or feature.kind in feature.recorder.shared:
-        await _write_twice(feature, key)  # one large value per run, so that it fits into a small quota
+    """Check that a transaction makes the writes after its reads, even if its response is too large to send.
+
+    A run writes only one large value, so that it fits into a small quota. Later calls run the other check.
+    """
+    has_written_large_value = feature.kind in feature.recorder.shared
+    if feature.is_final or has_written_large_value:
+        await _write_twice(feature, key)
         return
     feature.recorder.shared[feature.kind] = True
     request = _txn(

@@ -139,7 +139,7 @@ class _Iteration:
         self.watches_max = self.rng.choice(_WATCHES_MAX)  # of these
         self._paddings = self.rng.choice(_PADDINGS)  # of the values
         self._serial = 0  # makes each value unique
-        self._guard = self.keys.prefix[:-1]  # a key outside the model that every write changes
+        self._guard_key = self.keys.prefix[:-1]  # a key outside the model that every write changes
         self._guard_revision = 0  # that of the last write
 
     async def finish(self) -> None:
@@ -149,14 +149,20 @@ class _Iteration:
 
     # -- changes ----------------------------------------------------------------------------------
 
-    def _value(self) -> bytes:
+    def _unique_value(self) -> bytes:
         self._serial += 1
         return b"value %d;" % self._serial + b"." * self.rng.choice(self._paddings)
 
     async def _write(self, f: str, operations: Sequence[Operation]) -> int:
-        """Apply operations exactly once, so that the watches outlive a fault. Return the revision."""
-        unchanged = Compare.mod_revision(self._guard, "=", self._guard_revision)
-        call = partial(self.client.txn, [unchanged], [*operations, Put(self._guard)], [Get(self._guard)])
+        """Apply operations exactly once, and return their revision.
+
+        An unknown outcome is retried, so that the iteration and its watches outlive a fault. Each write also
+        changes the guard key, so a retry of a write that was applied fails its comparison and reads the key.
+        """
+        unchanged = Compare.mod_revision(self._guard_key, "=", self._guard_revision)
+        call = partial(
+            self.client.txn, [unchanged], [*operations, Put(self._guard_key)], [Get(self._guard_key)]
+        )
         response = await retry_if_unknown(partial(self.feature.expect_ok, f, call))
         last_result = response.responses[-1]
         if isinstance(last_result, GetResult):  # an earlier attempt has been applied
@@ -167,7 +173,7 @@ class _Iteration:
 
     async def put(self, *keys: bytes) -> int:
         """Put keys in one revision, and return it."""
-        puts = [Put(key, self._value()) for key in keys]
+        puts = [Put(key, self._unique_value()) for key in keys]
         revision = await self._write("put", puts)
         for put in puts:
             self.keys.put(put.key, put.value, 0, revision)
@@ -208,18 +214,21 @@ class _Iteration:
             await watch.__aexit__()
             raise Indeterminate("timed out creating a watch")
         self.feature.record("watch", key=f"{start!r}..{end!r}", value=watch.next_revision)
-        # The model needs an explicit end.
-        if end == b"\0":
-            end = self.keys.end
-        elif not end:
-            end = start + b"\0"
-        self.watchers.append(_Watcher(watch, start, end, watch.next_revision))
+        self.watchers.append(_Watcher(watch, start, self._explicit_end(start, end), watch.next_revision))
+
+    def _explicit_end(self, start: bytes, range_end: bytes) -> bytes:
+        """Return the exclusive end of a watch's keys in the model, also for one key or an unbounded range."""
+        if range_end == b"\0":
+            return self.keys.end
+        return range_end or start + b"\0"
 
     def _draw_range(self) -> tuple[bytes, bytes]:
         """Return the ``key`` and the ``range_end`` of a new watch. Some equal those of an open watch."""
         first, last = sorted(self.rng.sample(_NAMES, 2))
         start = self.keys.prefix + first
-        end = self.rng.choice((b"", start + b"\0", prefix_end(start), *[self.keys.prefix + last] * 4))
+        later_key = self.keys.prefix + last
+        # One key in both notations, a prefix, or most often a range up to a later key.
+        end = self.rng.choice((b"", start + b"\0", prefix_end(start), *[later_key] * 4))
         if self.rng.random() < _OPEN_ENDED_FRACTION:
             return start, b"\0"
         if self.watchers and self.rng.random() < _SHARED_FRACTION:

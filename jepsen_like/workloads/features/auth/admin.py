@@ -56,7 +56,8 @@ class AuthAdmin:
         allowed_count = sum(self.is_allowed([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
         grants = (self.grant, self.grant_role, self.add_role)
         revocations = (self.revoke, self.revoke, self.revoke, self.revoke_role, self.delete_role)
-        if allowed_count < len(keys):  # fewer than half of the reads and writes
+        is_mostly_denied = allowed_count < len(keys)  # each key counts twice: for reading and for writing
+        if is_mostly_denied:
             await self.rng.choice((self.grant, self.grant_related, *grants))()
         else:
             await self.rng.choice((*grants, *revocations, self.verify))()
@@ -113,13 +114,16 @@ class AuthAdmin:
         await self.call("UserDelete", name=self.user)
 
     async def open(self) -> None:
-        """Create the user, a role for it, and some keys."""
+        """Create the user, a role for it with some permissions, a lease, and some keys."""
         await self.call("UserAdd", name=self.user, password=self.password)
         await self.call("UserAdd", rpc_errors.USER_EXISTS, name=self.user, password="second")
         await self.add_role()
         await self.grant_role()
         await self.grant()
         await self.grant_related()
+        await self._create_lease_and_keys()
+
+    async def _create_lease_and_keys(self) -> None:
         client = self.feature.client
         expect_ok = self.feature.expect_ok
         self.lease = (await expect_ok("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
@@ -139,14 +143,14 @@ class AuthAdmin:
 
     # -- steps ------------------------------------------------------------------------------------
 
-    def _bounds(self, count: int) -> list[bytes]:
+    def _random_bounds(self, count: int) -> list[bytes]:
         """Return distinct keys in ascending order. Some are the immediate successor of a letter."""
         letters = sorted(self.rng.sample(_KEYS, count))
         return [self.keys.key(letter) + self.rng.choice(_SUFFIXES) for letter in letters]
 
     def span(self) -> tuple[bytes, bytes]:
-        """Return a random span: one key, a bounded range, a prefix, or an unbounded range."""
-        start, end = self._bounds(2)
+        """Return a random key and range end: one key, a bounded range, a prefix, or an unbounded range."""
+        start, end = self._random_bounds(2)
         roll = self.rng.randrange(10)
         if roll < 4:
             return start, b""
@@ -176,7 +180,7 @@ class AuthAdmin:
 
     async def grant_related(self) -> None:
         """Grant ranges that nest, overlap, touch or just miss each other, which the member must merge."""
-        a, b, c, d = self._bounds(4)
+        a, b, c, d = self._random_bounds(4)
         spans = self.rng.choice((
             ((a, d), (b, c)),  # nested
             ((a, b"\0"), (b, c)),  # nested in an unbounded range
@@ -210,21 +214,21 @@ class AuthAdmin:
         granted.pop((key, end), None)
         self.changed_span = key, end
 
-    def _some_role(self) -> str:
+    def _random_role(self) -> str:
         """Pick one of the workload's roles, or occasionally root."""
         return ROOT if self.rng.random() < _ROOT_FRACTION else self.rng.choice(list(self.roles))
 
     async def grant_role(self) -> None:
         """Grant the user a role. Granting it twice is not an error."""
         if self.roles:
-            role = self._some_role()
+            role = self._random_role()
             await self.call("UserGrantRole", user=self.user, role=role)
             self.user_roles = sorted({*self.user_roles, role})
 
     async def revoke_role(self) -> None:
         """Revoke a role from the user."""
         if self.roles:
-            role = ROOT if ROOT in self.user_roles else self._some_role()
+            role = ROOT if ROOT in self.user_roles else self._random_role()
             expected_error = None if role in self.user_roles else rpc_errors.ROLE_NOT_GRANTED
             await self.call("UserRevokeRole", expected_error, name=self.user, role=role)
             self.user_roles = [other for other in self.user_roles if other != role]
@@ -240,24 +244,32 @@ class AuthAdmin:
 
     async def verify(self) -> None:
         """Verify the user and the roles against the model."""
-        check_equal = self.feature.check_equal
-        check_equal(
+        user = await self.call("UserGet", name=self.user)
+        self.feature.check_equal(
             "the user's roles",
-            list((await self.call("UserGet", name=self.user)).roles),
+            list(user.roles),
             self.user_roles,
             objects=[ObjectId.user(self.user)],
         )
+        await self._verify_permissions()
+        await self._verify_role_list()
+
+    async def _verify_permissions(self) -> None:
+        """Check that each role has exactly the model's ranges and permission types."""
         for name, role in self.roles.items():
             permissions = (await self.call("RoleGet", role=name)).perm
             returned = sorted(
                 (granted.key, granted.range_end, int(granted.permType)) for granted in permissions
             )
-            check_equal(
+            self.feature.check_equal(
                 f"the permissions of {name}",
                 returned,
                 sorted((*span, kind) for span, kind in role.kinds.items()),
                 objects=[ObjectId.role(name)],
             )
+
+    async def _verify_role_list(self) -> None:
+        """Check that the cluster lists all roles of the model. It may also list those of other clients."""
         listed = list((await self.call("RoleList")).roles)
         self.feature.check(
             set(self.roles) <= set(listed),

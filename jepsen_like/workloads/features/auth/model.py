@@ -7,7 +7,19 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-__all__ = ["KINDS", "READ", "READWRITE", "ROOT", "WRITE", "AuthStatus", "Grants", "Need", "covered"]
+__all__ = [
+    "KINDS",
+    "READ",
+    "READWRITE",
+    "ROOT",
+    "WRITE",
+    "AuthStatus",
+    "Grants",
+    "Need",
+    "covered",
+    "read_access",
+    "write_access",
+]
 
 READ = 0
 WRITE = 1
@@ -21,6 +33,14 @@ _NO_END: Final = b"\0"  # the end of a range that has all keys from its start
 _Span: TypeAlias = tuple[bytes, bytes]
 #: A required permission: READ or WRITE on every key in a range.
 Need: TypeAlias = tuple[int, bytes, bytes]
+
+
+def read_access(key: bytes, range_end: bytes = b"") -> Need:
+    return READ, key, range_end
+
+
+def write_access(key: bytes, range_end: bytes = b"") -> Need:
+    return WRITE, key, range_end
 
 
 class AuthStatus(NamedTuple):
@@ -64,5 +84,10 @@ def _is_covered(wanted: _Span, granted: list[_Span]) -> bool:
         return False
     # A gap can begin only at the first wanted key, or at the first key after a grant.
     gap_starts = [wanted_start]
-    gap_starts += [end or start + b"\0" for start, end in granted if end != _NO_END]
-    return all(any(_contains(span, key) for span in granted) for key in gap_starts if _contains(wanted, key))
+    for start, end in granted:
+        if end != _NO_END:
+            gap_starts.append(end or start + b"\0")  # a grant without an end has only one key
+    for key in gap_starts:
+        if _contains(wanted, key) and not any(_contains(span, key) for span in granted):
+            return False
+    return True

@@ -22,7 +22,7 @@ from tercet.sim.objects import ObjectId
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 from .admin import AuthAdmin
-from .model import READ, WRITE, Need
+from .model import READ, WRITE, Need, read_access, write_access
 from .revoke import (
     check_renewal_denied,
     check_stale_tokens,
@@ -97,7 +97,8 @@ async def _finish(admin: AuthAdmin, serials: Iterator[int]) -> None:
         await check_renewal_denied(admin)
         await check_token_revoked(admin, client)
     await admin.close()
-    await admin.call("UserAdd", name=admin.user, password=admin.password)  # a new user with the same name
+    # A new user with the same name must not inherit the tokens of the deleted one.
+    await admin.call("UserAdd", name=admin.user, password=admin.password)
     await check_stale_tokens(admin)
     await admin.call("UserDelete", name=admin.user)
 
@@ -115,8 +116,8 @@ class _User:
 
     async def try_all(self) -> None:
         """Make a few calls, and check the outcomes if the auth state did not change meanwhile."""
-        before = await self.admin.status()
-        if not before.is_enabled:
+        status_before = await self.admin.status()
+        if not status_before.is_enabled:
             return
         kinds = (
             self._get, self._put, self._put, self._delete, self._txn, self._txn, self._txn, self._watch,
@@ -126,7 +127,7 @@ class _User:
         for _ in range(self.rng.randrange(*_TRIES)):
             draw_attempt = self.rng.choice(kinds)
             outcomes.append(await self._try(draw_attempt()))
-        if await self.admin.status() == before:
+        if await self.admin.status() == status_before:
             self._check_outcomes(outcomes)
 
     async def _try(self, attempt: _Attempt) -> _Outcome:
@@ -152,10 +153,10 @@ class _User:
                 objects=objects,
             )
 
-    def _value(self) -> bytes:
+    def _unique_value(self) -> bytes:
         return b"%d" % next(self.serials)
 
-    def _range(self) -> tuple[bytes, bytes]:
+    def _random_range(self) -> tuple[bytes, bytes]:
         """Return a nonempty range, often the one whose permission changed last, or its first key.
 
         The range may also extend from the start of one grant to the end of another, so that several grants
@@ -166,26 +167,28 @@ class _User:
             (start, end) for role in self.admin.roles.values() for start, end in role.kinds if end > start
         ]
         if roll < 0.3 and len(bounded_grants) > 1:
-            (start, _), (_, end) = sorted(self.rng.sample(bounded_grants, 2))
-            return start, end if end > start else b""
+            first_grant, second_grant = sorted(self.rng.sample(bounded_grants, 2))
+            start, _ = first_grant
+            _, end = second_grant
+            return start, (end if end > start else b"")
         if roll < 0.6:
             return self.admin.span()
         key, end = self.admin.changed_span
         return key, self.rng.choice((end, b""))
 
     def _get(self) -> _Attempt:
-        key, end = self._range()
-        return _Attempt("get", [(READ, key, end)], partial(self.client.get, key, range_end=end))
+        key, end = self._random_range()
+        return _Attempt("get", [read_access(key, end)], partial(self.client.get, key, range_end=end))
 
     def _put(self) -> _Attempt:
         """Return a put. Attaching a key to a lease requires write access to all keys of that lease."""
-        key, _ = self._range()
-        value = self._value()
+        key, _ = self._random_range()
+        value = self._unique_value()
         reads_previous = self.rng.random() < 0.3
         lease = self.admin.lease if self.rng.random() < 0.3 else 0
-        needs = [(WRITE, key, b"")]
+        needs = [write_access(key)]
         if reads_previous:
-            needs.append((READ, key, b""))
+            needs.append(read_access(key))
         if lease:
             needs += self._keys_on_lease(WRITE)
 
@@ -212,26 +215,31 @@ class _User:
 
     def _delete(self) -> _Attempt:
         """Return a deletion of a key or a range. It requires no permission to read."""
-        key, end = self._range()
+        key, end = self._random_range()
         if end == b"\0":  # that would delete other workloads' keys
             end = self.keys.end
-        needs = [(WRITE, key, end)]
+        needs = [write_access(key, end)]
 
         def update_model(response: Any) -> None:
-            deleted = [other for other in self.keys.rows if (key <= other < end if end else other == key)]
+            if end:
+                deleted = [other for other in self.keys.rows if key <= other < end]
+            else:
+                deleted = [key] if key in self.keys.rows else []
             self.keys.delete(deleted, response.header.revision)
 
         return _Attempt("delete", needs, partial(self.client.delete, key, range_end=end), update_model)
 
     def _txn(self) -> _Attempt:
         """Return a txn. It requires the permissions of both branches, whichever is taken."""
-        compared, written, read = (self._range()[0] for _ in range(3))
-        value = self._value()
+        compared, _ = self._random_range()
+        written, _ = self._random_range()
+        read, _ = self._random_range()
+        value = self._unique_value()
         only_reads_otherwise = self.rng.random() < 0.5
         when = [Compare.version(compared, "=", 0)]
         then = [Put(written, value)]
         otherwise: list[Step] = [Get(read)] if only_reads_otherwise else [Get(read), Delete(written)]
-        needs = [(READ, compared, b""), (WRITE, written, b""), (READ, read, b"")]
+        needs = [read_access(compared), write_access(written), read_access(read)]
 
         def update_model(response: Any) -> None:
             if response.succeeded:
@@ -243,7 +251,7 @@ class _User:
 
     def _watch(self) -> _Attempt:
         """Return the creation of a watch. It raises the error of a denied call if the member denies it."""
-        key, end = self._range()
+        key, end = self._random_range()
 
         async def begin() -> None:
             try:
@@ -254,7 +262,7 @@ class _User:
                     raise rpc_errors.PERMISSION_DENIED.with_traceback(None) from None
                 raise Indeterminate(str(error)) from None
 
-        return _Attempt("watch", [(READ, key, end)], begin)
+        return _Attempt("watch", [read_access(key, end)], begin)
 
     def _administrate(self) -> _Attempt:
         """Return an admin call. It requires root; no key permission allows it."""
@@ -262,4 +270,4 @@ class _User:
         call = partial(
             self.client.call, "/etcdserverpb.Auth/UserList", rpc.AuthUserListRequest(), parse_response
         )
-        return _Attempt("administrate", [(WRITE, b"\0", b"\0")], call)
+        return _Attempt("administrate", [write_access(b"\0", b"\0")], call)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
@@ -24,7 +24,7 @@ from tercet.sim.objects import ObjectId
 from ...accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..base import FeatureClient, Indeterminate
 from .admin import tokens_in
-from .model import READ, WRITE, AuthStatus
+from .model import READ, AuthStatus, read_access, write_access
 
 if TYPE_CHECKING:
     from .admin import AuthAdmin
@@ -49,6 +49,20 @@ _STALE_TOKENS_TRIED: Final = 3
 # The IDs of the watch that loses its permission, and of the other one on its stream.
 _REVOKED_WATCH: Final = 1
 _OTHER_WATCH: Final = 2
+#: The error that a call must get, by its credentials. None means that it must succeed.
+_ERRORS_AFTER_PASSWORD_CHANGE: Final = {
+    "the old password": rpc_errors.AUTH_FAILED,
+    "the new password": None,
+    "the old token": rpc_errors.INVALID_AUTH_TOKEN,
+    "no credentials": rpc_errors.USER_EMPTY,
+}
+
+
+class _Outcome(NamedTuple):
+    """The result of a call."""
+
+    error: RpcError | None  # None: it has succeeded
+    invoked: int  # the time of the call in the history
 
 
 class _TwoWatches:
@@ -84,13 +98,10 @@ async def check_watch_revoked(admin: AuthAdmin, client: RpcClient) -> None:
     role = f"{admin.user}-watch"
     key = admin.keys.key(_KEY)
     other = admin.keys.key(_OTHER)
-    before = await admin.status()
-    if not before.is_enabled:
+    status_before = await admin.status()
+    if not status_before.is_enabled:
         return
-    await admin.call("RoleAdd", name=role)
-    for readable in (key, other):
-        await admin.call("RoleGrantPermission", name=role, perm={"permType": READ, "key": readable})
-    await admin.call("UserGrantRole", user=admin.user, role=role)
+    await _grant_reads_through_new_role(admin, role, key, other)
     await feature.request("log-in", client.log_in, client=client)  # ensures that the member has the grant
     connection = await client.connection()
     call = connection.start(WATCH_PATH, client.metadata)
@@ -104,10 +115,17 @@ async def check_watch_revoked(admin: AuthAdmin, client: RpcClient) -> None:
             call.cancel()
     await admin.call("RoleDelete", role=role)
     # The role was added, got two permissions, was granted, lost one permission, and was deleted.
-    expected_status = AuthStatus(is_enabled=True, revision=before.revision + 6)
+    expected_status = AuthStatus(is_enabled=True, revision=status_before.revision + 6)
     if scope.cancelled_caught or await admin.status() != expected_status:
         raise Indeterminate("timed out, or another client changed the auth state")
     _check_watches_after_revocation(admin, watches, role)
+
+
+async def _grant_reads_through_new_role(admin: AuthAdmin, role: str, *keys: bytes) -> None:
+    await admin.call("RoleAdd", name=role)
+    for key in keys:
+        await admin.call("RoleGrantPermission", name=role, perm={"permType": READ, "key": key})
+    await admin.call("UserGrantRole", user=admin.user, role=role)
 
 
 async def _write_around_revocation(admin: AuthAdmin, watches: _TwoWatches, role: str) -> None:
@@ -134,7 +152,7 @@ def _check_watches_after_revocation(admin: AuthAdmin, watches: _TwoWatches, role
     feature = admin.feature
     key = admin.keys.key(_KEY)
     other = admin.keys.key(_OTHER)
-    allowed = admin.is_allowed([(READ, key, b"")])
+    allowed = admin.is_allowed([read_access(key)])
     feature.check_equal(
         "the values that the watch delivered",
         watches.values[_REVOKED_WATCH],
@@ -162,11 +180,11 @@ async def _put(admin: AuthAdmin, key: bytes, value: bytes) -> None:
 
 
 async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
-    """Check that the old password, the old token and anonymous requests are rejected."""
+    """Change the password. Only the new one may work then: not the old one, its token, or no credentials."""
     feature = admin.feature
     key = admin.keys.key(_KEY)
-    before = await admin.status()
-    if not before.is_enabled:
+    status_before = await admin.status()
+    if not status_before.is_enabled:
         return
     await feature.request("log-in", client.log_in, client=client)
     anonymous = feature.context.client(request_timeout=_TIMEOUT_SECONDS)
@@ -174,32 +192,34 @@ async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
     old_token_client.metadata = client.metadata
     await admin.change_password("last")
     async with anonymous, old_token_client, admin.user_client() as new_password_client:
-        # By credentials: the name of a call, the call, and the error that it must get.
-        attempts: dict[str, tuple[str, Callable[[], Awaitable[object]], RpcError | None]] = {
-            "the old password": ("log-in", client.log_in, rpc_errors.AUTH_FAILED),
-            "the new password": ("log-in", new_password_client.log_in, None),
-            "the old token": (
-                "put",
-                partial(old_token_client.put, key, b"no"),
-                rpc_errors.INVALID_AUTH_TOKEN,
-            ),
-            "no credentials": ("put", partial(anonymous.put, key, b"no"), rpc_errors.USER_EMPTY),
+        put_with_old_token = partial(old_token_client.put, key, b"no")
+        put_anonymously = partial(anonymous.put, key, b"no")
+        outcomes = {
+            "the old password": await _try_call(feature, "log-in", client.log_in),
+            "the new password": await _try_call(feature, "log-in", new_password_client.log_in),
+            "the old token": await _try_call(feature, "put", put_with_old_token),
+            "no credentials": await _try_call(feature, "put", put_anonymously),
         }
-        errors = {}
-        for what, (f, call, expected) in attempts.items():
-            error = await error_of(feature, f, call)
-            errors[what] = (error, expected, feature.last_call)
     # The password change must be the only new revision of the auth state.
-    if await admin.status() != AuthStatus(is_enabled=True, revision=before.revision + 1):
+    if await admin.status() != AuthStatus(is_enabled=True, revision=status_before.revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
     admin.stale_tokens.append(new_password_client.metadata)  # becomes invalid when the user is deleted
-    for what, (error, expected, invoked) in errors.items():
-        if what == "the old token" and error == rpc_errors.AUTH_OLD_REVISION:
-            continue  # the error for signed tokens
+    for credentials, (error, invoked) in outcomes.items():
+        if credentials == "the old token" and error == rpc_errors.AUTH_OLD_REVISION:
+            continue  # members reject an outdated signed token with this error instead
         feature.check_equal(
-            f"the error for {what}", error, expected, invoked, objects=[ObjectId.user(admin.user)]
+            f"the error for {credentials}",
+            error,
+            _ERRORS_AFTER_PASSWORD_CHANGE[credentials],
+            invoked,
+            objects=[ObjectId.user(admin.user)],
         )
     await admin.keys.verify()
+
+
+async def _try_call(feature: FeatureClient, f: str, call: Callable[[], Awaitable[object]]) -> _Outcome:
+    error = await error_of(feature, f, call)
+    return _Outcome(error, feature.last_call)
 
 
 async def race_password_change(admin: AuthAdmin, client: RpcClient) -> None:
@@ -246,8 +266,8 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
     """Check that an open keepalive stream is denied once the lease has a key that the user may not write."""
     feature = admin.feature
     key = admin.keys.prefix[:-1] + b"-leased"  # outside the user's prefix
-    before = await admin.status()
-    if not before.is_enabled:
+    status_before = await admin.status()
+    if not status_before.is_enabled:
         return
     lease = (await feature.expect_ok("lease", partial(feature.client.lease_grant, _LEASE_SECONDS))).id
     renewal = rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString()
@@ -266,7 +286,7 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
                 await feature.expect_ok(
                     "put", partial(feature.client.put, key, b"", lease=lease), key=key.decode()
                 )
-                # This ensures that the member has applied the put.
+                # Whether it is allowed or denied, this read ensures that the member has applied the put.
                 await error_of(feature, "get", partial(client.get, key), client)
                 await feature.observe("keep-alive", renew, value=lease, client=client)
             except TercetError as error:
@@ -277,9 +297,9 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
                 call.cancel()
             last_renewal = feature.last_call
     await feature.expect_ok("revoke", partial(feature.client.lease_revoke, lease))
-    if scope.cancelled_caught or await admin.status() != before:
+    if scope.cancelled_caught or await admin.status() != status_before:
         raise Indeterminate("timed out, or another client changed the auth state")
-    expected = None if admin.is_allowed([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
+    expected = None if admin.is_allowed([write_access(key)]) else rpc_errors.PERMISSION_DENIED
     feature.check_equal(
         "the error of the renewal",
         rejection,

@@ -69,15 +69,17 @@ async def run_revoked_reads(feature: FeatureClient) -> None:
             partial(client.get, key, range_end=end, serializable=True),
             partial(client.txn, (), [Get(key)]),
         )
-        before = await admin.status()
+        status_before = await admin.status()
         reads = [partial(read, rng.choice(calls)) for _ in range(rng.randrange(*_READS))]
         await feature.concurrently(*reads, revoke)
-    after = await admin.status()
+    status_after = await admin.status()
     await admin.delete_user()
     # The revocation must be the only new revision of the auth state.
-    if before.is_enabled and after != AuthStatus(is_enabled=True, revision=before.revision + 1):
+    expected_status = AuthStatus(is_enabled=True, revision=status_before.revision + 1)
+    if status_before.is_enabled and status_after != expected_status:
         raise Indeterminate("another client changed users or temporarily disabled authentication")
-    has_leaked = before.is_enabled and any(_SECRET.decode() in repr(response) for response in responses)
+    has_read_secret = any(_SECRET.decode() in repr(response) for response in responses)
+    has_leaked = status_before.is_enabled and has_read_secret  # without authentication, every read is allowed
     text = f"user {admin.user} read a value that was written after its permission was revoked"
     feature.check(
         not has_leaked,

@@ -70,7 +70,8 @@ async def run_tokens(feature: FeatureClient) -> None:
     """Once authentication is enabled, let two new users work, and let a token expire on each member."""
     admins = AuthAdmin(feature), AuthAdmin(feature)
     await admins[0].wait_for_auth()
-    # A token takes half of a run to expire, and faults leave only some members up for so long.
+    # Try every member, because a token takes half of a run to expire, and faults leave only some members
+    # up for so long.
     members = () if feature.context.stop.is_set() else range(len(feature.context.endpoints))
     expiries = [partial(_use_expired_token, feature, member) for member in members]
     await feature.concurrently(partial(_use_two_users, feature, admins), *expiries)
@@ -87,23 +88,22 @@ async def _use_expired_token(feature: FeatureClient, member: int) -> None:
             return AuthStatus(response.enabled, response.authRevision)
 
         await feature.request("log-in", owner.log_in, client=owner)
-        # Each use of a simple token extends it, so the owner must not keep it. The borrower cannot log in.
+        # Move the token to a client that has no password, and so cannot replace it. The owner must not keep
+        # it, because each use of a simple token extends its TTL.
         borrower.metadata = owner.metadata
         owner.metadata = ()
         get = partial(borrower.get, b"g/tokens")
         if not borrower.metadata or await error_of(feature, "get", get, borrower):
             return  # there is no valid token to begin with
         connection = await borrower.connection()
-        expired_at = feature.now + TOKEN_TTL_SECONDS * _LATE
-        while expired_at - feature.now > 0.001:  # a leap of this client's clock ends a sleep early
-            await feature.clock.sleep(expired_at - feature.now)
-        before = await status()
+        await _sleep_until_token_expires(feature)
+        status_before = await status()
         late_error = await error_of(feature, "get", get, borrower)
         late_call = feature.last_call
-        after = await status()
-        if before != after or not before.is_enabled:
+        status_after = await status()
+        if status_before != status_after or not status_before.is_enabled:
             return
-        # A member that has restarted issues the tokens in its log again.
+        # A member that restarts replays the logins in its log, which makes their tokens valid again.
         may_have_restarted = connection is not await borrower.connection()
         if may_have_restarted or feature.clocks_jump:
             return
@@ -114,6 +114,12 @@ async def _use_expired_token(feature: FeatureClient, member: int) -> None:
             late_call,
             objects=tokens_in(borrower.metadata),
         )
+
+
+async def _sleep_until_token_expires(feature: FeatureClient) -> None:
+    expired_at = feature.now + TOKEN_TTL_SECONDS * _LATE
+    while expired_at - feature.now > 0.001:  # a leap of this client's clock ends a sleep early
+        await feature.clock.sleep(expired_at - feature.now)
 
 
 async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) -> None:
@@ -139,7 +145,7 @@ async def _make_calls(feature: FeatureClient, users: list[_User]) -> None:
         steps: list[Callable[[], Awaitable[None]]] = [
             user.put, user.read, user.watch, user.watch, user.renew, partial(user.write_foreign_key, other),
         ]  # fmt: skip
-        # After the stop, time is short and authentication is disabled.
+        # Do not pause once the run stops: little time remains, and authentication is disabled anyway.
         with feature.clock.timeout(TOKEN_TTL_SECONDS * feature.rng.choice(_PAUSES)):
             await feature.context.stop.wait()
         await feature.rng.choice(steps)()

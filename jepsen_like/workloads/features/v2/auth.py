@@ -134,46 +134,47 @@ class _Iteration:
 
     # -- changes ----------------------------------------------------------------------------------
 
-    def _role(self) -> str:
+    def _random_role(self) -> str:
         return f"{self.name}-{self.rng.choice(_ROLES)}"
 
-    def _pattern(self) -> str:
+    def _random_pattern(self) -> str:
         """Return a pattern for one key or a prefix."""
         return f"{self.directory}/{self.rng.choice(('a', 'ab', 'b/c'))}{self.rng.choice(('', '*'))}"
 
     async def change_role(self) -> None:
-        """Create a role, grant or revoke a permission, or delete the role."""
-        name = self._role()
-        pattern = self._pattern()
+        """Create or delete a role, or grant or revoke a permission. A repeated grant must be a conflict."""
+        name = self._random_role()
+        pattern = self._random_pattern()
         kind = self.rng.choice(_KINDS)
         path = f"roles/{name}"
         rights = self.roles.get(name)
-        keys = {"kv": {kind: [pattern]}}
+        permission = {"kv": {kind: [pattern]}}
         if self.rng.random() < 0.15:
             await self.expect(_OK if rights else _NOT_FOUND, "DELETE", path)
             self.roles.pop(name, None)
         elif rights is None:
-            await self.expect(_CREATED, "PUT", path, role=name, permissions=keys)
+            await self.expect(_CREATED, "PUT", path, role=name, permissions=permission)
             self.roles[name] = {"read": set(), "write": set(), kind: {pattern}}
         elif pattern in rights[kind]:
-            await self.expect(_CONFLICT, "PUT", path, role=name, grant=keys)
-            await self.expect(_OK, "PUT", path, role=name, revoke=keys)
+            await self.expect(_CONFLICT, "PUT", path, role=name, grant=permission)
+            await self.expect(_OK, "PUT", path, role=name, revoke=permission)
             rights[kind].remove(pattern)
         else:
-            await self.expect(_OK, "PUT", path, role=name, grant=keys)
+            await self.expect(_OK, "PUT", path, role=name, grant=permission)
             rights[kind].add(pattern)
 
     async def change_user(self) -> None:
-        """Grant the user a role, or revoke it."""
-        role = self._role()
+        """Grant the user a role, or revoke it. The opposite request must be a conflict before that."""
+        role = self._random_role()
         path = f"users/{self.name}"
         if role in self.user_roles:
             await self.expect(_CONFLICT, "PUT", path, user=self.name, grant=[role])
             await self.expect(_OK, "PUT", path, user=self.name, revoke=[role])
+            self.user_roles.remove(role)
         else:
             await self.expect(_CONFLICT, "PUT", path, user=self.name, revoke=[role])
             await self.expect(_OK, "PUT", path, user=self.name, grant=[role])
-        self.user_roles ^= {role}
+            self.user_roles.add(role)
 
     async def change_password(self) -> None:
         """Change the password. The old one must stop working on every member."""
@@ -187,7 +188,7 @@ class _Iteration:
         """Verify the roles and the user against the model."""
         for name, rights in self.roles.items():
             stored_role = await self.expect(_OK, "GET", f"roles/{name}")
-            self.feature.check_equal(f"role {name}", _rights_in(stored_role), _sorted(rights))
+            self.feature.check_equal(f"role {name}", _rights_in(stored_role), _sorted_rights(rights))
         # A member does not show a user if one of its roles does not exist.
         do_all_roles_exist = self.user_roles <= set(self.roles)
         user = await self.expect(_OK if do_all_roles_exist else _NOT_FOUND, "GET", f"users/{self.name}")
@@ -208,10 +209,10 @@ class _Iteration:
             key = f"{self.directory}/{self.rng.choice(('a', 'ab', 'b/c', 'b'))}"
             kind = self.rng.choice(_KINDS)
             accesses.append(
-                await self._try(self.user, kind, key, must_be_allowed=self._is_allowed(key, kind))
+                await self._try_access(self.user, kind, key, must_be_allowed=self._is_allowed(key, kind))
             )
-            accesses.append(await self._try(self.wrong_password, kind, key, must_be_allowed=False))
-            accesses.append(await self._try(self.anonymous, kind, key, must_be_allowed=True))
+            accesses.append(await self._try_access(self.wrong_password, kind, key, must_be_allowed=False))
+            accesses.append(await self._try_access(self.anonymous, kind, key, must_be_allowed=True))
         _, auth_status = await self.auth_request("GET", "enable")
         if auth_status != {"enabled": True}:
             raise Indeterminate("authentication was not enabled")
@@ -221,7 +222,7 @@ class _Iteration:
         await self.expect(_OK, "DELETE", "enable")
         await self.expect(_OK, "DELETE", f"users/{self.name}")
 
-    async def _try(self, client: V2Client, kind: str, key: str, *, must_be_allowed: bool) -> _Access:
+    async def _try_access(self, client: V2Client, kind: str, key: str, *, must_be_allowed: bool) -> _Access:
         """Read or write a key, and return whether the member has allowed that."""
         if kind == "write":
             call = partial(client.request, "PUT", key, value="x")
@@ -233,7 +234,7 @@ class _Iteration:
 
     def _held_rights(self) -> dict[str, list[list[str]]]:
         """Return the rights of each existing role of the user."""
-        return {name: _sorted(self.roles[name]) for name in sorted(self.user_roles & set(self.roles))}
+        return {name: _sorted_rights(self.roles[name]) for name in sorted(self.user_roles & set(self.roles))}
 
     def _is_allowed(self, key: str, kind: str) -> bool:
         existing_roles = self.user_roles & set(self.roles)
@@ -248,9 +249,9 @@ def _matches(pattern: str, key: str) -> bool:
 
 def _rights_in(role: Any) -> list[list[str]]:
     keys = role["permissions"]["kv"]
-    return _sorted({kind: set(keys[kind] or ()) for kind in _KINDS})
+    return _sorted_rights({kind: set(keys[kind] or ()) for kind in _KINDS})
 
 
-def _sorted(rights: _Rights) -> list[list[str]]:
+def _sorted_rights(rights: _Rights) -> list[list[str]]:
     """Return the rights in a form for failure reasons, which must not depend on the hash seed."""
     return [sorted(rights[kind]) for kind in _KINDS]

@@ -33,6 +33,9 @@ _NOT_DIR = 104
 _EXISTS = 105
 _NOT_EMPTY = 108
 _INDEX_CLEARED: Final = 401  # the index that a watch requested is no longer in the event history
+_OTHER_INDEX: Final = 1  # older than every file, because the root directory is created first
+#: The action in the response to a PUT, by the request's ``prevExist``.
+_PUT_ACTIONS: Final = {"": "set", "true": "update", "false": "create"}
 
 
 class _Node(msgspec.Struct, frozen=True):
@@ -41,6 +44,10 @@ class _Node(msgspec.Struct, frozen=True):
     value: str | None
     created: int
     modified: int
+
+    @property
+    def is_dir(self) -> bool:
+        return self.value is None
 
 
 @feature_workload(
@@ -58,7 +65,7 @@ async def run_v2_keys(feature: FeatureClient) -> None:
         return
     tree = _Tree(feature)
     async with tree.members():
-        await tree.put("", None)
+        await tree.put("", value=None)  # creates the root directory
         for _ in range(feature.rng.randrange(*_STEPS)):
             await tree.step()
         if feature.is_final:
@@ -95,7 +102,7 @@ class _Tree(AnyMember):
         """Return a node as responses show it, with ``depth`` levels of children."""
         node = self.nodes[path]
         shown: dict[str, Any] = {"key": path}
-        if node.value is None:
+        if node.is_dir:
             shown["dir"] = True
             children = [
                 self.shown(child, depth=depth - 1) for child in self.children(path) if _is_visible(child)
@@ -106,24 +113,24 @@ class _Tree(AnyMember):
             shown["value"] = node.value
         return shown | {"modifiedIndex": node.modified, "createdIndex": node.created}
 
-    def path_error(self, path: str) -> int:
+    def _ancestor_error(self, path: str) -> int:
         """Return the error code if an ancestor of the path is a file, otherwise 0."""
         while path != self.root:
             path = _parent_of(path)
-            if path in self.nodes and self.nodes[path].value is not None:
+            if path in self.nodes and not self.nodes[path].is_dir:
                 return _NOT_DIR
         return 0
 
     def expect_error(self, reply: V2Reply, code: int, what: str) -> None:
         self.feature.check_equal(f"the error code of {what}", reply.body.get("errorCode"), code)
 
-    def check_change(self, reply: V2Reply, action: str, path: str, before: dict[str, Any] | None) -> None:
+    def check_change(self, reply: V2Reply, action: str, path: str, prev_node: dict[str, Any] | None) -> None:
         """Check that a change has the highest index so far and reports the node's new and previous state."""
         self.feature.check(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
         expected: dict[str, Any] = {"action": action, "node": self.shown(path)}
-        if before is not None:
-            expected["prevNode"] = before
+        if prev_node is not None:
+            expected["prevNode"] = prev_node
         self.feature.check_equal(f"{action} {path}", reply.body, expected)
         self.responses.append(reply.body)
 
@@ -131,18 +138,12 @@ class _Tree(AnyMember):
 
     async def step(self) -> None:
         """Send one random request for a path that may or may not exist."""
-        names = [self.rng.choice("abc") for _ in range(self.rng.choice((1, 1, 2)))]
-        if self.rng.random() < 0.1:
-            names[-1] = f"_{names[-1]}"  # a hidden node
-        path = "/".join((self.root, *names))
-        if self.nodes and self.rng.random() < 0.5:
-            path = self.rng.choice(sorted(self.nodes))
-        relative_path = path.removeprefix(self.root)
+        relative_path = self._random_path().removeprefix(self.root)
         match self.rng.randrange(9):
             case 0 | 1 | 2:
-                await self.put(relative_path, self._value())
+                await self.put(relative_path, self._unique_value())
             case 3:
-                await self.put(relative_path, None)
+                await self.put(relative_path, value=None)
             case 4:
                 await self.compare_and_swap(relative_path)
             case 5:
@@ -157,7 +158,17 @@ class _Tree(AnyMember):
             case _:
                 await self.verify()
 
-    def _value(self) -> str:
+    def _random_path(self) -> str:
+        """Return the path of an existing node, or a random one that is 1 or 2 levels below the root."""
+        depth = self.rng.choice((1, 1, 2))
+        names = [self.rng.choice("abc") for _ in range(depth)]
+        if self.rng.random() < 0.1:
+            names[-1] = f"_{names[-1]}"  # a hidden node
+        if self.nodes and self.rng.random() < 0.5:
+            return self.rng.choice(sorted(self.nodes))
+        return "/".join((self.root, *names))
+
+    def _unique_value(self) -> str:
         self.serial += 1
         return str(self.serial)
 
@@ -169,35 +180,39 @@ class _Tree(AnyMember):
         if prev_exist:
             fields["prevExist"] = prev_exist
         reply = await self.request("PUT", path, **fields)
-        node = self.nodes.get(path)
-        before = None if node is None else self.shown(path)
         what = f"PUT {path} {fields}"
         error_code = self._put_error(path, value, prev_exist)
         if error_code:
-            return self.expect_error(reply, error_code, what)
-        self._create_parents(path, reply.index)
-        created = reply.index
-        if (
-            prev_exist == "true" and node is not None
-        ):  # an update keeps the node's type, regardless of ``dir``
-            value = None if node.value is None else value or ""
-            created = node.created
-        self.nodes[path] = _Node(value, created, reply.index)
-        action = {"": "set", "true": "update", "false": "create"}[prev_exist]
-        self.feature.check_equal(f"the status of {what}", reply.status, 200 if before else 201)
-        self.check_change(reply, action, path, before)
-        if node is not None and node.value is None:  # etcd reports a new index but stores the old one
-            self.nodes[path] = node
+            self.expect_error(reply, error_code, what)
+            return
+        old = self.nodes.get(path)
+        prev_node = None if old is None else self.shown(path)
+        self._apply_put(path, value, reply.index, is_update=prev_exist == "true")
+        self.feature.check_equal(f"the status of {what}", reply.status, 201 if old is None else 200)
+        self.check_change(reply, _PUT_ACTIONS[prev_exist], path, prev_node)
+        if old is not None and old.is_dir:  # for a directory, etcd reports a new index but stores the old one
+            self.nodes[path] = old
+
+    def _apply_put(self, path: str, value: str | None, index: int, *, is_update: bool) -> None:
+        """Model a successful PUT. An update keeps the node's created index, and whether it is a directory."""
+        self._create_parents(path, index)
+        if not is_update:
+            self.nodes[path] = _Node(value, created=index, modified=index)
+            return
+        old = self.nodes[path]
+        new_value = None if old.is_dir else (value or "")
+        self.nodes[path] = _Node(new_value, created=old.created, modified=index)
 
     def _put_error(self, path: str, value: str | None, prev_exist: str) -> int:
         """Return the error code that a PUT must get, or 0 if it must succeed."""
         node = self.nodes.get(path)
+        is_update = prev_exist == "true"
         if node is None:
-            return self.path_error(path) or (_NOT_FOUND if prev_exist == "true" else 0)
+            return self._ancestor_error(path) or (_NOT_FOUND if is_update else 0)
         if prev_exist == "false":
             return _EXISTS
         # Only an update without a value may have a directory as its target.
-        if node.value is None and (prev_exist != "true" or value):
+        if node.is_dir and (not is_update or value):
             return _NOT_FILE
         return 0
 
@@ -223,31 +238,32 @@ class _Tree(AnyMember):
         deletes = self.rng.random() < 0.3
         fields: dict[str, str | int]
         if by_index:
-            fields = {"prevIndex": node.modified if node and must_match else 1}
-        else:
-            # An empty ``prevValue`` is not a condition.
-            must_match = must_match and node is not None and bool(node.value)
-            fields = {"prevValue": node.value if must_match and node and node.value else "never"}
-        new_value = self._value()
+            fields = {"prevIndex": node.modified if node and must_match else _OTHER_INDEX}
+        elif must_match and node is not None and node.value:
+            fields = {"prevValue": node.value}
+        else:  # an empty ``prevValue`` is not a condition, so an empty file cannot match either
+            must_match = False
+            fields = {"prevValue": "never"}
+        new_value = self._unique_value()
         if deletes:
             reply = await self.request("DELETE", path, **fields)
         else:
             reply = await self.request("PUT", path, **fields, value=new_value)
         what = f"compare {path} {fields}"
         if node is None:
-            return self.expect_error(reply, self.path_error(path) or _NOT_FOUND, what)
-        if node.value is None:
+            return self.expect_error(reply, self._ancestor_error(path) or _NOT_FOUND, what)
+        if node.is_dir:
             return self.expect_error(reply, _NOT_FILE, what)
         if not must_match:
             return self.expect_error(reply, _COMPARE_FAILED, what)
-        before = self.shown(path)
+        prev_node = self.shown(path)
         if deletes:
-            self._check_deletion(reply, "compareAndDelete", path, before)
+            self._check_deletion(reply, "compareAndDelete", path, prev_node)
         else:
             self.nodes[path] = _Node(new_value, node.created, reply.index)
-            self.check_change(reply, "compareAndSwap", path, before)
+            self.check_change(reply, "compareAndSwap", path, prev_node)
 
-    def _check_deletion(self, reply: V2Reply, action: str, path: str, before: dict[str, Any]) -> None:
+    def _check_deletion(self, reply: V2Reply, action: str, path: str, prev_node: dict[str, Any]) -> None:
         """Check the response to a deletion, which shows the node without its value, and update the model."""
         old = self.nodes[path]
         self.nodes[path] = _Node(old.value, old.created, reply.index)
@@ -255,7 +271,7 @@ class _Tree(AnyMember):
         expected.pop("value", None)
         self._remove_subtree(path)
         self.feature.check_equal(
-            f"{action} {path}", reply.body, {"action": action, "node": expected, "prevNode": before}
+            f"{action} {path}", reply.body, {"action": action, "node": expected, "prevNode": prev_node}
         )
         self.feature.check(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
@@ -270,26 +286,26 @@ class _Tree(AnyMember):
         node = self.nodes.get(path)
         what = f"DELETE {path} {fields}"
         if node is None:
-            return self.expect_error(reply, self.path_error(path) or _NOT_FOUND, what)
-        if node.value is None and not fields:
+            return self.expect_error(reply, self._ancestor_error(path) or _NOT_FOUND, what)
+        if node.is_dir and not fields:
             return self.expect_error(reply, _NOT_FILE, what)
-        if node.value is None and "dir" in fields and self.children(path):
+        if node.is_dir and "dir" in fields and self.children(path):
             return self.expect_error(reply, _NOT_EMPTY, what)
         self._check_deletion(reply, "delete", path, self.shown(path))
 
     async def post(self, relative_path: str) -> None:
         """Add an in-order key to a directory. Its name is its index."""
         path = self.root + relative_path
-        value = self._value()
+        value = self._unique_value()
         reply = await self.request("POST", path, value=value)
         node = self.nodes.get(path)
-        is_file = node is not None and node.value is not None
-        if is_file or self.path_error(path):
+        is_file = node is not None and not node.is_dir
+        if is_file or self._ancestor_error(path):
             return self.expect_error(reply, _NOT_DIR, f"POST {path}")
         name = f"{path}/{reply.index:020}"
         self._create_parents(name, reply.index)
         self.nodes[name] = _Node(value, reply.index, reply.index)
-        self.check_change(reply, "create", name, None)
+        self.check_change(reply, "create", name, prev_node=None)
 
     # -- verification -----------------------------------------------------------------------------
 
@@ -304,9 +320,9 @@ class _Tree(AnyMember):
 
     async def watch_parent_removal(self) -> None:
         """Check that a watch on a key fires when its parent directory is deleted or expires."""
-        relative_path = f"/d{self._value()}"
+        relative_path = f"/d{self._unique_value()}"
         path = self.root + relative_path
-        await self.put(f"{relative_path}/key", self._value())
+        await self.put(f"{relative_path}/key", self._unique_value())
         if path not in self.nodes:
             return  # the root was deleted and could not be re-created this way
         expires = self.rng.random() < 0.5
@@ -344,9 +360,9 @@ class _Tree(AnyMember):
             "the expiry event", (change["action"], node["key"], node.get("dir")), ("expire", path, True)
         )
         self.feature.check(
-            _index(change) > _index(self.responses[-1]), f"{change} came after {self.responses[-1]}"
+            _index_of(change) > _index_of(self.responses[-1]), f"{change} came after {self.responses[-1]}"
         )
-        self.index = _index(change)
+        self.index = _index_of(change)
         self.responses.append(change)
         self._remove_subtree(path)
 
@@ -354,7 +370,7 @@ class _Tree(AnyMember):
         """Check that a watch on one member sees a change made through any member."""
         earlier_changes = len(self.responses)
         async with self.open_watch(self.root, recursive="true") as waiting:
-            await self.put(relative_path, self._value())
+            await self.put(relative_path, self._unique_value())
             # No event is due if the put was rejected, or if its key is hidden.
             if len(self.responses) == earlier_changes or not _is_watchable(self.responses[-1]):
                 return
@@ -363,9 +379,10 @@ class _Tree(AnyMember):
             )
         if event is None:
             raise Indeterminate("the member installed a snapshot and closed its watches")
-        # A member that is behind starts the watch earlier, and then reports an earlier change.
+        # The event must be the first change after the index at which the watch started (``event.index``).
+        # That may be an earlier change than this put, if the watch's member was behind.
         newer = (
-            change for change in self.responses if _is_watchable(change) and _index(change) > event.index
+            change for change in self.responses if _is_watchable(change) and _index_of(change) > event.index
         )
         self.feature.check_equal("the watch event", event.body, next(newer, None))
 
@@ -375,7 +392,7 @@ class _Tree(AnyMember):
         for change in self.responses:
             if not _is_watchable(change):
                 continue
-            index = _index(change)
+            index = _index_of(change)
             reply = await self.request(
                 "GET", self.root, wait="true", recursive="true", waitIndex=next_index or index
             )
@@ -399,6 +416,6 @@ def _is_watchable(change: dict[str, Any]) -> bool:
     return "/_" not in change["node"]["key"]
 
 
-def _index(change: dict[str, Any]) -> int:
+def _index_of(change: dict[str, Any]) -> int:
     index: int = change["node"]["modifiedIndex"]
     return index

@@ -31,27 +31,27 @@ _NOT_FOUND: Final = 100
 
 
 class _Lifetime(msgspec.Struct):
-    """Bounds on a key's expiry in true seconds: it exists until ``early`` and not after ``late``.
+    """Bounds on a key's expiry in true seconds: it exists until ``earliest`` and not after ``latest``.
 
     The ``*_in_doubt`` fields are the bounds from indeterminate calls, which may still take effect.
     """
 
     is_dir: bool
-    early: float = 0.0
-    late: float = inf
-    early_in_doubt: float = inf
-    late_in_doubt: float = 0.0
+    earliest: float = 0.0
+    latest: float = inf
+    earliest_in_doubt: float = inf
+    latest_in_doubt: float = 0.0
 
-    def widen(self, early: float, late: float) -> None:
+    def widen(self, earliest: float, latest: float) -> None:
         """Widen the bounds for an indeterminate TTL change."""
-        self.early_in_doubt = min(self.early_in_doubt, early)
-        self.late_in_doubt = max(self.late_in_doubt, late)
-        self.set_bounds(self.early, self.late)
+        self.earliest_in_doubt = min(self.earliest_in_doubt, earliest)
+        self.latest_in_doubt = max(self.latest_in_doubt, latest)
+        self.set_bounds(self.earliest, self.latest)
 
-    def set_bounds(self, early: float, late: float) -> None:
+    def set_bounds(self, earliest: float, latest: float) -> None:
         """Set the bounds for an acknowledged TTL change."""
-        self.early = min(early, self.early_in_doubt)
-        self.late = max(late, self.late_in_doubt)
+        self.earliest = min(earliest, self.earliest_in_doubt)
+        self.latest = max(latest, self.latest_in_doubt)
 
 
 @feature_workload(
@@ -132,12 +132,18 @@ class _Keys(AnyMember):
         """
         sent_at = self.feature.now
         lifetime = self.lifetimes[path]
-        early = sent_at + ttl * (1 - self.feature.fast_clocks) if ttl else inf
-        late = self.feature.now + ttl + _BOUND_SECONDS if ttl else inf
+        if ttl:
+            earliest = sent_at + ttl * (1 - self.feature.fast_clocks)
+            latest = self.feature.now + ttl + _BOUND_SECONDS
+            ttl_field = {"ttl": ttl}
+        else:
+            earliest = inf
+            latest = inf
+            ttl_field = {}
         try:
-            reply = await self.request("PUT", path, **fields, **({"ttl": ttl} if ttl else {}))
+            reply = await self.request("PUT", path, **fields, **ttl_field)
         except Indeterminate:  # it may have taken effect, or may do so later
-            lifetime.widen(early, late + CALL_SECONDS)
+            lifetime.widen(earliest, latest + CALL_SECONDS)
             return
         if reply.body.get("errorCode") == _NOT_FOUND:
             self._check_not_early(path)
@@ -148,32 +154,29 @@ class _Keys(AnyMember):
             objects=[ObjectId.key(path)],
         )
         # The TTL may have started as late as the response, so the upper bound moves by the call's duration.
-        lifetime.set_bounds(early, late + self.feature.now - sent_at)
+        lifetime.set_bounds(earliest, latest + self.feature.now - sent_at)
 
     def _check_not_early(self, path: str) -> None:
         """Check that a key that no longer exists had reached the end of its TTL."""
-        seconds_left = self.lifetimes[path].early - self.feature.now
-        self.feature.check(
-            self.feature.clocks_jump or seconds_left <= 0,
-            f"{path} expired without a TTL"
-            if isinf(seconds_left)
-            else f"{path} expired {seconds_left:.3f} s before its TTL",
-            objects=[ObjectId.key(path)],
-        )
+        seconds_left = self.lifetimes[path].earliest - self.feature.now
+        if isinf(seconds_left):
+            text = f"{path} expired without a TTL"
+        else:
+            text = f"{path} expired {seconds_left:.3f} s before its TTL"
+        may_have_expired = self.feature.clocks_jump or seconds_left <= 0
+        self.feature.check(may_have_expired, text, objects=[ObjectId.key(path)])
 
     async def finish(self) -> None:
         """Check that no key expired early. In the final iteration, also wait for all keys to expire."""
         if self.feature.is_final:
-            ends = [lifetime.late for lifetime in self.lifetimes.values() if lifetime.late < inf]
-            seconds_left = max([_BOUND_SECONDS, *(end - self.feature.now for end in ends)])
-            await self.feature.clock.sleep(min(seconds_left, _MAX_WAIT_SECONDS))
+            await self._wait_for_expiries()
         async with self.members():
             sent_at = self.feature.now
             reply = await self.request("GET", self.root, quorum="true")
         directory = reply.body.get("node") or {}
         existing = {node["key"] for node in directory.get("nodes", ())}
         for path, lifetime in self.lifetimes.items():
-            overdue_seconds = sent_at - lifetime.late
+            overdue_seconds = sent_at - lifetime.latest
             if path not in existing:
                 self._check_not_early(path)
             elif self.feature.is_final and not self.feature.clocks_jump:
@@ -182,3 +185,9 @@ class _Keys(AnyMember):
                     f"{path} still exists {overdue_seconds:.3f} s after it should have expired",
                     objects=[ObjectId.key(path)],
                 )
+
+    async def _wait_for_expiries(self) -> None:
+        """Sleep until every key with a TTL must have expired, but at most ``_MAX_WAIT_SECONDS``."""
+        deadlines = [lifetime.latest for lifetime in self.lifetimes.values() if lifetime.latest < inf]
+        seconds_left = max([_BOUND_SECONDS, *(deadline - self.feature.now for deadline in deadlines)])
+        await self.feature.clock.sleep(min(seconds_left, _MAX_WAIT_SECONDS))
