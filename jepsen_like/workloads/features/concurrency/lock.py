@@ -23,7 +23,7 @@ from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.client.client import Client
 from tercet.net.client.conflict import Conflict
-from tercet.net.client.lease import open_lease
+from tercet.net.client.lease import LeaseLost, open_lease
 from tercet.net.client.recipes.election import LeaderHandle
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc import RpcClient
@@ -231,8 +231,9 @@ async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHa
         key = response.key
         # The response lacks the fencing token, which is the creation revision of the key.
         stored = await client.get(key)
-        if stored.kvs:
-            yield LockHandle(key, stored.kvs[0].create_revision, lease)
+        if not stored.kvs:  # a fault has delayed the response until the lease expired
+            raise LeaseLost(f"the key of lock {name} was deleted before its token could be read")
+        yield LockHandle(key, stored.kvs[0].create_revision, lease)
         unlock = lockpb.UnlockRequest(key=key)
         await client.call("/v3lockpb.Lock/Unlock", unlock, lockpb.UnlockResponse.FromString)
 

@@ -1,0 +1,35 @@
+"""The lock workload's use of etcd's Lock service."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tercet.jepsen_like.workloads.features.concurrency import lock
+from tercet.net.client.lease import LeaseLost
+from tercet.net.world import World
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from tests.support.simulated_cluster import in_cluster
+
+
+def test_lock_whose_key_is_gone_before_its_token_is_read_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async def program(_: World) -> None:
+            async with cluster.client("client", cluster.endpoints, 5) as client:
+                get = client.get
+
+                async def get_after_expiry(key: bytes) -> Any:
+                    await client.delete(key)
+                    return await get(key)
+
+                monkeypatch.setattr(client, "get", get_after_expiry)
+                with pytest.raises(LeaseLost):
+                    async with lock._lock_by_service(client, "name"):
+                        pytest.fail("the body has run without the lock")
+
+        await sim.start("client", program).done.wait()
+
+    in_cluster(test, members=1)
