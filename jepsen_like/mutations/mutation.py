@@ -81,7 +81,11 @@ def planted_only_if(condition: Callable[[], bool]) -> Iterator[None]:
 
 
 def _conditional(original: Any, mutant: Any) -> Any:
-    """Return what replaces ``original``: the mutant itself, except within ``planted_only_if``."""
+    """Return what replaces ``original``: the mutant itself, except within ``planted_only_if``.
+
+    There, the result is a wrapper that evaluates the innermost condition at each call. Only plain functions
+    and properties can be wrapped; any other mutant is always active.
+    """
     if not _CONDITIONS:
         return mutant
     if isinstance(original, property) and isinstance(mutant, property):
@@ -91,6 +95,7 @@ def _conditional(original: Any, mutant: Any) -> Any:
     condition = _CONDITIONS[-1]
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        return (mutant if condition() else original)(*args, **kwargs)
+        function = mutant if condition() else original
+        return function(*args, **kwargs)
 
     return call

@@ -78,7 +78,8 @@ def zoo(
     A further table says whether the report of each simulated failure shows the step at which its bug acts.
     """
     names = chosen or tuple(MUTATIONS)
-    shown: dict[str, list[MutationResult]] = {}
+    explored: list[MutationResult] = []
+    simulated: list[MutationResult] = []
     if world != "simulated":
         search = partial(
             search_model,
@@ -89,7 +90,7 @@ def zoo(
             starts=starts,
         )
         in_core = [name for name in names if MUTATIONS[name].world == "both"]
-        shown["explored"] = _show("explored", parallel_map(search, in_core, jobs), as_json)
+        explored = _print_results("explored", parallel_map(search, in_core, jobs), as_json)
     if world != "explored":
         search = partial(
             search_simulator,
@@ -98,16 +99,19 @@ def zoo(
             cpu_seconds=minutes * 60,
             replays=replays or _SIMULATED_REPLAYS,
         )
-        shown["simulated"] = _show("simulated", parallel_map(search, names, jobs), as_json)
-    # The result of the explored world replaces that of the simulated world for the same bug.
-    results_by_bug = {result.mutation: result for result in shown.get("simulated", ())}
-    results_by_bug.update({result.mutation: result for result in shown.get("explored", ())})
+        simulated = _print_results("simulated", parallel_map(search, names, jobs), as_json)
+    sys.exit(0 if _is_success(explored, simulated) else 1)
+
+
+def _is_success(explored: list[MutationResult], simulated: list[MutationResult]) -> bool:
+    """Return whether each bug is confirmed, and no simulated failure is hypothetical without a reason."""
+    # For a bug that both worlds have searched, the result of the explored world replaces the other.
+    results_by_bug = {result.mutation: result for result in (*simulated, *explored)}
     is_confirmed = all(result.confirmed for result in results_by_bug.values())
-    lacks_run = any(result.lacks_concrete_run for result in shown.get("simulated", ()))
-    sys.exit(0 if is_confirmed and not lacks_run else 1)
+    return is_confirmed and not any(result.lacks_concrete_run for result in simulated)
 
 
-def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> list[MutationResult]:
+def _print_results(world: str, searches: Iterable[MutationResult], as_json: bool) -> list[MutationResult]:
     """Print the results of one world, and return them."""
     results = []
     try:

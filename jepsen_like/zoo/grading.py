@@ -74,22 +74,22 @@ def harmless_calls(plan: Plan) -> int | None:
 
     None means that the bug replaces no function, or that it fails through another change that it makes.
     """
-    violation = _run(plan, 0).violation
+    violation = _run(plan, correct_calls=0).violation
     assert violation is not None, "the plan must fail"
     cause = violation.cause()
 
     def fails(run: _Run) -> bool:
         return run.violation is not None and run.violation.cause() == cause
 
-    correct_run = _run(plan, sys.maxsize)
+    correct_run = _run(plan, correct_calls=sys.maxsize)
     if fails(correct_run):
         return None
-    # Bisect the number of correct calls.
+    # Bisect: the run fails with ``failing`` correct calls, and passes with ``passing`` of them.
     failing = 0
     passing = len(correct_run.calls)
     while passing - failing > 1:
         middle = (failing + passing) // 2
-        if fails(_run(plan, middle)):
+        if fails(_run(plan, correct_calls=middle)):
             failing = middle
         else:
             passing = middle
@@ -104,8 +104,8 @@ def first_act(plan: Plan, correct_calls: int | None) -> tuple[list[TimelineEvent
     """
     with_act = _run(plan, correct_calls or 0, records=True)
     if correct_calls is None:
-        without_act = _run(msgspec.structs.replace(plan, mutation=""), 0, records=True)
-        acts = []
+        without_act = _run(msgspec.structs.replace(plan, mutation=""), correct_calls=0, records=True)
+        acts = []  # no call is the first act, so only the first difference between the runs is known
     else:
         without_act = _run(plan, correct_calls + 1, records=True)
         acts = with_act.calls[correct_calls : correct_calls + 1]
@@ -123,7 +123,10 @@ def grade_story(events: Sequence[TimelineEvent], acts: Sequence[Act]) -> Grade:
 
 
 def _run(plan: Plan, correct_calls: int, *, records: bool = False) -> _Run:
-    """Run a plan, with the correct code for the first calls of the functions that its bug replaces."""
+    """Run a plan in which the correct code serves the first ``correct_calls`` calls of replaced functions.
+
+    The bug serves all later calls. With ``records``, the result also has the events of the run.
+    """
     calls: list[Act] = []
     if plan.until is not None:
         plan = msgspec.structs.replace(plan, until=plan.until + _SLACK_SECONDS, fail_fast=True)
@@ -132,7 +135,9 @@ def _run(plan: Plan, correct_calls: int, *, records: bool = False) -> _Run:
         process = CURRENT_PROCESS.get(None)
         if process is not None:
             calls.append(Act(process.host.engine.now / 1e9, process.host.name))
-        return len(calls) > correct_calls  # a checker gets the code that the members have at that time
+        # A call outside any process comes from a checker. It is not counted, and gets the same code as the
+        # latest call of a member.
+        return len(calls) > correct_calls
 
     with planted_only_if(is_planted):
         outcome, record = run_plan(plan, explains=records)
@@ -142,17 +147,18 @@ def _run(plan: Plan, correct_calls: int, *, records: bool = False) -> _Run:
 
 
 def _first_difference(
-    events: Sequence[TimelineEvent], others: Sequence[TimelineEvent], since: float
+    events: Sequence[TimelineEvent], other_events: Sequence[TimelineEvent], since: float
 ) -> Iterator[Act]:
     """Yield the act of the first fact that only one of two runs has, if there is one."""
-    # An earlier event can differ in its text, which may tell how it ended.
-    differences = [(act, text) for act, text in set(_facts(events)) ^ set(_facts(others)) if act.at >= since]
+    in_only_one_run = set(_timed_statements(events)) ^ set(_timed_statements(other_events))
+    # An event before ``since`` can also differ, because its text may tell how it ended later.
+    differences = [(act, text) for act, text in in_only_one_run if act.at >= since]
     if differences:
         act, _text = min(differences)
         yield act
 
 
-def _facts(events: Sequence[TimelineEvent]) -> Iterator[tuple[Act, str]]:
+def _timed_statements(events: Sequence[TimelineEvent]) -> Iterator[tuple[Act, str]]:
     """Yield what the events say, each at the time when it became true: a response later than its request."""
     for event in events:
         if isinstance(event, RpcEvent):
@@ -160,7 +166,7 @@ def _facts(events: Sequence[TimelineEvent]) -> Iterator[tuple[Act, str]]:
                 yield Act(event.at, event.host), event.call
             if event.responded is not None:
                 yield Act(event.responded, event.server), event.outcome
-        # A history has other calls, and marks them, depending on its verdict.
+        # Skip the calls and notes of the history: they depend on the verdict, not only on what has happened.
         elif not isinstance(event, CallEvent | FaultEvent | ViolationEvent) and event.kind != "note":
             yield Act(event.at, event.host), event.text
 
@@ -172,16 +178,23 @@ def _shows(story: Story, act: Act) -> bool:
             if isinstance(event, RpcEvent | CallEvent) and _is_served_at(event, act):
                 return True
             times = (event.at, getattr(event, "end", None) or event.at)
-            is_at_act = any(-_ROUNDING_SECONDS <= time - act.at <= _RESULT_SECONDS for time in times)
+            is_at_act = any(_directly_follows(time, act) for time in times)
             hosts = event.targets if isinstance(event, FaultEvent) else (event.host,)
             if is_at_act and act.host in hosts:
                 return True
     return False
 
 
+def _directly_follows(seconds: float, act: Act) -> bool:
+    return -_ROUNDING_SECONDS <= seconds - act.at <= _RESULT_SECONDS
+
+
 def _is_served_at(call: RpcEvent | CallEvent, act: Act) -> bool:
-    """Return whether the act's host was serving a call. One without a response says nothing of the time."""
+    """Return whether the act's host was serving a call at the time of the act.
+
+    A call without a response has no known end, so it counts only for ``_DELAY_SECONDS`` after its start.
+    """
     if isinstance(call, RpcEvent) and call.is_pushed:
-        return call.server == act.host and -_ROUNDING_SECONDS <= call.at - act.at <= _RESULT_SECONDS
+        return call.server == act.host and _directly_follows(call.at, act)
     end = call.responded if isinstance(call, RpcEvent) and call.responded else call.end
     return call.server == act.host and call.at <= act.at <= (end or call.at + _DELAY_SECONDS)

@@ -63,36 +63,36 @@ def search_model(
     if failure is None:
         return result
     with mutation.apply():
-        short = _shortest(failure, search, cpu_seconds - searches[0].cpu_seconds)
-        repetitions = [replay(short.schedule) for _ in range(replays)]
-    expected = (short.digest, short.rule, short.text)
+        shortest = _shortest(failure, search, cpu_seconds - searches[0].cpu_seconds)
+        repetitions = [replay(shortest.schedule) for _ in range(replays)]
+    expected = (shortest.digest, shortest.rule, shortest.text)
     return replace(
         result,
-        violation=short.rule,
-        reason=short.text,
+        violation=shortest.rule,
+        reason=shortest.text,
         faults=len(failure.schedule.actions),
-        shrunk_to=len(short.schedule.actions),
+        shrunk_to=len(shortest.schedule.actions),
         replays=replays,
         replayed=all((run.digest, run.rule, run.text) == expected for run in repetitions),
-        valid_without_mutation=replay(short.schedule).valid,
-        schedule=schedule_to_text(short.schedule),
+        valid_without_mutation=replay(shortest.schedule).valid,  # the bug is no longer planted here
+        schedule=schedule_to_text(shortest.schedule),
     )
 
 
 def _shortest(failure: SearchResult, search: Callable[..., Exploration], cpu_seconds: float) -> SearchResult:
     """Shrink ``failure``. While the result is longer than ``SHORT``, also shrink later failing seeds."""
     deadline = time.process_time() + cpu_seconds
-    short = shrink(failure)
+    shortest = shrink(failure)
     for _ in range(_OTHER_SEEDS):
-        if len(short.schedule.actions) <= SHORT:
+        if len(shortest.schedule.actions) <= SHORT:
             break
         seconds_left = max(deadline - time.process_time(), 1.0)
-        other = search(first_seed=failure.seed + 1, cpu_seconds=seconds_left).failure
-        if other is None:
+        next_failure = search(first_seed=failure.seed + 1, cpu_seconds=seconds_left).failure
+        if next_failure is None:
             break
-        failure = other
-        short = min(short, shrink(other), key=lambda result: len(result.schedule.actions))
-    return short
+        failure = next_failure
+        shortest = min(shortest, shrink(failure), key=lambda result: len(result.schedule.actions))
+    return shortest
 
 
 def _search_exhaustively(mutation: Mutation) -> str:

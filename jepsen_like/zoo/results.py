@@ -51,6 +51,23 @@ class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
 
 def format_results(results: Sequence[MutationResult]) -> str:
     """Format at least one result as a table, followed by a summary line."""
+    lines = _format_table(results)
+    for result in results:
+        if result.is_hypothetical:
+            reason = MUTATIONS[result.mutation].stays_hypothetical or "NO REASON IS KNOWN"
+            lines.append(f"{result.mutation} is only hypothetical: {reason}")
+    found_count = sum(result.found for result in results)
+    slowest_median = max(result.cpu_seconds for result in results)
+    worst = max(result.worst_seconds for result in results)
+    lines.append(
+        f"{found_count} of {len(results)} found; CPU seconds over {results[0].starts} starting seeds: "
+        f"slowest median {slowest_median:.1f}, worst {worst:.1f}"
+    )
+    return "\n".join([*lines, *_format_grades(results)])
+
+
+def _format_table(results: Sequence[MutationResult]) -> list[str]:
+    """Return a heading, and a row for each bug with its search, its shrinking and its replays."""
     width = max(len(result.mutation) for result in results) + 2
     lines = [
         f"{'bug':<{width}}{'origin':<28}{'seeds':>7}{'median s':>10}{'worst s':>9}  {'violation':<42}"
@@ -67,18 +84,7 @@ def format_results(results: Sequence[MutationResult]) -> str:
             f"{result.cpu_seconds:>10.2f}{result.worst_seconds:>9.2f}  {result.violation:<42}{shrunk:>12}  "
             f"{replayed:<10}{result.exhaustive or '-'}"
         )
-    for result in results:
-        if result.is_hypothetical:
-            reason = MUTATIONS[result.mutation].stays_hypothetical or "NO REASON IS KNOWN"
-            lines.append(f"{result.mutation} is only hypothetical: {reason}")
-    found_count = sum(result.found for result in results)
-    slowest_median = max(result.cpu_seconds for result in results)
-    worst = max(result.worst_seconds for result in results)
-    lines.append(
-        f"{found_count} of {len(results)} found; CPU seconds over {results[0].starts} starting seeds: "
-        f"slowest median {slowest_median:.1f}, worst {worst:.1f}"
-    )
-    return "\n".join([*lines, *_format_grades(results)])
+    return lines
 
 
 def _format_grades(results: Sequence[MutationResult]) -> list[str]:
