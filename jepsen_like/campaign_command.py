@@ -61,6 +61,7 @@ _TRUST = click.option(
 )  # fmt: skip
 _INTERRUPTED = 130  # 128 + SIGINT, as in shells
 _UNREACHED_SHOWN = 10  # changed functions
+_DEFAULT_SEED_COUNT = 100
 _SHRINK_RUNS = 500
 _SHRINK_SECONDS = 60.0  # the default wall time for shrinking one failure
 _SHRINK_REAL_SECONDS = 240.0  # the same on real processes
@@ -108,44 +109,54 @@ class _RunOptions(msgspec.Struct, frozen=True):
         Raises:
             click.UsageError: The seeds or another option are invalid.
         """
-        _nodes(self.nodes)
+        _parse_cluster_sizes(self.nodes)  # raises if a size is invalid
         try:
-            mutation_named(self.mutation)
+            mutation_named(self.mutation)  # raises if the name is unknown
             _require_loadable(parse_workloads(self.workload))
             if self.coverage:
-                BranchTracer()
-            if self.dask_scheduler and (self.against or self.endpoints):
-                raise ValueError("--dask-scheduler supports only simulated runs")
-            if self.changed and (self.workload or self.nodes or self.seconds or not self.is_designed):
-                raise ValueError(
-                    "--changed selects stored plans, so it cannot be combined with --faults, --workload, "
-                    "--nodes, --seconds, --against or --endpoints"
-                )
-            if self.endpoints:
-                require_observable(self.plan(0))
-            elif self.against:
-                require_supported(self.plan(0))
-            if self.faults.startswith("scenarios"):
-                scenarios_named(self.faults)
-            elif self.faults.startswith("lasting"):
-                for seed in range(len(_nodes(self.nodes))):  # one for each cluster size
-                    resolve_plan(self.plan(seed))
-            else:
-                require_campaign_kinds(parse_kinds(self.faults))
-            if self.workload.endswith(".py"):
-                resolve_plan(self.plan(0))  # calls the file's ``faults``
+                BranchTracer()  # raises if coverage.py is not installed
+            self._require_compatible_options()
+            self._require_valid_faults()
             return parse_seeds(self.seeds) if self.seeds else _random_seeds()
         except ValueError as error:
             raise click.UsageError(str(error)) from error
 
+    def _require_compatible_options(self) -> None:
+        """Raise ``ValueError`` if two options exclude each other, or if real members do not support one."""
+        if self.dask_scheduler and (self.against or self.endpoints):
+            raise ValueError("--dask-scheduler supports only simulated runs")
+        constrains_plans = self.workload or self.nodes or self.seconds or not self.is_designed
+        if self.changed and constrains_plans:
+            raise ValueError(
+                "--changed selects stored plans, so it cannot be combined with --faults, --workload, "
+                "--nodes, --seconds, --against or --endpoints"
+            )
+        if self.endpoints:
+            require_observable(self.plan(0))
+        elif self.against:
+            require_supported(self.plan(0))
+
+    def _require_valid_faults(self) -> None:
+        """Raise ``ValueError`` if ``--faults`` or a workload file has a fault that a run cannot inject."""
+        if self.faults.startswith("scenarios"):
+            scenarios_named(self.faults)
+        elif self.faults.startswith("lasting"):
+            # The seeds use the cluster sizes in turn, so this checks each size once.
+            for seed in range(len(_parse_cluster_sizes(self.nodes))):
+                resolve_plan(self.plan(seed))
+        else:
+            require_campaign_kinds(parse_kinds(self.faults))
+        if self.workload.endswith(".py"):
+            resolve_plan(self.plan(0))  # calls the file's ``faults``
+
     @property
     def is_designed(self) -> bool:
-        """Whether the options leave the faults of simulated runs with built-in workloads to the design."""
+        """Whether ``Design`` generates the plans: for simulated runs of built-in workloads and all faults."""
         return self.faults == "all" and not (self.against or self.endpoints or self.workload.endswith(".py"))
 
     def plan(self, seed: int) -> Plan:
         """Return a plan that leaves to the seed whatever the options leave open."""
-        sizes = _nodes(self.nodes)
+        sizes = _parse_cluster_sizes(self.nodes)
         return Plan(
             seed=seed,
             nodes=sizes[seed % len(sizes)],
@@ -162,7 +173,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
         """Return one plan per seed. Raise ``click.UsageError`` if Git cannot resolve ``--changed``."""
         plan_of: Callable[[int], Plan] = self.plan
         if self.is_designed:
-            sizes = _nodes(self.nodes) if self.nodes else ()
+            sizes = _parse_cluster_sizes(self.nodes) if self.nodes else ()
             plan_of = Design(self.plan(0), sizes=sizes, seconds=self.seconds).plan
             if not self.workload and self.seconds is None:  # a lasting fault determines both
                 plan_of = with_lasting_faults(plan_of, self.plan(0), sizes)
@@ -178,10 +189,10 @@ class _RunOptions(msgspec.Struct, frozen=True):
         name = self.mutation or program or ("observed" if self.endpoints else "simulated")
         return unused_path(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
 
-    def should_stop(self, outcome: RunResult, spent: float) -> bool:
+    def should_stop(self, outcome: RunResult, elapsed_seconds: float) -> bool:
         """Return whether the campaign should stop after this result."""
-        late = self.minutes is not None and spent > self.minutes * 60
-        return late or (self.fail_fast and outcome.verdict == "invalid")
+        is_out_of_time = self.minutes is not None and elapsed_seconds > self.minutes * 60
+        return is_out_of_time or (self.fail_fast and outcome.verdict == "invalid")
 
 
 def _require_loadable(workloads: tuple[str, ...]) -> None:
@@ -216,7 +227,8 @@ def _announce_change(revision: str, corpus: Corpus) -> Change:
     return change
 
 
-def _nodes(text: str) -> list[int]:
+def _parse_cluster_sizes(text: str) -> list[int]:
+    """Return the sizes in the value of ``--nodes``, or 3 and 5 if it is empty."""
     try:
         sizes = [int(part) for part in (text or "3,5").split(",")]
     except ValueError:
@@ -277,7 +289,7 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     history, the fault schedule, a trace and the replay command. The summary groups failures by cause. The
     simplest failure is shrunk for at most a minute, and the result is saved next to it.
     """
-    credentials = _credentials(credential_flags, has_endpoints=bool(endpoints))
+    credentials = _credentials_for(credential_flags, has_endpoints=bool(endpoints))
     urls = parse_endpoints(endpoints, has_tls=credentials.tls is not None)
     run_options = _RunOptions(endpoints=urls, credentials=credentials, **options)
     seeds = run_options.validated_seeds()
@@ -293,22 +305,22 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
             _run_seeds(run_options, plans, folder, summary, bar, failures)
     except* KeyboardInterrupt:
         interrupted = True
-    spent = bar.elapsed
+    elapsed_seconds = bar.elapsed
     if interrupted:
         click.echo(f"interrupted after {summary.runs} of {len(seeds)} runs; see {folder}", err=True)
     if not run_options.as_json:
-        _print_summary(run_options, folder, summary, failures, spent)
+        _print_summary(run_options, folder, summary, failures, elapsed_seconds)
     try:
         if not interrupted:
             _shrink_causes(run_options, folder, failures)
     except* KeyboardInterrupt:
         interrupted = True
     if run_options.as_json:
-        echo_json({"summary": summary, "verdict": summary.verdict, "seconds": round(spent, 1)})
+        echo_json({"summary": summary, "verdict": summary.verdict, "seconds": round(elapsed_seconds, 1)})
     sys.exit(_INTERRUPTED if interrupted else EXIT_CODES[summary.verdict])
 
 
-def _credentials(flags: GivenFlags, *, has_endpoints: bool) -> Credentials:
+def _credentials_for(flags: GivenFlags, *, has_endpoints: bool) -> Credentials:
     """Return the credentials for an existing cluster. Other runs have none, whatever the environment has."""
     if has_endpoints:
         return read_credentials(flags, os.environ)
@@ -320,27 +332,32 @@ def _credentials(flags: GivenFlags, *, has_endpoints: bool) -> Credentials:
 
 
 def _print_summary(
-    run_options: _RunOptions, folder: Path, summary: Summary, failures: list[RunResult], spent: float
+    run_options: _RunOptions,
+    folder: Path,
+    summary: Summary,
+    failures: list[RunResult],
+    elapsed_seconds: float,
 ) -> None:
     """Print the summary. Called before shrinking, which may take minutes."""
     for line in (*summary_lines(summary), *cause_lines(failures, folder), *coverage_lines(summary, folder)):
         click.echo(line)
     if run_options.coverage:
-        for line in write_coverage(
-            (outcome.arcs for outcome in load_outcomes(folder)), folder / "branches.txt"
-        ):
+        arcs_of_runs = (outcome.arcs for outcome in load_outcomes(folder))
+        for line in write_coverage(arcs_of_runs, folder / "branches.txt"):
             click.echo(line)
-    click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs/s")
+    click.echo(f"{elapsed_seconds:.1f} s, {summary.runs / max(elapsed_seconds, 1e-9):.2f} runs/s")
 
 
 def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunResult]) -> None:
-    for cause in group_by_cause(filter(can_shrink, failures))[: run_options.shrink_first]:
+    """Shrink the simplest run of each of the most frequent causes of failure, up to ``--shrink`` causes."""
+    causes = group_by_cause(filter(can_shrink, failures))
+    for cause in causes[: run_options.shrink_first]:
         outcome = cause.example
         target = folder / f"seed-{outcome.seed}" / "shrunk"
         if outcome.plan.against:
-            _shrink_processes(target, outcome, _SHRINK_RUNS, _SHRINK_REAL_SECONDS, run_options.as_json)
+            _shrink_real(target, outcome, _SHRINK_RUNS, _SHRINK_REAL_SECONDS, run_options.as_json)
         else:
-            _shrink_into(target, outcome.plan, _SHRINK_RUNS, _SHRINK_SECONDS, run_options.as_json)
+            _shrink_simulated(target, outcome.plan, _SHRINK_RUNS, _SHRINK_SECONDS, run_options.as_json)
 
 
 def _run_seeds(
@@ -378,9 +395,9 @@ def _start_runs(
 ) -> Generator[RunResult, None, None]:
     """Return a generator that runs the plans: on an existing cluster, on real processes, or in simulation."""
     if run_options.endpoints:
-        return run_observing(_with_progress(plans, bar), folder, run_options.credentials)
+        return run_observing(_showing_each_seed(plans, bar), folder, run_options.credentials)
     if run_options.against:
-        return run_against(_with_progress(plans, bar), folder, bar.show)
+        return run_against(_showing_each_seed(plans, bar), folder, bar.show)
     return run_campaign(
         plans,
         jobs=run_options.jobs,
@@ -393,7 +410,10 @@ def _start_runs(
 
 
 def _print_outcome(outcome: RunResult, folder: Path, bar: CampaignProgress, *, as_json: bool) -> None:
-    """Print the result of one run, and write the report of a failure. A valid simulation prints only JSON."""
+    """Print the result of one run, and write the report of a failure.
+
+    Without ``as_json``, a valid simulated run prints nothing: only the progress bar counts it.
+    """
     if outcome.verdict != "valid":
         with bar.hidden():
             if as_json:
@@ -408,7 +428,7 @@ def _print_outcome(outcome: RunResult, folder: Path, bar: CampaignProgress, *, a
         bar.on_message(valid_line(outcome))
 
 
-def _with_progress(plans: Iterable[Plan], bar: CampaignProgress) -> Iterator[Plan]:
+def _showing_each_seed(plans: Iterable[Plan], bar: CampaignProgress) -> Iterator[Plan]:
     """Yield the plans and show each seed as its run starts, because real runs take a long time."""
     for plan in plans:
         bar.on_running((plan.seed,), 1)
@@ -430,7 +450,7 @@ def _write_report(run_folder: Path, *, as_json: bool) -> bool:
 
 def _random_seeds() -> range:
     start = SystemRandom().getrandbits(32)
-    return range(start, start + 100)
+    return range(start, start + _DEFAULT_SEED_COUNT)
 
 
 @campaign.command("replay", short_help="Replay a stored run and compare the digest.")
@@ -452,8 +472,8 @@ def replay(
     a Python file or endpoints needs --trust for each of them. A stored run has no credentials, so repeat the
     TLS and login options for its endpoints.
     """
-    plan = _load(run_folder, trusted)
-    credentials = _credentials(credential_flags, has_endpoints=bool(plan.endpoints))
+    plan = _load_trusted_plan(run_folder, trusted)
+    credentials = _credentials_for(credential_flags, has_endpoints=bool(plan.endpoints))
     if plan.is_real:
         if trace is not None:
             raise click.UsageError("--trace is supported only for simulated runs")
@@ -461,10 +481,10 @@ def replay(
             sys.exit(EXIT_CODES[_replay_real(plan, run_folder, credentials, as_json)])
         except (NeverStarted, ValueError) as error:
             raise click.UsageError(str(error)) from error
-    parts: list[bytes] = []
-    outcome, record = run_plan(plan, parts.append if trace is not None else None, explains=not as_json)
+    trace_parts: list[bytes] = []
+    outcome, record = run_plan(plan, trace_parts.append if trace is not None else None, explains=not as_json)
     if trace is not None:
-        trace.write_bytes(b"".join(parts))
+        trace.write_bytes(b"".join(trace_parts))
     if as_json:
         echo_json(outcome)
     else:
@@ -507,16 +527,17 @@ def _run_directory(run: Path) -> Path:
 
 
 def _compare_digest(run_folder: Path, outcome: RunResult) -> str:
+    """Return a line that says whether a replay has the digest of the run stored in ``run_folder``."""
     try:
-        before = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=RunResult)
+        original = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=RunResult)
     except (OSError, msgspec.MsgspecError):
         return "no original digest to compare with"
-    if before.digest == outcome.digest:
+    if original.digest == outcome.digest:
         return "digest matches the original run"
-    return f"DIGEST MISMATCH: the original run had {before.digest}"
+    return f"DIGEST MISMATCH: the original run had {original.digest}"
 
 
-def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
+def _load_trusted_plan(folder: Path, trusted: tuple[str, ...]) -> Plan:
     """Return a stored plan that may be run; raise ``click.UsageError`` otherwise."""
     try:
         plan = load_plan(folder)
@@ -557,7 +578,7 @@ def shrink(
 
     The shrunk run has the same first violation and stops there. Ctrl-C saves the best result so far.
     """
-    plan = _load(run_folder, trusted)
+    plan = _load_trusted_plan(run_folder, trusted)
     run_folder = _run_directory(run_folder)
     target = folder or run_folder / "shrunk"
     try:
@@ -568,15 +589,15 @@ def shrink(
             failure = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
             if not can_shrink(failure):
                 raise ValueError(f"{run_folder} has no failure that can be shrunk")
-            verdict = _shrink_processes(target, failure, runs, seconds or _SHRINK_REAL_SECONDS, as_json)
+            verdict = _shrink_real(target, failure, runs, seconds or _SHRINK_REAL_SECONDS, as_json)
             sys.exit(EXIT_CODES[verdict])
-        outcome = _shrink_into(target, plan, runs, seconds or _SHRINK_SECONDS, as_json)
+        outcome = _shrink_simulated(target, plan, runs, seconds or _SHRINK_SECONDS, as_json)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     sys.exit(EXIT_CODES[outcome.verdict])
 
 
-def _shrink_into(target: Path, plan: Plan, runs: int, seconds: float, as_json: bool) -> RunResult:
+def _shrink_simulated(target: Path, plan: Plan, runs: int, seconds: float, as_json: bool) -> RunResult:
     """Shrink a failing plan, then save and print the result. Raise ``ValueError`` if the plan passes."""
     click.echo(f"shrinking for at most {seconds:g} s; Ctrl-C keeps the best result so far", err=True)
     try:
@@ -584,50 +605,57 @@ def _shrink_into(target: Path, plan: Plan, runs: int, seconds: float, as_json: b
             shrunk, bar.smallest = shrink_run(plan, runs=runs, seconds=seconds, progress=bar.show)
     except KeyboardInterrupt:
         if bar.smallest is not None:
-            _save_shrunk(target, bar, False, as_json)
+            _save_shrunk(target, bar, is_complete=False, as_json=as_json)
         raise
-    return _save_shrunk(target, bar, shrunk.is_complete, as_json)
+    return _save_shrunk(target, bar, is_complete=shrunk.is_complete, as_json=as_json)
 
 
-def _save_shrunk(target: Path, bar: ShrinkProgress, is_complete: bool, as_json: bool) -> RunResult:
-    """Run the smallest failing plan again with a trace, then save and print it."""
+def _save_shrunk(target: Path, bar: ShrinkProgress, *, is_complete: bool, as_json: bool) -> RunResult:
+    """Run the smallest failing plan again with a trace, then save and print it.
+
+    Args:
+        bar: Has the first and the smallest failure that the shrinker has seen.
+        is_complete: False if a limit or Ctrl-C has stopped the shrinker.
+    """
     assert bar.smallest is not None
-    parts: list[bytes] = []
-    outcome, record = run_plan(bar.smallest.plan, parts.append, explains=True)
-    save_run(target, outcome, record, b"".join(parts))
+    trace_parts: list[bytes] = []
+    outcome, record = run_plan(bar.smallest.plan, trace_parts.append, explains=True)
+    save_run(target, outcome, record, b"".join(trace_parts))
     if as_json:
         echo_json(outcome)
     else:
         click.echo(f"shrunk in {bar.runs} runs from {describe_size(bar.first or outcome)}")
         click.echo(f"  to {describe_size(outcome)}")
         if not is_complete:
-            again = command("tercet", "campaign", "shrink", str(target), *trust_options(outcome.plan))
-            click.echo(f"  shrinking stopped early; to continue: {again}")
+            shrink_command = command(
+                "tercet", "campaign", "shrink", str(target), *trust_options(outcome.plan)
+            )
+            click.echo(f"  shrinking stopped early; to continue: {shrink_command}")
         for line in describe_run(target, outcome, record):
             click.echo(line)
     _write_report(target, as_json=as_json)
     return outcome
 
 
-def _shrink_processes(target: Path, failure: RunResult, plans: int, seconds: float, as_json: bool) -> Status:
+def _shrink_real(target: Path, failure: RunResult, plans: int, seconds: float, as_json: bool) -> Status:
     """Shrink a run of real processes within a time budget, save and print it, and return its verdict."""
     click.echo(
         f"shrinking {len(failure.plan.all_faults)} faults for at most {seconds:g} s; "
         "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
     )  # fmt: skip
-    short = shrink_on_processes(
+    shrunk = shrink_on_processes(
         failure.plan, failure, target, plans=plans, seconds=seconds, progress=_print_attempt
     )
-    if short is None:
+    if shrunk is None:
         click.echo("the failure did not reproduce: nothing was shrunk", err=True)
         return "unknown"
     if as_json:
-        echo_json(short.outcome)
+        echo_json(shrunk.outcome)
     else:
-        for line in describe_run(target, short.outcome, short.record):
+        for line in describe_run(target, shrunk.outcome, shrunk.record):
             click.echo(line)
     _write_report(target, as_json=as_json)
-    return short.outcome.verdict
+    return shrunk.outcome.verdict
 
 
 def _print_attempt(message: str) -> None:
@@ -640,14 +668,13 @@ def _print_attempt(message: str) -> None:
 def report(folder: Path, as_json: bool) -> None:
     """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule."""
     try:
-        if _write_report(folder, as_json=as_json):
+        is_single_run = _write_report(folder, as_json=as_json)
+        if is_single_run:
             return
         outcomes = load_outcomes(folder)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    summary = Summary()
-    for outcome in outcomes:
-        summary.add(outcome)
+    summary = _summary_of(outcomes)
     if as_json:
         echo_json({"summary": summary, "verdict": summary.verdict})
         sys.exit(EXIT_CODES[summary.verdict])
@@ -663,6 +690,13 @@ def report(folder: Path, as_json: bool) -> None:
     sys.exit(EXIT_CODES[summary.verdict])
 
 
+def _summary_of(outcomes: Iterable[RunResult]) -> Summary:
+    summary = Summary()
+    for outcome in outcomes:
+        summary.add(outcome)
+    return summary
+
+
 @campaign.command("list", short_help="List the campaigns in a directory.")
 @click.argument("folder", type=_DIRECTORY, default=Path("runs"), metavar="[FOLDER]")
 @click.option("--json", "as_json", is_flag=True)
@@ -670,9 +704,7 @@ def list_(folder: Path, as_json: bool) -> None:
     """List the campaigns stored in a directory."""
     campaigns = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
     for path in campaigns:
-        summary = Summary()
-        for outcome in load_outcomes(path):
-            summary.add(outcome)
+        summary = _summary_of(load_outcomes(path))
         if as_json:
             echo_json({"campaign": str(path), "runs": summary.runs, "failing": summary.failing})
         else:

@@ -8,6 +8,7 @@ import time
 import traceback
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -127,7 +128,7 @@ def check(
     limits = Limits(states=states, seconds=seconds, clock=time.monotonic)
     statuses: list[Status] = []
     try:
-        for path, problem in (entry for argument in histories for entry in _files(argument)):
+        for path, problem in chain.from_iterable(map(_inputs_named_by, histories)):
             started = time.process_time()
             if problem:
                 verdict, history = _Checked(_not_understood(problem))
@@ -136,14 +137,10 @@ def check(
             statuses.append(verdict.verdict)
             cpu_seconds = time.process_time() - started
             if as_json:
-                nemesis = () if history is None else _nemesis_until_violation(history, verdict)
-                row = Row(
-                    history=str(path), verdict=verdict, nemesis=nemesis, cpu_seconds=round(cpu_seconds, 6)
-                )
-                click.echo(msgspec.json.encode(row).decode())
+                _print_json(path, verdict, history, cpu_seconds)
             else:
-                _print(path, verdict, cpu_seconds)
-            if history is None:
+                _print_verdict(path, verdict, cpu_seconds)
+            if history is None:  # there is no contradiction to explain
                 continue
             if core and not as_json:
                 click.echo("\n".join(_explain(path, history, verdict).lines()))
@@ -205,21 +202,32 @@ def _check_file(
             advice = "pass --model counter to check it as a linearizable counter"
             return _Checked(_not_understood(f"{reason}; {advice}"))
     verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core=core)
-    is_guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
-    if is_guessed and verdict.verdict == "invalid" and not _is_of_maelstrom(path):
-        if reason := _register_doubt(history, model, limits):
-            return _Checked(
-                Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
-            )
-    incomplete = [call.error for call in history.operations if call.error.startswith(INCOMPLETE)]
-    if incomplete and verdict.verdict == "valid":
-        note = f"{incomplete[0]} ({len(incomplete)} in total); check that the file is complete"
-        return _Checked(replace(verdict, reason=note))
-    return _Checked(verdict, history if verdict.verdict == "invalid" else None)
+    if verdict.verdict == "valid":
+        return _Checked(_with_truncation_warning(verdict, history))
+    if verdict.verdict == "unknown":
+        return _Checked(verdict)
+
+    is_jepsen_register = format_ in ("jepsen", "edn") and history.header.model == "cas-register"
+    is_initial_value_guessed = is_jepsen_register and not initial and not _is_of_maelstrom(path)
+    if is_initial_value_guessed and (reason := _register_doubt(history, model, limits)):
+        unknown = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+        return _Checked(unknown)
+    return _Checked(verdict, history)
+
+
+def _with_truncation_warning(verdict: Verdict, history: History) -> Verdict:
+    """Return a valid verdict, with a warning as its reason if the reader has found incomplete operations."""
+    errors = [call.error for call in history.operations if call.error.startswith(INCOMPLETE)]
+    if not errors:
+        return verdict
+    return replace(verdict, reason=f"{errors[0]} ({len(errors)} in total); check that the file is complete")
 
 
 def _nemesis_until_violation(history: History, verdict: Verdict) -> tuple[NemesisEvent, ...]:
-    """Return every operation of the nemesis until the core ends: a history has no durations of faults."""
+    """Return the operations of the nemesis up to the end of the failing core.
+
+    A history does not record how long a fault lasts, so any earlier one may have caused the violation.
+    """
     if verdict.verdict != "invalid" or not verdict.core:
         return ()
     end = max(operation.returned or operation.invoke for operation in verdict.core)
@@ -251,10 +259,10 @@ def _register_doubt(history: History, model: str | None, limits: Limits) -> str:
         )
     if not any(call.result == 0 or call.f == "cas" for call in history.operations):
         return ""  # nothing can have observed an initial 0
-    at_zero = check_history(_starting_at(history, 0), model, limits, core=False).verdict
-    if at_zero == "invalid":
+    verdict_at_zero = check_history(_starting_at(history, 0), model, limits, core=False).verdict
+    if verdict_at_zero == "invalid":
         return ""
-    return f"invalid if registers start at nil, {at_zero} if at 0: pass --initial"
+    return f"invalid if registers start at nil, {verdict_at_zero} if at 0: pass --initial"
 
 
 def _foreign_read(history: History) -> Operation | None:
@@ -284,13 +292,20 @@ def _check(history: History, model: str | None, limits: Limits, *, core: bool) -
 
 
 def _check_report(directory: Path, model: str | None, limits: Limits) -> _Checked:
-    """Check a robustness report. A contradiction is only unknown if the report omits a revision."""
-    history, unobserved = read_report(directory)
+    """Check one of etcd's robustness reports.
+
+    If no response or watch shows some revision, the write of that revision may explain a contradiction. The
+    verdict is then unknown instead of invalid.
+    """
+    history, unobserved_revision = read_report(directory)
     for operation in history.operations:
         validate_operation(model, history.header, operation)
     verdict = _check(history, model, limits, core=True)
-    if verdict.verdict == "invalid" and unobserved is not None:
-        reason = f"no response or watch shows revision {unobserved}, which may explain this: {verdict.reason}"
+    if verdict.verdict == "invalid" and unobserved_revision is not None:
+        reason = (
+            f"no response or watch shows revision {unobserved_revision}, which may explain this: "
+            f"{verdict.reason}"
+        )
         return _Checked(replace(verdict, verdict="unknown", reason=reason), history)
     return _Checked(verdict, history if verdict.verdict == "invalid" else None)
 
@@ -299,7 +314,7 @@ def _starting_at(history: History, initial: Scalar) -> History:
     return replace(history, header=replace(history.header, initial=initial))
 
 
-def _files(argument: Path) -> list[_Input]:
+def _inputs_named_by(argument: Path) -> list[_Input]:
     """Return the inputs that an argument names. A directory without any is an input with a problem."""
     if not os.path.isdir(argument):
         return [_Input(argument)]
@@ -323,7 +338,15 @@ def _walk(directory: Path, visited: set[Path]) -> Iterator[_Input]:
     if is_report(directory):
         yield _Input(directory)
         return
-    # An uncompressed file takes precedence.
+    yield from _inputs_among(paths, visited)
+
+
+def _inputs_among(paths: list[Path], visited: set[Path]) -> Iterator[_Input]:
+    """Yield the inputs among and below ``paths``, which are the sorted entries of one directory.
+
+    The directory of a Jepsen test or of a campaign has one history. Its other files are skipped.
+    """
+    # "history.edn" sorts before "history.edn.gz", so in reverse order the uncompressed file wins.
     by_name = {_without_compression_suffix(path).name: path for path in reversed(paths)}
     is_jepsen_test = any(name in by_name for name in (*_JEPSEN_FILES, *_MAELSTROM_FILES))
     is_campaign = any(name in by_name for name in _CAMPAIGN_FILES)
@@ -335,9 +358,10 @@ def _walk(directory: Path, visited: set[Path]) -> Iterator[_Input]:
             yield from _walk(path, visited)
             continue
         uncompressed = _without_compression_suffix(path)
-        is_history = (
-            uncompressed.name == "history.cbor" if is_campaign else uncompressed.suffix not in _NOT_HISTORIES
-        )
+        if is_campaign:
+            is_history = uncompressed.name == "history.cbor"
+        else:
+            is_history = uncompressed.suffix not in _NOT_HISTORIES
         if is_history:
             yield _Input(path, "" if os.path.isfile(path) else "not a readable regular file")
 
@@ -346,7 +370,13 @@ def _without_compression_suffix(path: Path) -> Path:
     return path.with_suffix("") if path.suffix in SUFFIXES else path
 
 
-def _print(path: Path, verdict: Verdict, cpu_seconds: float) -> None:
+def _print_json(path: Path, verdict: Verdict, history: History | None, cpu_seconds: float) -> None:
+    nemesis = () if history is None else _nemesis_until_violation(history, verdict)
+    row = Row(history=str(path), verdict=verdict, nemesis=nemesis, cpu_seconds=round(cpu_seconds, 6))
+    click.echo(msgspec.json.encode(row).decode())
+
+
+def _print_verdict(path: Path, verdict: Verdict, cpu_seconds: float) -> None:
     """Print a verdict for people: one line, and the reason if there is one."""
     if verdict.checker == "reader":
         click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")

@@ -15,7 +15,7 @@ from fnmatch import fnmatchcase
 from functools import cache
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -98,9 +98,10 @@ class BranchTracer:
         for path in sorted(data.measured_files()):
             name = Path(path).relative_to(root).as_posix()
             reported = self._reported.setdefault(name, set())
-            if new := set(data.arcs(path) or ()) - reported:
-                reported |= new
-                arcs[name] = sorted(new)
+            unreported = set(data.arcs(path) or ()) - reported
+            if unreported:
+                reported |= unreported
+                arcs[name] = sorted(unreported)
         return arcs
 
 
@@ -138,22 +139,29 @@ def _area_of(path: str) -> str:
     )
 
 
-def analyze(results: Iterable[Arcs]) -> Iterator[Function]:
-    """Yield the coverage of each function, in the order of the source. This takes several seconds."""
+def _json_report(results: Iterable[Arcs]) -> Any:
+    """Return coverage.py's JSON report on the merged arcs, for each file that a simulated member runs."""
     root = source_root()
     measured = _new_coverage()
-    reasons = load_reasons()
     files = sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")])
     arcs_by_file: Arcs = {str(file): [] for file in files if _area_of(file.relative_to(root).as_posix())}
     for arcs in results:
         for path, pairs in arcs.items():
-            # This discards the arcs of the files whose area is "".
-            arcs_by_file.get(str(root / path), []).extend(pairs)
+            file_name = str(root / path)
+            if file_name in arcs_by_file:
+                arcs_by_file[file_name] += pairs
     measured.get_data().add_arcs(arcs_by_file)
     with tempfile.TemporaryDirectory(prefix="tercet-") as directory:
         output = Path(directory, "coverage.json")
         measured.json_report(list(arcs_by_file), outfile=str(output))
-        report = json.loads(output.read_bytes())
+        return json.loads(output.read_bytes())
+
+
+def analyze(results: Iterable[Arcs]) -> Iterator[Function]:
+    """Yield the coverage of each function, in the order of the source. This takes several seconds."""
+    root = source_root()
+    report = _json_report(results)
+    reasons = load_reasons()
     for file, details in report["files"].items():
         path = Path(file).resolve().relative_to(root).as_posix()
         for name, function in details["functions"].items():
@@ -177,24 +185,24 @@ def write_coverage(results: Iterable[Arcs], path: Path) -> list[str]:
     incomplete = [function for function in functions if function.missed or not function.was_entered]
     with path.open("w", encoding="utf-8") as file:
         for (source, area), group in groupby(incomplete, lambda function: (function.path, function.area)):
-            print(f"{source} ({area})", *map(_describe, group), "", sep="\n", file=file)
+            print(f"{source} ({area})", *map(_describe_missed, group), "", sep="\n", file=file)
     other_areas = [area for area in _AREAS.values() if area and area not in CRITICAL_AREAS]
     return [
         f"{'branch coverage':<20}{'reached':>8}{'of':>7}{'':>8}  missed without a reason",
-        *(_row(area, [area], functions) for area in CRITICAL_AREAS),
-        _row("these together", CRITICAL_AREAS, functions),
-        *(_row(area, [area], functions) for area in other_areas),
+        *(_table_row(area, [area], functions) for area in CRITICAL_AREAS),
+        _table_row("these together", CRITICAL_AREAS, functions),
+        *(_table_row(area, [area], functions) for area in other_areas),
         f"{path} lists the missed branches",
     ]
 
 
-def _describe(function: Function) -> str:
+def _describe_missed(function: Function) -> str:
     arcs = ", ".join(f"{source}->{target if target > 0 else 'exit'}" for source, target in function.missed)
     reason = f"  # {function.reason}" if function.reason else ""
     return f"  {function.name}: {arcs if function.was_entered else 'never entered'}{reason}"
 
 
-def _row(title: str, areas: Sequence[str], functions: Iterable[Function]) -> str:
+def _table_row(title: str, areas: Sequence[str], functions: Iterable[Function]) -> str:
     selected = [function for function in functions if function.area in areas]
     total = sum(function.branches for function in selected)
     reached = total - sum(len(function.missed) for function in selected)

@@ -25,7 +25,9 @@ _OUTAGE_MS: Final = (2200, 3200)  # bounds of a client's fault, which outlasts t
 
 
 def with_bridges(plan: Plan, run_number: int, *, may_add: bool) -> Plan:
-    """Return the plan with the workload if it is due. A plan that has it also gets faults of two clients.
+    """Add the workload to every ``BRIDGES_EVERY``-th plan, and two faults to each plan that has it.
+
+    One client is isolated, and another is paused or killed. Both faults start in the first half of the run.
 
     Args:
         run_number: The position of the plan in its campaign, from 1.

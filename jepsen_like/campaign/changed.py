@@ -43,14 +43,19 @@ def changed_lines(revision: str) -> dict[str, list[int]]:
     if git.returncode:
         first_line = git.stderr.partition("\n")[0]
         raise ValueError(f"git cannot compare with {revision!r}: {first_line}")
+    return _lines_of_hunks(git.stdout)
 
+
+def _lines_of_hunks(diff: str) -> dict[str, list[int]]:
+    """Return the result of ``changed_lines`` for a unified diff without context lines."""
     lines: dict[str, list[int]] = {}
-    path = None
-    for text in git.stdout.split("\n"):
+    path = None  # of the current file; None unless it is a Python file in ``core`` or ``net``
+    for text in diff.split("\n"):
         if file_header := _FILE_HEADER.fullmatch(text):
             path = file_header[1]
         elif path and (hunk := _HUNK_HEADER.fullmatch(text)):
             first = int(hunk[1])
+            # Git omits a count of 1. A deletion has a count of 0, and names the line before it.
             count = max(1, int(hunk[2] or 1))
             lines.setdefault(path, []).extend(range(first, first + count))
     return lines
@@ -81,20 +86,19 @@ class Change:
 
     def _add_file(self, path: str, changed: Sequence[int]) -> None:
         """Record the changed functions of a file, and weigh each of its branches by its distance."""
-        recorded = self._corpus.reach.get(path, {})
+        reach_by_function = self._corpus.reach.get(path, {})
         spans = _current_functions(path)
-        names = {span.name for line in changed if (span := function_at(spans, line))}
-        self.reached += (f"{path}:{name}" for name in sorted(names & recorded.keys()))
-        self.unreached += (f"{path}:{name}" for name in sorted(names - recorded.keys()))
+        changed_functions = {span.name for line in changed if (span := function_at(spans, line))}
+        self.reached += (f"{path}:{name}" for name in sorted(changed_functions & reach_by_function.keys()))
+        self.unreached += (f"{path}:{name}" for name in sorted(changed_functions - reach_by_function.keys()))
 
         first_lines = {span.name: span.first_line for span in spans}
-        for name, reaches in recorded.items():
+        for name, reaches in reach_by_function.items():
             for reach in reaches:
                 weight = _FILE_WEIGHT
-                if name in names:
-                    lines = [first_lines[name] + offset for offset in reach.lines]
-                    distance = min(abs(line - other) for line in lines for other in changed)
-                    weight = max(weight, 1 / (1 + distance / _HALF_WEIGHT_LINES))
+                if name in changed_functions:
+                    branch_lines = [first_lines[name] + offset for offset in reach.lines]
+                    weight = _weight_by_distance(branch_lines, changed)
                 self._targets.append(_Target(weight, reach.positions()))
 
     def order(self) -> Iterator[int]:
@@ -105,19 +109,32 @@ class Change:
         """
         positions = range(len(self._corpus.plans))
         uses: Counter[int] = Counter()  # by position
-        hits = [0] * len(self._targets)
+        hits_by_target = [0] * len(self._targets)
         while True:
-            gains = [0.0 for _ in positions]
-            for target, count in zip(self._targets, hits, strict=True):
-                for position in target.positions:
-                    gains[position] += target.weight / (1 + count) ** 2
-            # A mutation takes only some of its plan's rare branches, so a repeated plan gains less.
+            gains = self._gains_by_position(hits_by_target)
+            # A mutation takes only some of its plan's rare branches, so a repeated plan gains less. Of two
+            # plans with the same gain, the less used one wins, and then the earlier one.
             ranks = [(gains[position] / (1 + uses[position]), -uses[position]) for position in positions]
             best = ranks.index(max(ranks))
             uses[best] += 1
             for index, target in enumerate(self._targets):
-                hits[index] += best in target.positions
+                if best in target.positions:
+                    hits_by_target[index] += 1
             yield best
+
+    def _gains_by_position(self, hits_by_target: Sequence[int]) -> list[float]:
+        """Return the total weight of each plan's targets. A target weighs less with each earlier hit."""
+        gains = [0.0] * len(self._corpus.plans)
+        for target, hits in zip(self._targets, hits_by_target, strict=True):
+            for position in target.positions:
+                gains[position] += target.weight / (1 + hits) ** 2
+        return gains
+
+
+def _weight_by_distance(branch_lines: Sequence[int], changed: Sequence[int]) -> float:
+    """Return the weight of branches in a changed function: 1 on a changed line, and less with distance."""
+    distance = min(abs(line - changed_line) for line in branch_lines for changed_line in changed)
+    return max(_FILE_WEIGHT, 1 / (1 + distance / _HALF_WEIGHT_LINES))
 
 
 def _current_functions(path: str) -> list[FunctionSpan]:

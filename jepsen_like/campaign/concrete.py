@@ -28,8 +28,10 @@ from .scenarios import SCENARIOS, Scenario, knobs_for_faults
 __all__ = ["RUNS_MAX", "find_concrete"]
 
 RUNS_MAX: Final = 40
-_RUNS_FOR_A_CLIENT: Final = 6  # further runs after a member has broken a rule
+_RUNS_AFTER_INTERNAL_FAILURE: Final = 6  # to look for a violation that a client sees
 _FOCUSED_RUNS: Final = 24  # the later runs use all scenarios, because one bug can break several rules
+#: The attempts use these sizes in turn. A single member has its own code for commits and reads.
+_CLUSTER_SIZES: Final = (3, 3, 3, 3, 5, 3, 3, 1, 3, 5)
 _SECONDS: Final = 4.0  # of faults in each plan
 _POWER_CUT_MS: Final = 100
 
@@ -93,7 +95,7 @@ _SCENARIOS: Final[Mapping[str, Scenario]] = {
     "unapplied-change": _unapplied_change,
 }
 #: The scenarios for each rule of Raft, by the rule's name without its section.
-_BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
+_SCENARIOS_BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
     "append": ("lost-acknowledgments", "divergent-log"),
     "commit": ("lost-acknowledgments", "commit-lag", "long-stale-log"),
     "election": ("unapplied-change", "split-vote"),
@@ -106,8 +108,8 @@ _BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
     "vote": ("long-stale-log", "split-vote", "long-stale-log", "deposed"),
 }
 #: For the other rules: elections among members whose logs differ.
-_ELECTIONS: Final = ("divergent-log", "deposed", "late-messages", "long-stale-log")
-_POWER_CUTS: Final = ("power-loss-all", "trusted-page-cache", "unsynced-majority", "crash-at-commit")
+_ELECTION_SCENARIOS: Final = ("divergent-log", "deposed", "late-messages", "long-stale-log")
+_POWER_CUT_SCENARIOS: Final = ("power-loss-all", "trusted-page-cache", "unsynced-majority", "crash-at-commit")
 
 
 def find_concrete(
@@ -121,24 +123,25 @@ def find_concrete(
         hypothetical: A run whose violations are all hypothetical.
         run: Yields the result of each plan, lazily and in order.
     """
-    plans = [_plan(hypothetical, number) for number in range(RUNS_MAX)]
+    plans = [_plan_for_attempt(hypothetical, number) for number in range(RUNS_MAX)]
     internal_failure = None
     runs_allowed = RUNS_MAX
     tried = 0
     for tried, outcome in enumerate(run(plans), start=1):
         if outcome.verdict == "invalid" and outcome.checker != Checker.HARNESS:
-            is_seen_by_client = outcome.checker not in tuple(Checker)  # it checks the history or a workload
+            # ``Checker`` lists the simulator's own checkers. Any other checks the history or a workload.
+            is_seen_by_client = outcome.checker not in tuple(Checker)
             if is_seen_by_client:
                 return outcome, tried
             if internal_failure is None:
                 internal_failure = outcome
-                runs_allowed = tried + _RUNS_FOR_A_CLIENT
+                runs_allowed = tried + _RUNS_AFTER_INTERNAL_FAILURE
         if tried >= runs_allowed:
             break
     return internal_failure, tried
 
 
-def _plan(hypothetical: RunResult, number: int) -> Plan:
+def _plan_for_attempt(hypothetical: RunResult, number: int) -> Plan:
     """Return the plan of one attempt. Its faults continue after a violation, so that clients can see it."""
     original = replace(hypothetical.plan, hypothetical_checks=False, fail_fast=False)
     violation = hypothetical.violations[0]
@@ -148,7 +151,7 @@ def _plan(hypothetical: RunResult, number: int) -> Plan:
     # The checker has assumed a power cut. The first two attempts make exactly that one happen.
     if number < 2:
         return _with_power_cut(original, hypothetical, everywhere=number == 0)
-    plan = _with_scenario(original, _POWER_CUTS[number % len(_POWER_CUTS)], rng)
+    plan = _with_scenario(original, _POWER_CUT_SCENARIOS[number % len(_POWER_CUT_SCENARIOS)], rng)
     if violation.checker == Checker.DIVERGENCE:  # only these workloads may create the state that differs
         return replace(plan, workloads=original.workloads, knobs=original.knobs, pause_ms=original.pause_ms)
     return plan
@@ -156,23 +159,26 @@ def _plan(hypothetical: RunResult, number: int) -> Plan:
 
 def _plan_for_raft_rule(original: Plan, rule: str, number: int, rng: random.Random) -> Plan:
     """Return the plan of attempt ``number``: at first with the scenarios for the rule, later with any."""
-    if number == _FOCUSED_RUNS:  # it is not the first, because it costs several of the other plans
+    # One attempt repeats the original plan. It comes late, because it costs as much as several other plans.
+    if number == _FOCUSED_RUNS:
         return original
     if number < _FOCUSED_RUNS:
         rule_name, _, _section = rule.partition(" (")
-        scenarios = _BY_RULE.get(rule_name, _ELECTIONS)
+        scenarios = _SCENARIOS_BY_RULE.get(rule_name, _ELECTION_SCENARIOS)
         scenario = scenarios[number % len(scenarios)]
     else:
         scenario = rng.choice(list(_SCENARIOS))
-    nodes = 5 if number % 5 == 4 else 3
-    if number % 10 == 7:  # a single member has its own code for commits and reads
-        nodes = 1
-        scenario = "slow-restarts"
+    nodes = _CLUSTER_SIZES[number % len(_CLUSTER_SIZES)]
+    if nodes == 1:
+        scenario = "slow-restarts"  # it needs no second member
     return _with_scenario(replace(original, nodes=nodes), scenario, rng)
 
 
 def _with_power_cut(plan: Plan, hypothetical: RunResult, *, everywhere: bool) -> Plan:
-    """Add the power cut that the checker has assumed, on its member or on all members."""
+    """Add the power cut that the checker has assumed, on its member or on all members.
+
+    The faults that start after the power cut are dropped, and the run ends 2 to 3 s after it.
+    """
     violation = hypothetical.violations[0]
     seconds_into_faults = (violation.seconds or 0.0) - hypothetical.began_seconds
     at = max(0, ceil(seconds_into_faults * 1000))

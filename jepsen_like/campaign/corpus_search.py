@@ -38,6 +38,7 @@ __all__ = ["Branch", "TracedRun", "build_corpus", "select_runs"]
 Branch: TypeAlias = tuple[str, int, int, int]
 
 _PYTHON_MIN: Final = (3, 14)
+_NO_OFFSET: Final = -1  # takes the place of a bytecode offset in the record of a statement
 
 
 class TracedRun(NamedTuple):
@@ -55,7 +56,7 @@ class _Tracer:
     def __init__(self) -> None:
         """Begin to record. A callback disables its own location, so each costs once between two resets."""
         self._monitoring: Any = vars(sys)["monitoring"]
-        #: The code, and a line with -1 or the offsets of a branch's source and target.
+        #: The code, and either a line and ``_NO_OFFSET``, or the offsets of a branch's source and target.
         self._events: list[tuple[CodeType, int, int]] = []
         monitoring = self._monitoring
         events = monitoring.events
@@ -67,7 +68,7 @@ class _Tracer:
         monitoring.set_events(tool, events.LINE | events.BRANCH_LEFT | events.BRANCH_RIGHT)
 
     def _on_line(self, code: CodeType, line: int) -> object:
-        self._events.append((code, line, -1))
+        self._events.append((code, line, _NO_OFFSET))
         return self._monitoring.DISABLE
 
     def _on_branch(self, code: CodeType, source: int, target: int) -> object:
@@ -83,9 +84,11 @@ class _Tracer:
         """Yield the branches that were taken since the last reset."""
         for code, source, target in list(self._events):
             path = _source_path(code.co_filename)
-            if path and target < 0:
-                yield path, source, -1, -1
-            elif path:
+            if not path:
+                continue
+            if target == _NO_OFFSET:  # a statement, for which ``source`` is the line
+                yield path, source, _NO_OFFSET, _NO_OFFSET
+            else:
                 yield path, _line_at(code, source), source, target
 
 
@@ -119,22 +122,30 @@ def select_runs(runs: Sequence[TracedRun]) -> list[TracedRun]:
     Each is the run that adds the most branches per CPU second to those before it (Chvátal 1979). A cluster
     that tolerates no failure is cheap, but shows few bugs, so it counts only for the branches that need it.
     """
-    numbers: dict[Branch, int] = {}
-    bit_sets = [sum(1 << numbers.setdefault(branch, len(numbers)) for branch in run.branches) for run in runs]
-    small = [position for position, run in enumerate(runs) if run.plan.nodes < MEMBERS_MIN]
-    in_large_clusters = 0
-    for position in set(range(len(runs))).difference(small):
-        in_large_clusters |= bit_sets[position]
-    for position in small:
-        bit_sets[position] &= ~in_large_clusters
-    missing = (1 << len(numbers)) - 1
+    bit_of_branch: dict[Branch, int] = {}
+    bit_sets = []  # the branches of each run
+    for run in runs:
+        bits = 0
+        for branch in run.branches:
+            bits |= 1 << bit_of_branch.setdefault(branch, len(bit_of_branch))
+        bit_sets.append(bits)
 
-    def gain(position: int) -> float:
+    taken_in_large_clusters = 0
+    for run, bits in zip(runs, bit_sets, strict=True):
+        if run.plan.nodes >= MEMBERS_MIN:
+            taken_in_large_clusters |= bits
+    for position, run in enumerate(runs):
+        if run.plan.nodes < MEMBERS_MIN:
+            bit_sets[position] &= ~taken_in_large_clusters
+
+    missing = (1 << len(bit_of_branch)) - 1  # the branches that no selected run takes: at first, all
+
+    def new_branches_per_second(position: int) -> float:
         return (bit_sets[position] & missing).bit_count() / runs[position].cpu_seconds
 
     selected = []
     while missing:
-        best = max(range(len(runs)), key=gain)
+        best = max(range(len(runs)), key=new_branches_per_second)
         missing &= ~bit_sets[best]
         selected.append(runs[best])
     return selected
@@ -142,20 +153,22 @@ def select_runs(runs: Sequence[TracedRun]) -> list[TracedRun]:
 
 def build_corpus(runs: Sequence[TracedRun]) -> Corpus:
     """Return the corpus of these runs, in their order."""
-    takers: Counter[Branch] = Counter()  # as bit sets
+    # In each value, bit N is set if ``runs[N]`` takes the branch.
+    run_bits_by_branch: Counter[Branch] = Counter()
     for position, run in enumerate(runs):
         for branch in run.branches:
-            takers[branch] |= 1 << position
+            run_bits_by_branch[branch] |= 1 << position
 
-    paths = {path for path, *_ in takers}
+    paths = {path for path, *_ in run_bits_by_branch}
     spans = {path: functions_of((source_root() / path).read_text(encoding="utf-8")) for path in paths}
-    lines: defaultdict[tuple[str, str, int], set[int]] = defaultdict(set)
-    for (path, line, *_), bits in takers.items():
+    # Group the lines of each function by the runs that take them. The key is (path, function, run bits).
+    line_offsets: defaultdict[tuple[str, str, int], set[int]] = defaultdict(set)
+    for (path, line, *_), bits in run_bits_by_branch.items():
         if span := function_at(spans[path], line):
-            lines[path, span.name, bits].add(line - span.first_line)
+            line_offsets[path, span.name, bits].add(line - span.first_line)
 
     reach: dict[str, dict[str, list[Reach]]] = {}
-    for (path, name, bits), offsets in sorted(lines.items()):
+    for (path, name, bits), offsets in sorted(line_offsets.items()):
         reach.setdefault(path, {}).setdefault(name, []).append(Reach(f"{bits:x}", tuple(sorted(offsets))))
     return Corpus([run.plan for run in runs], reach)
 

@@ -29,7 +29,7 @@ _CONNECT_SECONDS: Final = 30.0  # for connecting to the scheduler
 _NO_WORKER_SECONDS: Final = 300.0  # the campaign ends after this long without workers
 
 
-def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
+def _task_function() -> Callable[[bytes, int], tuple[str, bytes | str]]:
     """Return the task function, which returns the worker's address and a ``JobResult`` or an error text.
 
     It is a local function because only those are pickled by value. A reference that the worker cannot import
@@ -111,11 +111,11 @@ class DaskPool:
 
     def _send(self, job: Job, future: Future[JobResult]) -> None:
         """Submit a job to a worker that is not excluded. ``future`` gets its result."""
-        usable = None
+        usable: list[str] = []  # empty lets the scheduler choose any worker
         if self._excluded:
             usable = [worker for worker in self._client.nthreads() if worker not in self._excluded]
         task = self._client.submit(
-            _task(),
+            _task_function(),
             msgspec.json.encode(job),
             self._hash_seed,
             pure=False,  # a seed may be run twice

@@ -26,7 +26,7 @@ import itertools
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -102,10 +102,17 @@ _FINAL_FRACTION: Final = 0.25  # of the feature workloads make a final iteration
 _CALLS_PER_RUN: Final = 50  # of each workload on each of its hosts
 _PAUSES_MS: Final = (500, 1500, 2500)  # of the main workload
 _UNCONSTRAINED_FRACTION: Final = 0.05
-_PREFERRED_FRACTION: Final = 0.4  # fraction of a main workload's runs that have only one of its scenarios
+_OWN_SCENARIO_FRACTION: Final = 0.4  # of a main workload's runs that have only one of its scenarios
 _RUNBOOK_FRACTION: Final = 0.3  # of the runs with enough members
 _UNIFORM_EVERY: Final = 5  # in one of this many runs, from the first on, all members have the same settings
 _CALM_EVERY: Final = 4  # one in this many runs adds no random faults, so that the others have their effect
+
+
+class _Phase(NamedTuple):
+    """The faults of one phase, or of several in a row. Their times count from its start."""
+
+    faults: list[Fault]
+    duration_ms: int
 
 
 class _Coverage:
@@ -114,30 +121,37 @@ class _Coverage:
     def __init__(self) -> None:
         self._uses: Counter[tuple[str, str]] = Counter()
         self._pairs: Counter[tuple[str, str]] = Counter()
-        self.row: list[str] = []  # the values of the current run
+        self.values_of_run: list[str] = []  # those that ``pick`` has returned since ``begin_run``
         self._rng = random.Random(0)
         self._preferred: Collection[str] = ()
 
     def begin_run(self, rng: random.Random) -> None:
-        self._preferred = () if self._uses else _SMOKE_TEST
-        self.row = []
+        is_first_run = not self._uses
+        self._preferred = _SMOKE_TEST if is_first_run else ()
+        self.values_of_run = []
         self._rng = rng
 
     def pick(self, factor: str, values: Collection[str], weights: Mapping[str, int] = {}) -> str:
-        """Add the value to the run that is most overdue for its weight. Uses are counted per ``factor``."""
-        # The phases of a run on one member can need more events than there are.
-        unused = [value for value in values if value not in self.row] or list(values)
+        """Return the value that the campaign has used least for its weight, and add it to the current run.
+
+        A value with the weight 3 is picked 3 times as often as one with the default of 1. A tie goes to the
+        value that has been combined least with the run's other values. Uses are counted per ``factor``.
+        """
+        # A run repeats a value only if it has used all, as when its phases need more events than there are.
+        unused = [value for value in values if value not in self.values_of_run] or list(values)
         candidates = [value for value in unused if value in self._preferred] or unused
 
         def rank(value: str) -> tuple[float, int, float]:
-            # The rank has the weighted uses, the earlier pairings with this run's values, and a tiebreaker.
-            pairings = sum(self._pairs[value, other] for other in self.row)
-            return (self._uses[factor, value] + 1) / weights.get(value, 1), pairings, self._rng.random()
+            weighted_uses = (self._uses[factor, value] + 1) / weights.get(value, 1)
+            pairings = sum(self._pairs[value, other] for other in self.values_of_run)
+            return weighted_uses, pairings, self._rng.random()
 
         chosen = min(candidates, key=rank)
         self._uses[factor, chosen] += 1
-        self._pairs.update(pair for other in self.row for pair in ((chosen, other), (other, chosen)))
-        self.row.append(chosen)
+        for other in self.values_of_run:
+            self._pairs[chosen, other] += 1
+            self._pairs[other, chosen] += 1
+        self.values_of_run.append(chosen)
         return chosen
 
 
@@ -159,51 +173,59 @@ class Design:
     ) -> None:
         self._template = template
         self._seconds = seconds
-        self._sizes = {str(size): weight for size, weight in (Counter(sizes) or _SIZES).items()}
+        self._size_weights = {str(size): weight for size, weight in (Counter(sizes) or _SIZES).items()}
         self._coverage = _Coverage()
-        self._runs = 0
+        self._run_number = 0  # of the current run, from 1
         self._runbooks = itertools.cycle(RUNBOOKS)
+
+    @property
+    def _is_past_opening(self) -> bool:
+        return self._run_number > OPENING_RUNS
 
     def plan(self, seed: int) -> Plan:
         """Return the next plan."""
         rng = stream(seed, "design")
         self._coverage.begin_run(rng)
-        self._runs += 1
-        nodes = int(self._coverage.pick("size", self._sizes, self._sizes))
-        plan = replace(self._template, seed=seed, nodes=nodes, fail_fast=True)
-        plan = replace(plan, mixed_settings=self._runs % _UNIFORM_EVERY != 1)
+        self._run_number += 1
+        nodes = int(self._coverage.pick("size", self._size_weights.keys(), self._size_weights))
+        is_uniform = self._run_number % _UNIFORM_EVERY == 1
+        plan = replace(self._template, seed=seed, nodes=nodes, fail_fast=True, mixed_settings=not is_uniform)
         plan = self._with_runbook(plan)
-        if self._runs > COVERING_RUNS and rng.random() < _UNCONSTRAINED_FRACTION:
+        if self._run_number > COVERING_RUNS and rng.random() < _UNCONSTRAINED_FRACTION:
             return replace(plan, seconds=self._seconds or plan.seconds)  # the seed chooses everything else
         plan, has_own_scenario = self._with_workloads(plan, rng)
         plan = self._with_faults_and_knobs(plan, rng, has_own_scenario=has_own_scenario)
         if not self._template.features:  # a workload that the user has requested runs in full
             plan = replace(plan, pacing=_pacing(plan.features, plan.seconds, rng))
-        plan = with_bridges(plan, self._runs, may_add=not self._template.workloads)
-        if self._runs > OPENING_RUNS:
+        plan = with_bridges(plan, self._run_number, may_add=not self._template.workloads)
+        if self._is_past_opening:
             plan = with_limits(plan)
         return without_impossible_faults(plan)
 
     def _with_workloads(self, plan: Plan, rng: random.Random) -> tuple[Plan, bool]:
-        """Add the workloads. Also return whether the main one runs alone, under a scenario of its own."""
+        """Return the plan with its workloads, and whether the main one gets a scenario of its own.
+
+        Some main workloads list the scenarios that their bugs need. A part of their runs has only one of
+        those scenarios, and no other faults of the design.
+        """
         main = plan.main_workload or self._coverage.pick("main", _MAIN, _WEIGHTS)
-        is_possible = bool(WORKLOADS[main].scenarios) and self._runs > OPENING_RUNS and plan.nodes >= 3
-        has_own_scenario = is_possible and rng.random() < _PREFERRED_FRACTION
+        may_have_own_scenario = bool(WORKLOADS[main].scenarios) and self._is_past_opening and plan.nodes >= 3
+        has_own_scenario = may_have_own_scenario and rng.random() < _OWN_SCENARIO_FRACTION
         # Add no feature workloads if the user has chosen the workloads, or if the main one runs alone.
-        features = plan.features if plan.workloads or has_own_scenario else self._features()
+        features = plan.features if plan.workloads or has_own_scenario else self._pick_features()
         plan = replace(plan, workloads=(main, *features), clients=3, pause_ms=rng.choice(_PAUSES_MS))
         return plan, has_own_scenario
 
     def _with_faults_and_knobs(self, plan: Plan, rng: random.Random, *, has_own_scenario: bool) -> Plan:
         """Add the schedule with its duration, and the knobs that it and the workloads need."""
         knobs = generate_knobs(plan.seed)
-        phases = PHASES if self._runs > OPENING_RUNS and self._seconds is None else 1
+        phases = PHASES if self._is_past_opening and self._seconds is None else 1
         if has_own_scenario:
-            faults, total_ms = self._preferred_faults(plan, rng)
-        elif self._runs % _SCENARIO_EVERY == 0:
-            faults, total_ms = _chain(self._scenario_faults, phases, plan, rng)
+            faults, total_ms = self._own_scenario_phase(plan, rng)
+        elif self._run_number % _SCENARIO_EVERY == 0:
+            faults, total_ms = _chain_phases(self._scenario_phase, phases, plan, rng)
         else:
-            faults, total_ms = _chain(self._event_faults, phases, plan, rng)
+            faults, total_ms = _chain_phases(self._event_phase, phases, plan, rng)
             # The durations of the reactions in ``event_faults`` assume this short election timeout.
             knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
         triggered = tuple(fault for fault in faults if fault.event)
@@ -212,7 +234,7 @@ class Design:
 
         picked_knobs = [self._coverage.pick("knob", KNOBS) for _ in range(_KNOBS_PER_RUN)]
         knobs |= {name: rng.choice(KNOBS[name]) for name in picked_knobs}
-        knobs |= knobs_for_faults(schedule, self._coverage.row)
+        knobs |= knobs_for_faults(schedule, self._coverage.values_of_run)
         return replace(
             plan,
             seconds=total_ms / 1000,
@@ -221,67 +243,62 @@ class Design:
         )
 
     def _with_runbook(self, plan: Plan) -> Plan:
-        is_possible = self._runs > OPENING_RUNS and plan.nodes >= VOTERS_MIN
+        is_possible = self._is_past_opening and plan.nodes >= VOTERS_MIN
         if is_possible and stream(plan.seed, "design/runbook").random() < _RUNBOOK_FRACTION:
             return replace(plan, runbook=next(self._runbooks))
         return plan
 
-    def _features(self) -> tuple[str, ...]:
+    def _pick_features(self) -> tuple[str, ...]:
         """Pick the feature workloads of a run: one for state machines, and ``_OTHER_FEATURES`` more."""
         pick = self._coverage.pick
         # The opening runs ignore the weights, so that together they use every feature workload.
-        weights = _WEIGHTS if self._runs > OPENING_RUNS else {}
+        weights = _WEIGHTS if self._is_past_opening else {}
         other_features = [pick("feature", _FEATURES, weights) for _ in range(_OTHER_FEATURES)]
         return (pick("machine", _MACHINES, _WEIGHTS), *other_features)
 
-    def _total(self, default_ms: int) -> int:
+    def _chosen_duration_ms_or(self, default_ms: int) -> int:
         """Return the duration in ms that the user has chosen, or else ``default_ms``."""
         return default_ms if self._seconds is None else round(self._seconds * 1000)
 
-    def _preferred_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
-        """Return one of the main workload's own scenarios, and the run's duration in ms."""
+    def _own_scenario_phase(self, plan: Plan, rng: random.Random) -> _Phase:
+        """Return one of the main workload's own scenarios, as the only phase of a run."""
         main = WORKLOADS[plan.main_workload]
         scenario = SCENARIOS[self._coverage.pick("preferred", main.scenarios)]
-        return scenario(rng, member_names(plan.nodes), rng.randrange(1500)), self._total(main.seconds * 1000)
+        faults = scenario(rng, member_names(plan.nodes), rng.randrange(1500))
+        return _Phase(faults, self._chosen_duration_ms_or(main.seconds * 1000))
 
-    def _scenario_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
-        """Return a scenario and random faults, and the run's duration in ms."""
+    def _scenario_phase(self, plan: Plan, rng: random.Random) -> _Phase:
+        """Return a phase with one scenario and some random faults."""
         name = self._pick_fault(plan, "scenario", _LOCAL_SCENARIOS if plan.nodes == 1 else SCENARIOS)
         faults = SCENARIOS[name](rng, member_names(plan.nodes), rng.randrange(200, 800))
         # End 1.5 s after the start of the scenario's last fault, within the bounds.
-        total_ms = self._total(min(max(_SCENARIO_MS[0], max(faults).at + 1500), _SCENARIO_MS[1]))
-        return [*faults, *self._random_faults(plan, rng, total_ms, 3)], total_ms
+        shortest_ms, longest_ms = _SCENARIO_MS
+        last_start_ms = max(fault.at for fault in faults)
+        total_ms = self._chosen_duration_ms_or(min(max(shortest_ms, last_start_ms + 1500), longest_ms))
+        return _Phase([*faults, *self._random_faults(plan, rng, total_ms, count=3)], total_ms)
 
-    def _event_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
-        """Return faults at events and failpoints, one after another, and the run's duration in ms."""
+    def _event_phase(self, plan: Plan, rng: random.Random) -> _Phase:
+        """Return a phase with faults at events and failpoints, one after another, and some random faults."""
         nodes = member_names(plan.nodes)
-        total_ms = self._total(_EVENT_RUN_MS)
-        # Spread the start times evenly, with some jitter.
-        slots = _EVENTS_PER_RUN + _FAILPOINTS_PER_RUN
-        times = [
-            total_ms * slot // (slots + 1) + rng.randrange(total_ms // 50, total_ms // 15)
-            for slot in range(slots)
-        ]
-        rng.shuffle(times)
-        faults = [
-            replace(fault, duration=min(fault.duration, _SINGLE_FAULT_MS)) if hits_members(fault) else fault
-            for fault in self._random_faults(plan, rng, total_ms, 1)
-        ]
+        total_ms = self._chosen_duration_ms_or(_EVENT_RUN_MS)
+        times = _shuffled_start_times(rng, total_ms, count=_EVENTS_PER_RUN + _FAILPOINTS_PER_RUN)
+        faults = [_shortened(fault) for fault in self._random_faults(plan, rng, total_ms, count=1)]
         events = _possible_events(plan)
         for at in times[:_EVENTS_PER_RUN]:
-            faults += faults_at(rng, self._pick_fault(plan, "event", events, _EVENT_WEIGHTS), at)
-        points = _possible_failpoint_faults(plan)
+            event = self._pick_fault(plan, "event", events, _EVENT_WEIGHTS)
+            faults += faults_at(rng, event, at)
+        failpoint_kinds = _possible_failpoint_faults(plan)
         for at in times[_EVENTS_PER_RUN:]:
-            kind = self._pick_fault(plan, "failpoint", points, _FAILPOINT_WEIGHTS)
+            kind = self._pick_fault(plan, "failpoint", failpoint_kinds, _FAILPOINT_WEIGHTS)
             faults += reach_failpoint(rng, kind, nodes, rng.choice(nodes), at)
-        return faults, total_ms
+        return _Phase(faults, total_ms)
 
     def _random_faults(self, plan: Plan, rng: random.Random, total_ms: int, count: int) -> list[Fault]:
         """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total_ms``.
 
         One in ``_CALM_EVERY`` runs gets none, so that they cannot prevent the effect of its other faults.
         """
-        if self._runs % _CALM_EVERY == 0:
+        if self._run_number % _CALM_EVERY == 0:
             return []
         kinds = [kind for kind in parse_kinds("all") if plan.nodes >= 3 or Trait.LOCAL in KINDS[kind].traits]
         chosen = [self._pick_fault(plan, "kind", kinds) for _ in range(count)]
@@ -296,6 +313,23 @@ class Design:
     ) -> str:
         # Many faults have no effect in a small cluster, so its uses count separately.
         return self._coverage.pick(factor if plan.nodes >= 3 else f"small {factor}", values, weights)
+
+
+def _shuffled_start_times(rng: random.Random, total_ms: int, count: int) -> list[int]:
+    """Return ``count`` times in ms, in random order. They are evenly spaced, with 2% to 7% of jitter."""
+    times = []
+    for slot in range(count):
+        jitter_ms = rng.randrange(total_ms // 50, total_ms // 15)
+        times.append(total_ms * slot // (count + 1) + jitter_ms)
+    rng.shuffle(times)
+    return times
+
+
+def _shortened(fault: Fault) -> Fault:
+    """Limit a fault of members to ``_SINGLE_FAULT_MS``. A fault of clients keeps its duration."""
+    if not hits_members(fault):
+        return fault
+    return replace(fault, duration=min(fault.duration, _SINGLE_FAULT_MS))
 
 
 def _possible_events(plan: Plan) -> list[str]:
@@ -315,8 +349,8 @@ def _possible_failpoint_faults(plan: Plan) -> list[str]:
 def random_phase(plan: Plan, rng: random.Random, start_ms: int) -> list[Fault]:
     """Return a few faults that fit a resolved plan: at two events, at a failpoint, and a lost response.
 
-    They start within one phase after ``start_ms``, which must precede the end of the plan's faults. They take
-    no turn from a design.
+    They start within one phase after ``start_ms``, which must precede the end of the plan's faults. They do
+    not count as uses in any ``Design``.
     """
     nodes = member_names(plan.nodes)
     times = range(start_ms, min(start_ms + _EVENT_RUN_MS, round(plan.seconds * 1000)))
@@ -345,7 +379,8 @@ def with_lasting_faults(
 
     def plan(seed: int) -> Plan:
         position = next(runs_since_opening)
-        if position < 0 or position % LASTING_EVERY:
+        has_lasting_fault = position >= 0 and position % LASTING_EVERY == 0
+        if not has_lasting_fault:
             return plan_of(seed)
         nodes = stream(seed, "lasting/size").choice(usable_sizes)
         return replace(template, seed=seed, nodes=nodes, faults=f"lasting:{next(names)}", fail_fast=True)
@@ -353,13 +388,13 @@ def with_lasting_faults(
     return plan
 
 
-def _chain(
-    draw_phase: Callable[[Plan, random.Random], tuple[list[Fault], int]],
+def _chain_phases(
+    draw_phase: Callable[[Plan, random.Random], _Phase],
     phases: int,
     plan: Plan,
     rng: random.Random,
-) -> tuple[list[Fault], int]:
-    """Return the faults of consecutive phases, and their total duration in ms.
+) -> _Phase:
+    """Draw ``phases`` phases, and join them into one in which each starts when the previous one ends.
 
     A timed fault ends with its phase, so that a quorum can form again before the next one.
     """
@@ -368,10 +403,10 @@ def _chain(
         faults = [_ending_by(fault, total_ms) for fault in faults if fault.event or fault.at < total_ms]
         # The seed of a plan determines the faults of its clients, which must differ between the phases.
         seed = stream(plan.seed, f"design/phase/{number}").getrandbits(32)
-        more, duration = draw_phase(replace(plan, seed=seed), stream(seed, "design"))
-        faults += [replace(fault, at=total_ms + fault.at) for fault in more]
-        total_ms += duration
-    return faults, total_ms
+        phase = draw_phase(replace(plan, seed=seed), stream(seed, "design"))
+        faults += [replace(fault, at=total_ms + fault.at) for fault in phase.faults]
+        total_ms += phase.duration_ms
+    return _Phase(faults, total_ms)
 
 
 def _ending_by(fault: Fault, end_ms: int) -> Fault:
@@ -381,5 +416,7 @@ def _ending_by(fault: Fault, end_ms: int) -> Fault:
 
 
 def _pacing(features: Sequence[str], seconds: float, rng: random.Random) -> Pacing:
+    """Spread ``_CALLS_PER_RUN`` calls over the run, and draw the features that skip their final iteration."""
     brief = [name for name in features if not WORKLOADS[name].needs_final and rng.random() > _FINAL_FRACTION]
-    return Pacing(round(_CALLS_PER_RUN / seconds, 1), seconds, tuple(brief))
+    calls_per_second = round(_CALLS_PER_RUN / seconds, 1)
+    return Pacing(calls_per_second, seconds, tuple(brief))

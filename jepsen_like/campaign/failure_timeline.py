@@ -121,7 +121,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         """Return the violations, starting with the one that determines the run's verdict."""
         return [
             ViolationEvent(
-                at=self._seconds(self._time_of(violation)),
+                at=self._seconds(self._time_ns_of(violation)),
                 violation=str(violation),
                 host=violation.host,
                 objects=violation.objects,
@@ -131,14 +131,15 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             for violation in self.run_violations
         ]
 
-    def _reportable(self) -> list[Operation]:
+    def _reportable_operations(self) -> list[Operation]:
         """Return the calls and the observations. A possible expiry counts only if the checker names it."""
-        return [
-            operation
-            for operation in self.history.operations
-            if not (operation.is_note and operation.f.endswith(_CHECKS))
-            and (operation.f != "expire" or operation in self.verdict.core)
-        ]
+        operations = []
+        for operation in self.history.operations:
+            is_check = operation.is_note and operation.f.endswith(_CHECKS)
+            is_irrelevant_expiry = operation.f == "expire" and operation not in self.verdict.core
+            if not is_check and not is_irrelevant_expiry:
+                operations.append(operation)
+        return operations
 
     def _watch_responses(self) -> list[WatchBatch]:
         """Return the last responses of the verdict's watch, if any, up to the one with the violation."""
@@ -160,7 +161,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         if operation.error and operation.outcome != "ok":
             call += f" ({operation.error})"
         end = operation.returned
-        # Such a short operation only marks an instant, so show it without a duration.
+        # An operation shorter than ``INSTANT_NS`` only marks an event, so show it without a duration.
         if end is not None and end - operation.invoke < INSTANT_NS:
             end = operation.invoke
         return CallEvent(
@@ -175,7 +176,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     def client_events(self) -> list[TimelineEvent]:
         """Return the events of the history's calls and notes, and then those of the verdict's watch."""
-        return [*map(self.event_of, self._reportable()), *self._watch_events()]
+        return [*map(self.event_of, self._reportable_operations()), *self._watch_events()]
 
     def events(self, result: Result, recorded: Sequence[TimelineEvent] = ()) -> list[TimelineEvent]:
         """Return the violations, and then all other events of the run in time order.
@@ -183,16 +184,19 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         Args:
             recorded: Those of ``ClusterRecorder``, if the run had one.
         """
-        # The other events are timed from the start of the run. Join the calls with them on that clock, and
-        # shift all to ``origin`` afterward.
-        calls = replace(self, origin=0).client_events()
+        # The events of the members and the faults count their time from the start of the run. The calls must
+        # do the same while they are joined with those, so all events are shifted to ``origin`` afterward.
+        unshifted = replace(self, origin=0)
+        calls = unshifted.client_events()
         timeline = list(result.timeline)
-        if not recorded:  # otherwise ``recorded`` already has the members' log lines
+        has_recorded_logs = bool(recorded)  # ``recorded`` includes the members' log lines
+        if not has_recorded_logs:
             timeline += _logged_errors(result)
-        return [*self.violations(), *map(self._shifted, join_events(timeline, calls, recorded))]
+        joined = join_events(timeline, calls, recorded)
+        return [*self.violations(), *map(self._shifted_to_origin, joined)]
 
     def lines(self, result: Result, recorded: Sequence[TimelineEvent] = ()) -> list[str]:
-        """Return the story of the first violation, or else of the clients, as text. See ``events``."""
+        """Return the story of the first violation as text, or that of the clients if there is none."""
         events = self.events(result, recorded)
         clients = [ObjectId.client(name) for name in client_names(self.clients)]
         story = tell_story(events, None if self.run_violations else clients)
@@ -202,15 +206,14 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         """Return a trace with a note for each operation when it ends, and one for the first violation."""
         decoded = read_trace(trace)
         notes = []
-        for operation in self._reportable():
+        for operation in self._reportable_operations():
             event = self.event_of(operation)
             label = event.label if isinstance(event, CallEvent) else event.text
             text = shorten(f"{event.host}: {label}")
             notes.append(Note(0, operation.returned or operation.invoke, "client", text))
-        end = max((record.time_ns for record in decoded.records), default=0)
-        notes.append(
-            Note(0, self._time_of(self.run_violations[0]) if self.run_violations else end, "verdict", verdict)
-        )
+        last_record_ns = max((record.time_ns for record in decoded.records), default=0)
+        verdict_ns = self._time_ns_of(self.run_violations[0]) if self.run_violations else last_record_ns
+        notes.append(Note(0, verdict_ns, "verdict", verdict))
         records = sorted((*decoded.records, *notes), key=lambda record: record.time_ns)
         return write_trace(replace(decoded, records=tuple(records)))
 
@@ -230,11 +233,11 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             at = self._seconds(batch.time)
             yield NoteEvent(at=at, host=client, text=text, is_suspect=is_suspect, objects=objects)
 
-    def _time_of(self, violation: Violation) -> int:
+    def _time_ns_of(self, violation: Violation) -> int:
         """Return the time of a violation in ns."""
         return round((self.end if violation.seconds is None else violation.seconds) * 1e9)
 
-    def _shifted(self, event: TimelineEvent) -> TimelineEvent:
+    def _shifted_to_origin(self, event: TimelineEvent) -> TimelineEvent:
         """Return an event whose times count from ``origin``."""
         if not self.origin:
             return event

@@ -11,12 +11,14 @@ The plans do not depend on results, so a campaign is the same for any number of 
 from __future__ import annotations
 
 import itertools
+import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import Fault
 
 from .design import random_phase
 from .plan import Plan, without_impossible_faults
@@ -41,19 +43,19 @@ def with_guided_runs(
     """
     run_numbers = itertools.count(1)
     positions = iter(order)
-    repeated: set[int] = set()
+    used_positions: set[int] = set()
 
     def plan(seed: int) -> Plan:
-        """Return the next plan of the campaign, under this seed."""
+        """Return the next plan. The first use of a stored plan repeats it, and later uses mutate it."""
         if next(run_numbers) % UNGUIDED_EVERY == 0:
             return plan_of(seed)
         position = next(positions)
         stored = replace(
             corpus[position], mutation=template.mutation, ignore_progress=template.ignore_progress
         )
-        if position in repeated:
+        if position in used_positions:
             return mutated(stored, seed)
-        repeated.add(position)
+        used_positions.add(position)
         return replace(stored, seed=seed, corpus_seed=stored.random_seed)
 
     return plan
@@ -73,15 +75,23 @@ def mutated(plan: Plan, seed: int) -> Plan:
         )
     rng = stream(seed, "guidance")
     total_ms = round(plan.seconds * 1000)
-    cut_ms = rng.randrange(total_ms * 4 // 5)
+    cut_ms = rng.randrange(total_ms * 4 // 5)  # the faults before this time stay as they are
     schedule = [fault for fault in plan.all_faults if fault.at < cut_ms]
-    # Faults with one start time belong together, such as the steps of a reaction to an event.
-    for start_ms, group in itertools.groupby(plan.all_faults, lambda fault: fault.at):
-        if start_ms >= cut_ms:
-            moved_ms = min(max(cut_ms, start_ms + rng.randint(-_SHIFT_MS, _SHIFT_MS)), total_ms - 1)
-            schedule += (replace(fault, at=moved_ms) for fault in group)
+    schedule += _moved_faults(plan.all_faults, rng, cut_ms, total_ms)
     schedule += random_phase(plan, rng, cut_ms)
     schedule.sort(key=lambda fault: fault.at)
     corpus_seed = None if rng.random() < _NEW_SEED_FRACTION else plan.random_seed
     child = replace(plan, seed=seed, corpus_seed=corpus_seed, schedule=tuple(schedule))
     return without_impossible_faults(child)
+
+
+def _moved_faults(faults: Sequence[Fault], rng: random.Random, cut_ms: int, total_ms: int) -> list[Fault]:
+    """Return the faults that start at ``cut_ms`` or later, each moved to a nearby time in that range."""
+    moved: list[Fault] = []
+    # Faults with one start time belong together, such as the steps of a reaction to an event.
+    for start_ms, group in itertools.groupby(faults, lambda fault: fault.at):
+        if start_ms >= cut_ms:
+            shift_ms = rng.randint(-_SHIFT_MS, _SHIFT_MS)
+            moved_ms = min(max(cut_ms, start_ms + shift_ms), total_ms - 1)
+            moved += (replace(fault, at=moved_ms) for fault in group)
+    return moved

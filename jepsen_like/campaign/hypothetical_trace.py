@@ -29,19 +29,25 @@ def hypothetical_trace(trace: bytes, violation: Violation, result: Result) -> by
     """
     decoded = read_trace(trace)
     verdicts = [record for record in decoded.records if isinstance(record, Note) and record.kind == "verdict"]
-    now = verdicts[0].time_ns
-    real = [record for record in decoded.records if record.time_ns <= now and record is not verdicts[0]]
-    # A failed probe has invented steps. For a read or a recovery, the note alone states the assumption.
-    invented: list[Record] = [Note(0, now, "hypothetical", _RECOVERY, (violation.host,))]
+    violation_ns = verdicts[0].time_ns
+    real = [
+        record for record in decoded.records if record.time_ns <= violation_ns and record is not verdicts[0]
+    ]
+    # For a read or a recovery, the note alone states the assumption. Only a failed probe has invented steps.
+    invented_steps: list[Step] = []
     if violation.property == "read linearizability":
-        invented = [Note(0, now, "hypothetical", _READ, (violation.host,))]
+        assumption = _READ
     elif violation.checker == Checker.INVARIANTS and result.failed_probe is not None:
-        initial_state, steps = result.failed_probe
+        initial_state, probe_steps = result.failed_probe
         last_real_step, position = _step_to(initial_state, real)
         del real[position + 1 :]  # the probe continues from this step
-        text = _PROBE if steps[0].before.config == initial_state.config else _PROBE_WITH_SETTINGS
-        invented = [Note(0, now, "hypothetical", text, (violation.host,)), *_records(steps, last_real_step)]
-    return write_trace(replace(decoded, records=(*real, *invented, *verdicts)))
+        has_same_settings = probe_steps[0].before.config == initial_state.config
+        assumption = _PROBE if has_same_settings else _PROBE_WITH_SETTINGS
+        invented_steps += _records(probe_steps, last_real_step)
+    else:
+        assumption = _RECOVERY
+    separator = Note(0, violation_ns, "hypothetical", assumption, (violation.host,))
+    return write_trace(replace(decoded, records=(*real, separator, *invented_steps, *verdicts)))
 
 
 def _step_to(state: RaftState, records: Sequence[Record]) -> tuple[Step, int]:

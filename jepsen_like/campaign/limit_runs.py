@@ -35,6 +35,7 @@ def with_limits(plan: Plan) -> Plan:
     schedule = list(plan.all_faults)
 
     def add_limits(probabilities: Mapping[str, float], earliest_ms: int, end_ms: int) -> None:
+        """Add each kind with its probability, so that it starts and, if possible, ends between the times."""
         for kind, probability in probabilities.items():
             if rng.random() >= probability:
                 continue
@@ -43,13 +44,16 @@ def with_limits(plan: Plan) -> Plan:
             fault = generate_fault(rng, kind, member_names(plan.nodes), total_ms)
             schedule.append(replace(fault, at=start_ms, duration=duration_ms))
 
-    add_limits(_LIMITS, 0, total_ms - 1)
+    last_ms = total_ms - 1
+    add_limits(_LIMITS, earliest_ms=0, end_ms=last_ms)
     auth = next((fault for fault in schedule if fault.kind == "auth" and not fault.event), None)
     if auth is not None:
         # The operator needs some time to enable authentication.
-        add_limits(_AUTH_LIMITS, auth.at + auth.duration // 4, min(auth.at + auth.duration, total_ms - 1))
+        enabled_ms = auth.at + auth.duration // 4
+        add_limits(_AUTH_LIMITS, earliest_ms=enabled_ms, end_ms=min(auth.at + auth.duration, last_ms))
     if any(fault.kind == "database-full" for fault in schedule):
         # Timers wait while the database is full, and only a final iteration checks that all of them fire.
+        # ``Pacing.brief`` lists the workloads that skip it, so remove those with state machines.
         brief = tuple(name for name in plan.pacing.brief if "machines" not in WORKLOADS[name].options)
         plan = replace(plan, pacing=replace(plan.pacing, brief=brief))
     return replace(plan, schedule=tuple(sorted(schedule, key=lambda fault: fault.at)))

@@ -40,7 +40,7 @@ _HELP_SECONDS: Final = 30.0
 def generate_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
     """Return the flags for one run, determined by the seed and by the flags that ``program`` supports."""
     rng = stream(seed, "against/flags")
-    known = _flags_of(tuple(program))
+    known = _supported_flags(tuple(program))
     flags = dict(_ALWAYS)
     for name, values in SMALL.items():
         is_selected = rng.random() < _PROBABILITY
@@ -48,24 +48,27 @@ def generate_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
         if is_selected:
             flags[name] = value
 
-    def is_current(name: str) -> bool:
+    def is_current_spelling(name: str) -> bool:
         is_superseded = name.startswith(_OLD_PREFIX) and name.removeprefix(_OLD_PREFIX) in known
         return name in known and not is_superseded
 
-    return {name: value for name, value in flags.items() if is_current(name)}
+    return {name: value for name, value in flags.items() if is_current_spelling(name)}
 
 
 def entries_retained(flags: Mapping[str, int]) -> int:
     """Return how many log entries a leader retains. A follower that lags further may need a snapshot."""
     catchup = [value for name, value in flags.items() if name.endswith("snapshot-catchup-entries")]
-    return flags.get("snapshot-count", _DEFAULT_SNAPSHOT_COUNT) + max(
-        catchup, default=_DEFAULT_CATCHUP_ENTRIES
-    )
+    snapshot_count = flags.get("snapshot-count", _DEFAULT_SNAPSHOT_COUNT)
+    return snapshot_count + max(catchup, default=_DEFAULT_CATCHUP_ENTRIES)
 
 
 def flags_of_fields(fields: Mapping[str, object], program: Sequence[str]) -> tuple[str, ...]:
-    """Convert ``MemberConfig`` fields to the flags that ``program`` supports. Floats are seconds."""
-    known = _flags_of(tuple(program))
+    """Convert ``MemberConfig`` fields to the flags that ``program`` supports, and omit the other fields.
+
+    For example, ``election_timeout_ms=500`` becomes ``--election-timeout=500``. A float is a duration in
+    seconds, and each state machine in ``machines`` gets a ``--machine`` flag.
+    """
+    known = _supported_flags(tuple(program))
     arguments = []
     for field, value in fields.items():
         if isinstance(value, tuple) and field == "machines" and "machine" in known:
@@ -85,7 +88,7 @@ def format_flags(flags: Mapping[str, int]) -> tuple[str, ...]:
 
 
 @cache
-def _flags_of(program: tuple[str, ...]) -> frozenset[str]:
+def _supported_flags(program: tuple[str, ...]) -> frozenset[str]:
     """Return the flags that the program's help lists; empty if the program fails to start or times out."""
     listed = _flags_printed(program, "--help")
     # etcd lists its flags in --help. Tercet's --help refers to a second page.

@@ -7,8 +7,9 @@ availability after healing, and convergence of the members' data.
 
 from __future__ import annotations
 
+import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -93,6 +94,7 @@ _CHECK_SECONDS = 30.0
 _GUIDED_STEPS = 100_000  # of the search that confirms a violation of a watch
 _UNGUIDED_STEPS = 3000  # of the search, before the members' changes guide it
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
+_SCENARIOS_FRACTION = 0.4  # of the schedules for "all" consist of scenarios instead of independent faults
 _DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
 #: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
 #: sweep, one commit), rounded up to seconds, plus an election timeout.
@@ -245,6 +247,20 @@ def run_plan(
     trace_parts = list[bytes]()
     workload.recorder.idle = plan.idle
     workload.recorder.pacing = plan.pacing
+    recorder = _cluster_recorder() if explains else None
+    result = _simulate(plan, workload, None if trace is None else trace_parts.append, recorder)
+    outcome, record = check_run(plan, workload, result)
+    if recorder is not None:
+        record = msgspec.structs.replace(record, recorded=recorder.events())
+    if trace is not None:
+        trace(_annotated_if_failed(b"".join(trace_parts), outcome, record))
+    return outcome, record
+
+
+def _simulate(
+    plan: Plan, workload: Clients, trace: Callable[[bytes], None] | None, recorder: ClusterRecorder | None
+) -> Result:
+    """Run a resolved plan in the simulator, with its planted bug and its lasting fault if it has them."""
     schedule = plan.all_faults
     knobs = plan.knobs or {}
     options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
@@ -255,16 +271,16 @@ def run_plan(
         schedule = (*conditions.faults, *schedule)
         knobs = {**knobs, **conditions.knobs}
         options |= conditions.options
-    recorder = _cluster_recorder() if explains else None
-    with mutation_named(plan.mutation)():
-        result = run_simulation(
+    plant_bug = mutation_named(plan.mutation)
+    with plant_bug():
+        return run_simulation(
             plan.random_seed,
             workload,
             nodes=plan.nodes,
             seconds=plan.seconds,
             clients=plan.clients,
             schedule=schedule,
-            trace=None if trace is None else trace_parts.append,
+            trace=trace,
             options=options,
             upgrade=workload.upgrade,
             knobs=knobs,
@@ -280,16 +296,15 @@ def run_plan(
             entry_bytes=None if conditions is None else conditions.entry_bytes,
             observer=None if recorder is None else recorder.observing,
         )
-    outcome, record = check_run(plan, workload, result)
-    if recorder is not None:
-        record = msgspec.structs.replace(record, recorded=recorder.events())
-    if trace is not None and outcome.verdict == "valid":
-        trace(b"".join(trace_parts))
-    elif trace is not None:
-        headline, _ = explain_verdict(outcome.verdict, outcome.violations)
-        verdict = f"{outcome.verdict} ({outcome.checker}): {headline}\n{outcome.reason}"
-        trace(timeline_of(outcome, record.history, record.verdict).annotate(b"".join(trace_parts), verdict))
-    return outcome, record
+
+
+def _annotated_if_failed(trace: bytes, outcome: RunResult, record: Record) -> bytes:
+    """Return the trace of a run. Unless the run is valid, add notes for its operations and its verdict."""
+    if outcome.verdict == "valid":
+        return trace
+    headline, _ = explain_verdict(outcome.verdict, outcome.violations)
+    verdict = f"{outcome.verdict} ({outcome.checker}): {headline}\n{outcome.reason}"
+    return timeline_of(outcome, record.history, record.verdict).annotate(trace, verdict)
 
 
 def _cluster_recorder() -> ClusterRecorder:
@@ -311,34 +326,18 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
     The simulator's violations are in ``result``. This adds those that need the history: responses without a
     ReadIndex round, unjustified NOSPACE errors, and the verdict of the history's checker.
     """
-    workload.recorder.add_compactions(result.compactions)
-    # The leader changes give the lease checker a tighter bound, which holds only under gentle faults.
-    if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.all_faults):
-        workload.recorder.add_leader_changes(result.elections, _HANDOVER_SECONDS)
-    history = workload.history()
-    violations = list(result.violations)
-    calls_needing_round = (f"{name}.{call}" for name in plan.features for call in WORKLOADS[name].confirmed)
-    if result.rounds is not None and (
-        unconfirmed := find_unconfirmed_response(history, result.rounds, calls_needing_round)
-    ):
-        violations.append(unconfirmed)
-    if _has_ample_quota(plan, workload) and (unjustified := find_unjustified_no_space(history, result)):
-        violations.append(unjustified)
-    if is_limited(plan.main_workload):
-        history = normalize_to_etcd(history)
-    if plan.ignore_progress:
-        history = without_progress(history)
+    history = _complete_history(plan, workload, result)
+    violations = [*result.violations, *_unjustified_responses(plan, workload, history, result)]
+    history = _normalized(plan, history)
+
     started = time.process_time()
     history, verdict = _check_with_applied_changes(history, result)
     check_seconds = time.process_time() - started
     if verdict.verdict == "valid" and not _main_workload_succeeded(history):
         reason = f"no operation of the workload {plan.main_workload or 'script'} succeeded"
         verdict = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
-    # The history has only the text of a feature workload's anomaly. The recorder has its details.
-    if verdict.core and (anomaly := workload.recorder.discrepancies.get(verdict.core[-1].invoke)):
-        verdict = msgspec.structs.replace(
-            verdict, objects=anomaly.objects, expected=anomaly.expected, seen=anomaly.seen
-        )
+    verdict = _with_anomaly_details(verdict, workload)
+
     violations = FailureTimeline(history, verdict, plan.clients).with_history_violation(violations)
     # The first violation determines the headline, so the hypothetical ones come last.
     violations.sort(key=lambda violation: violation.is_hypothetical)
@@ -359,11 +358,58 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         faults_fired=result.faults_fired,
         points=result.points,
         operations=result.operations,
-        unknown_operations=sum(1 for o in history.operations if o.outcome == "info" and not o.is_note),
+        unknown_operations=sum(call.outcome == "info" and not call.is_note for call in history.operations),
         violations=violations,
         plan=plan,
     )
     return outcome, Record(history, verdict, result, workload.recorder.activity)
+
+
+def _complete_history(plan: Plan, workload: Clients, result: Result) -> History:
+    """Add the run's compactions and leader changes to what the clients have recorded, and return all."""
+    workload.recorder.add_compactions(result.compactions)
+    # The leader changes give the lease checker a tighter bound, which holds only under gentle faults.
+    if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.all_faults):
+        workload.recorder.add_leader_changes(result.elections, _HANDOVER_SECONDS)
+    return workload.history()
+
+
+def _unjustified_responses(
+    plan: Plan, workload: Clients, history: History, result: Result
+) -> Iterator[Violation]:
+    """Yield a violation for a response without a ReadIndex round, and one for a needless NOSPACE error."""
+    if result.rounds is not None:
+        calls_needing_round = (
+            f"{name}.{call}" for name in plan.features for call in WORKLOADS[name].confirmed
+        )
+        if unconfirmed := find_unconfirmed_response(history, result.rounds, calls_needing_round):
+            yield unconfirmed
+    if _has_ample_quota(plan, workload) and (no_space := find_unjustified_no_space(history, result)):
+        yield no_space
+
+
+def _normalized(plan: Plan, history: History) -> History:
+    """Return the history as its checker needs it: in etcd's terms, and without what the plan ignores."""
+    if is_limited(plan.main_workload):
+        history = normalize_to_etcd(history)
+    if plan.ignore_progress:
+        history = without_progress(history)
+    return history
+
+
+def _with_anomaly_details(verdict: Verdict, workload: Clients) -> Verdict:
+    """If the verdict is about a feature workload's anomaly, add its objects and its expected and seen values.
+
+    The history has only the text of such an anomaly. The workload's recorder has the rest.
+    """
+    if not verdict.core:
+        return verdict
+    anomaly = workload.recorder.discrepancies.get(verdict.core[-1].invoke)
+    if not anomaly:
+        return verdict
+    return msgspec.structs.replace(
+        verdict, objects=anomaly.objects, expected=anomaly.expected, seen=anomaly.seen
+    )
 
 
 def _has_ample_quota(plan: Plan, workload: Clients) -> bool:
@@ -372,7 +418,8 @@ def _has_ample_quota(plan: Plan, workload: Clients) -> bool:
         return False
     settings = {**(plan.knobs or {}), **workload.options}
     quota_bytes: int = settings.get("quota_backend_bytes", 0)  # 0 selects the default
-    return not 0 < quota_bytes < DEFAULT_QUOTA_BYTES
+    is_reduced = 0 < quota_bytes < DEFAULT_QUOTA_BYTES
+    return not is_reduced
 
 
 def workload_for(plan: Plan) -> Clients:
@@ -388,11 +435,13 @@ def workload_for(plan: Plan) -> Clients:
     features = [WORKLOADS[name] for name in plan.features]
     conditions = plan.conditions
     if conditions is not None:
-        # The bounds do not allow for other faults, such as the power cut that ``concrete`` adds.
-        ends = [plan.seconds, conditions.seconds, *(fault.at / 1000 for fault in plan.all_faults)]
-        features.append(progress_workload(conditions.bounds, conditions.load, min(ends)))
+        # The bounds do not allow for other faults, such as the power cut that ``concrete`` adds. They apply
+        # only until the first of those starts.
+        fault_starts = [fault.at / 1000 for fault in plan.all_faults]
+        bounded_seconds = min(plan.seconds, conditions.seconds, *fault_starts)
+        features.append(progress_workload(conditions.bounds, conditions.load, bounded_seconds))
     wall_clock = any(WORKLOADS[name].wall_clock for name in plan.workloads)
-    fast_clocks = _fast_clocks(plan.all_faults, wall_clock=wall_clock)
+    fast_clocks = _max_clock_speedup(plan.all_faults, wall_clock=wall_clock)
     return WorkloadRun(plan.random_seed, main, *features, fast_clocks=fast_clocks)
 
 
@@ -420,7 +469,8 @@ def resolve_plan(plan: Plan) -> Plan:
 
 def without_impossible_faults(plan: Plan) -> Plan:
     """Return a generated plan without the faults that need another host or a longer run."""
-    while True:  # without a "grow", the host that it adds is missing too
+    # Repeat until nothing changes: removing a "grow" fault makes the faults of its new member impossible too.
+    while True:
         hosts = plan.hosts
         schedule = tuple(
             fault
@@ -444,42 +494,48 @@ def resolve_choices(plan: Plan) -> Plan:
         plan = _with_lasting_fault(plan)
     # Draw these values even if the plan sets them, so that setting one does not change the others.
     rng = stream(plan.seed, "campaign")
-    drawn = draw_workloads(plan.seed, rng)
-    workloads = with_main(plan.workloads or drawn, drawn[0])
-    main = workloads[0]
-    clients = rng.randrange(3, 8)
-    pause_ms = rng.choice((500, 1000, 2000))
-    schedule = plan.schedule
-    if schedule is None:
-        nodes = member_names(plan.nodes)
-        if plan.faults.startswith("scenarios"):
-            schedule = draw_scenarios(plan.seed, nodes, plan.seconds, scenarios_named(plan.faults))
-        elif plan.faults == "all" and rng.random() < 0.4:
-            schedule = draw_scenarios(plan.seed, nodes, plan.seconds)
-        else:
-            schedule = generate_schedule(plan.seed, nodes, plan.seconds, parse_kinds(plan.faults))
-        if plan.faults == "all":
-            client_faults = generate_client_faults(plan.seed, plan.clients or clients, plan.seconds)
-            schedule = faults_for(workloads, tuple(sorted((*schedule, *client_faults))), plan.seconds)
-        generated = msgspec.structs.replace(plan, clients=plan.clients or clients, schedule=schedule)
-        schedule = without_impossible_faults(generated).all_faults
-        if main.endswith(".py") and plan.faults != "none":
-            file_faults = user_faults(main, plan.seed, nodes)
-            schedule = tuple(sorted((*schedule, *file_faults)))
-    knobs = plan.knobs
-    if knobs is None:
-        named_scenarios = scenarios_named(plan.faults) if plan.faults.startswith("scenarios:") else ()
-        knobs = knobs_for(
-            workloads, generate_knobs(plan.seed) | knobs_for_faults(schedule, named_scenarios), plan.seed
-        )
-    return msgspec.structs.replace(
+    drawn_workloads = draw_workloads(plan.seed, rng)
+    drawn_clients = rng.randrange(3, 8)
+    drawn_pause_ms = rng.choice((500, 1000, 2000))
+    plan = msgspec.structs.replace(
         plan,
-        workloads=workloads,
-        clients=plan.clients or clients,
-        pause_ms=plan.pause_ms or pause_ms,
-        schedule=schedule,
-        knobs=knobs,
+        workloads=with_main(plan.workloads or drawn_workloads, drawn_workloads[0]),
+        clients=plan.clients or drawn_clients,
+        pause_ms=plan.pause_ms or drawn_pause_ms,
     )
+    if plan.schedule is None:
+        plan = msgspec.structs.replace(plan, schedule=_draw_schedule(plan, rng))
+    if plan.knobs is None:
+        plan = msgspec.structs.replace(plan, knobs=_draw_knobs(plan))
+    return plan
+
+
+def _draw_schedule(plan: Plan, rng: random.Random) -> Schedule:
+    """Generate the faults that ``plan.faults`` selects. The workloads and clients must be resolved."""
+    nodes = member_names(plan.nodes)
+    if plan.faults.startswith("scenarios"):
+        schedule = draw_scenarios(plan.seed, nodes, plan.seconds, scenarios_named(plan.faults))
+    elif plan.faults == "all" and rng.random() < _SCENARIOS_FRACTION:
+        schedule = draw_scenarios(plan.seed, nodes, plan.seconds)
+    else:
+        schedule = generate_schedule(plan.seed, nodes, plan.seconds, parse_kinds(plan.faults))
+    if plan.faults == "all":
+        client_faults = generate_client_faults(plan.seed, plan.clients, plan.seconds)
+        schedule = faults_for(plan.workloads, tuple(sorted((*schedule, *client_faults))), plan.seconds)
+    schedule = without_impossible_faults(msgspec.structs.replace(plan, schedule=schedule)).all_faults
+    # The faults of a workload file are added last, so that ``resolve_plan`` reports an impossible one.
+    main_workload = plan.workloads[0]
+    if main_workload.endswith(".py") and plan.faults != "none":
+        file_faults = user_faults(main_workload, plan.seed, nodes)
+        schedule = tuple(sorted((*schedule, *file_faults)))
+    return schedule
+
+
+def _draw_knobs(plan: Plan) -> dict[str, int]:
+    """Generate random knobs, and override them with those that the plan's faults and workloads need."""
+    named_scenarios = scenarios_named(plan.faults) if plan.faults.startswith("scenarios:") else ()
+    knobs = generate_knobs(plan.seed) | knobs_for_faults(plan.all_faults, named_scenarios)
+    return knobs_for(plan.workloads, knobs, plan.seed)
 
 
 def _with_lasting_fault(plan: Plan) -> Plan:
@@ -501,17 +557,17 @@ def _with_lasting_fault(plan: Plan) -> Plan:
     )
 
 
-def _fast_clocks(schedule: Schedule, *, wall_clock: bool) -> float:
+def _max_clock_speedup(schedule: Schedule, *, wall_clock: bool) -> float:
     """Return the fraction by which a member's clock may run fast under a schedule, or 1 if it may jump.
 
     With ``wall_clock``, its faults count too: after a restart or a snapshot, v2 keys expire by wall time.
     """
-    own = [fault for fault in schedule if hits_members(fault)]
+    member_faults = [fault for fault in schedule if hits_members(fault)]
     leaps = Trait.CLOCK_LEAP | (Trait.WALL_CLOCK if wall_clock else Trait.NONE)
-    if any(has_trait(fault, leaps) for fault in own):
+    if any(has_trait(fault, leaps) for fault in member_faults):
         return 1.0
-    rates = [fault.amount for fault in own if fault.kind == "clock-rate"]
-    return max([0, *rates]) / 1_000_000
+    rates_ppm = [fault.amount for fault in member_faults if fault.kind == "clock-rate"]
+    return max([0, *rates_ppm]) / 1_000_000
 
 
 def _is_gentle(schedule: Schedule) -> bool:
@@ -528,41 +584,60 @@ def _check_with_applied_changes(history: History, result: Result) -> tuple[Histo
     """
     limits = Limits(seconds=_CHECK_SECONDS, clock=time.process_time)
     if result.changes and history.header.model == "etcd":
-        verdict = check_history(history, limits=msgspec.structs.replace(limits, steps=_UNGUIDED_STEPS))
-        if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):
-            return history, verdict
-        guided_history = with_applied_changes(
-            history, result.changes, round(result.virtual_seconds * 1e9) + 1
-        )
-        if verdict.checker == "watch":
-            # A search that has reached its step limit cannot decide a watch, but the applied order can.
-            guided_verdict = check_history(
-                guided_history, limits=msgspec.structs.replace(limits, steps=_GUIDED_STEPS)
-            )
-            if guided_verdict.verdict == "valid" or guided_verdict.checker not in ("etcd", "watch"):
-                return guided_history, guided_verdict
-            # The changes have not cleared the watch. Prefer the verdict that does not depend on them.
-            if verdict.verdict == "invalid":
-                return history, verdict
-            if guided_verdict.verdict == "invalid" and guided_verdict.checker == "watch":
-                return guided_history, guided_verdict
-        elif verdict.verdict == "unknown":
-            verdict = check_history(guided_history, limits=limits)
+        short_verdict = check_history(history, limits=msgspec.structs.replace(limits, steps=_UNGUIDED_STEPS))
+        if _is_final(short_verdict):
+            return history, short_verdict
+        end_ns = round(result.virtual_seconds * 1e9) + 1
+        guided_history = with_applied_changes(history, result.changes, end_ns)
+        if short_verdict.checker == "watch":
+            decided = _decide_watch_failure(history, short_verdict, guided_history, limits)
+            if decided is not None:
+                return decided
+        elif short_verdict.verdict == "unknown":
+            guided_verdict = check_history(guided_history, limits=limits)
             # After a contradiction, the changes may be at fault, so the history is checked alone.
-            if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):
-                return guided_history, verdict
+            if _is_final(guided_verdict):
+                return guided_history, guided_verdict
     return history, check_history(history, limits=limits)
 
 
+def _is_final(verdict: Verdict) -> bool:
+    """Return whether a verdict needs no further check: only one of "etcd" or "watch" can be revised."""
+    return verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch")
+
+
+def _decide_watch_failure(
+    history: History, short_verdict: Verdict, guided_history: History, limits: Limits
+) -> tuple[History, Verdict] | None:
+    """Check again with the applied changes, after the watch checker has not passed the short search.
+
+    A search that has reached its step limit cannot decide a watch, but the applied order can.
+
+    Returns:
+        The history that decides, with its verdict; or None if neither of the two does.
+    """
+    guided_limits = msgspec.structs.replace(limits, steps=_GUIDED_STEPS)
+    guided_verdict = check_history(guided_history, limits=guided_limits)
+    if _is_final(guided_verdict):
+        return guided_history, guided_verdict
+    # The changes have not cleared the watch. Prefer the verdict that does not depend on them.
+    if short_verdict.verdict == "invalid":
+        return history, short_verdict
+    if guided_verdict.verdict == "invalid" and guided_verdict.checker == "watch":
+        return guided_history, guided_verdict
+    return None
+
+
 def _main_workload_succeeded(history: History) -> bool:
-    """Return whether one of its operations succeeded. Otherwise the checks prove nothing."""
-    succeeded = (
+    """Return whether an operation of the main workload has succeeded. Otherwise the checks prove nothing."""
+    succeeded = [
         operation
         for operation in history.operations
         if operation.outcome == "ok" and not is_feature_operation(operation)
-    )
-    # The history of a workload file also has the calls of its checks.
-    return any(operation.f == "client" or history.header.model != "user" for operation in succeeded)
+    ]
+    if history.header.model == "user":  # the history of a workload file also has the calls of its checks
+        return any(operation.f == "client" for operation in succeeded)
+    return bool(succeeded)
 
 
 def _combine_verdicts(verdict: Verdict, violations: list[Violation]) -> tuple[Status, str, str]:

@@ -33,49 +33,49 @@ class Process:
 
     def __init__(self, hash_seed: int) -> None:
         self._environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
-        self._running: subprocess.Popen[bytes] | None = None
+        self._popen: subprocess.Popen[bytes] | None = None
         self._closed = False
 
     def run(self, job: Job) -> JobResult:
         """Run a job. Start a new process if the current one crashes or has exited after being idle."""
         request = msgspec.json.encode(job) + b"\n"
         program = f"{_TRACE}; {_SERVE}" if job.coverage else _SERVE
-        status = 0
+        exit_status = 0
         for _ in range(_MAX_ATTEMPTS):
             if self._closed:
                 raise RuntimeError("the process is closed")
             response = self._request(request, program)
             if response:
                 return msgspec.json.decode(response, type=JobResult)
-            status = self._stop()
-        reason = f"{_MAX_ATTEMPTS} worker processes died during this run, the last with status {status}"
+            exit_status = self._stop()
+        reason = f"{_MAX_ATTEMPTS} worker processes died during this run, the last with status {exit_status}"
         return JobResult(harness_failure(job.plan, reason))
 
     def _request(self, request: bytes, program: str) -> bytes:
         """Send a request and return the response line, or b"" if the process has exited."""
-        if self._running is None:
-            self._running = subprocess.Popen(
+        if self._popen is None:
+            self._popen = subprocess.Popen(
                 (sys.executable, "-c", program),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env=self._environment,
                 start_new_session=True,  # the parent handles Ctrl-C and stops the worker
             )
-        assert self._running.stdin is not None and self._running.stdout is not None
+        assert self._popen.stdin is not None and self._popen.stdout is not None
         try:
-            self._running.stdin.write(request)
-            self._running.stdin.flush()
-            response = self._running.stdout.readline()
+            self._popen.stdin.write(request)
+            self._popen.stdin.flush()
+            response = self._popen.stdout.readline()
         except OSError:
             return b""
         return response if response.endswith(b"\n") else b""
 
     def _stop(self) -> int:
         """Close the pipes, wait for the process and return its exit status."""
-        if self._running is None:
+        if self._popen is None:
             return 0
-        process = self._running
-        self._running = None
+        process = self._popen
+        self._popen = None
         assert process.stdin is not None and process.stdout is not None
         with suppress(OSError):  # flushing fails if the process never read the job
             process.stdin.close()
@@ -85,8 +85,8 @@ class Process:
     def kill(self) -> None:
         """Kill the process immediately. Safe to call from any thread."""
         self._closed = True
-        if (running := self._running) is not None:
-            running.kill()
+        if (popen := self._popen) is not None:  # read it once, because another thread may reset it
+            popen.kill()
 
     def close(self) -> None:
         """Stop the process gracefully. No job may be in flight."""

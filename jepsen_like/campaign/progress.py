@@ -38,9 +38,9 @@ __all__ = [
 ]
 
 _WIDTH = 100
-_MAX_REASON = 400  # maximum characters of a reason
+_REASON_CHARS_MAX = 400
 _LINE_SECONDS = 10.0  # between progress lines, if there is no terminal
-_RAREST = 5  # coverage marks shown in the short table
+_RAREST_MARKS_SHOWN = 5  # coverage marks shown in the short table
 
 
 def echo_json(value: object) -> None:
@@ -56,7 +56,7 @@ class CampaignProgress(ProgressBar, CampaignListener):
         self._total = total
         self._summary = summary
         self._started = time.monotonic()
-        self._running = ""
+        self._running_text = ""
         self._search_began = 0.0  # ``elapsed`` at the start of the latest search for a concrete failure
         self.search_seconds = 0.0  # the time that all those searches took
 
@@ -69,7 +69,7 @@ class CampaignProgress(ProgressBar, CampaignListener):
         """Show the totals, the running seeds and, if only one seed runs, its ``phase``."""
         runs = self._summary.runs
         rate = runs / max(self.elapsed, 1e-9)
-        text = f"{runs}/{self._total}  {self._summary.invalid} failed  {rate:.1f}/s  {self._running}"
+        text = f"{runs}/{self._total}  {self._summary.invalid} failed  {rate:.1f}/s  {self._running_text}"
         if phase:
             text += f", {phase}"
         self.update(runs, text)
@@ -77,7 +77,7 @@ class CampaignProgress(ProgressBar, CampaignListener):
     def on_running(self, running: Sequence[int], capacity: int) -> None:
         """Show the running seeds."""
         seeds = ", ".join(map(str, running)) or "nothing"
-        self._running = f"{capacity} in parallel: {seeds}" if capacity else "waiting for a worker"
+        self._running_text = f"{capacity} in parallel: {seeds}" if capacity else "waiting for a worker"
         self.show()
 
     def on_message(self, message: str) -> None:
@@ -112,10 +112,10 @@ class ShrinkProgress(ProgressBar):
         self.first: RunResult | None = None
         self.smallest: RunResult | None = None
         self._started = time.monotonic()
-        self._line_due = 0.0  # in seconds since the start
+        self._next_line_seconds = 0.0  # since the start; when to print the next line without a terminal
 
     def show(self, runs: int, smallest: RunResult) -> None:
-        """Show the smallest failure after this many runs."""
+        """Show the smallest failure after ``runs`` runs. Keep it and the first one for the final report."""
         self.runs = runs + 1  # including the one that is about to start
         if self.first is None:
             self.first = smallest
@@ -123,8 +123,8 @@ class ShrinkProgress(ProgressBar):
         elapsed = time.monotonic() - self._started
         text = f"after {runs} runs: {describe_size(smallest)}"
         self.update(round(elapsed), text)
-        if not sys.stderr.isatty() and elapsed >= self._line_due:
-            self._line_due = elapsed + _LINE_SECONDS
+        if not sys.stderr.isatty() and elapsed >= self._next_line_seconds:
+            self._next_line_seconds = elapsed + _LINE_SECONDS
             click.echo(f"  {text}", err=True)
 
 
@@ -162,9 +162,10 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
     click.echo(
         f"seed {outcome.seed}: {click.style(outcome.verdict, fg='red')} ({outcome.checker}): {headline}"
     )
+    # The reason of a harness failure is a traceback, whose last line has the exception.
     reason = outcome.reason.strip().splitlines()[-1] if outcome.reason else ""
-    if len(reason) > _MAX_REASON:
-        reason = f"{reason[:_MAX_REASON]} ..."
+    if len(reason) > _REASON_CHARS_MAX:
+        reason = f"{reason[:_REASON_CHARS_MAX]} ..."
     click.echo(f"  {reason}")
     if outcome.plan.corpus_seed is not None:
         click.echo("  the run follows a stored plan, so its seed alone does not repeat it")
@@ -199,7 +200,7 @@ def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
         example = cause.example
         reason = example.violations[0] if example.violations else example.reason
         heading = f"{counted(len(cause.seeds), 'run')} ({example.checker}): {reason}"
-        lines += wrap(heading[:_MAX_REASON], _WIDTH, subsequent_indent="  ")
+        lines += wrap(heading[:_REASON_CHARS_MAX], _WIDTH, subsequent_indent="  ")
         explanation = ". ".join(explain_verdict(example.verdict, example.violations))
         for text in (explanation, known_issue(example)):
             lines += wrap(text, _WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
@@ -223,7 +224,7 @@ def coverage_lines(summary: Summary, folder: Path | None = None) -> list[str]:
         shown = rarest_first
     else:
         heading += f"rarest ({command('tercet', 'campaign', 'report', str(folder))} shows all):"
-        shown = rarest_first[:_RAREST]
+        shown = rarest_first[:_RAREST_MARKS_SHOWN]
     lines = [heading, f"{'runs':>7}{'times':>9}"]
     for name in shown:
         runs, times = summary.reached[name]

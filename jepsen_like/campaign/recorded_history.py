@@ -51,7 +51,8 @@ class ExplainedHistory(NamedTuple):
 def explain_history(history: History, verdict: Verdict, process_prefix: str) -> ExplainedHistory:
     """Return the story of a verdict. A process's name is ``process_prefix`` followed by its number."""
     times = [operation.invoke for operation in history.operations]
-    # No format states its unit. The positions of events are dense, and nanoseconds are not.
+    # No format states its unit of time. Times that merely number the events are close together, whereas
+    # nanoseconds are far apart.
     is_sparse = max(times) - min(times) > INSTANT_NS * len(times)
     is_wall_clock = min(times) > _WALL_CLOCK_NS
     has_clock = is_sparse or is_wall_clock
@@ -65,11 +66,7 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     )
     violations = timeline.with_history_violation([])
 
-    violation_time = verdict.time or max(
-        (named.returned or named.invoke for named in verdict.core), default=max(times)
-    )
-    earlier = [operation for operation in history.operations if operation.invoke <= violation_time]
-    earlier.sort(key=lambda operation: operation.invoke)
+    earlier = _operations_until_violation(history, verdict)
     considered_invokes = {operation.invoke for operation in (*earlier[-_OPERATIONS_MAX:], *verdict.core)}
     operations = tuple(
         operation for operation in history.operations if operation.invoke in considered_invokes
@@ -83,11 +80,24 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     caveats = []
     if len(earlier) > _OPERATIONS_MAX:
         caveats.append(f"Of the unmarked operations, the story considers only the last {_OPERATIONS_MAX:,}.")
+    marked_events = sum(event.is_suspect for event in events)
     marked_lines = sum(line.events[0].is_suspect for line in story.lines)
-    if marked_lines < sum(event.is_suspect for event in events):
+    if marked_lines < marked_events:
         caveats.append(f"The check has named {len(verdict.core):,} operations. --json lists them all.")
     clock = _MICROSECONDS if has_clock else _POSITIONS
     return ExplainedHistory(history, violations, events, story, clock, caveats)
+
+
+def _operations_until_violation(history: History, verdict: Verdict) -> list[Operation]:
+    """Return the operations that have begun by the time of the violation, in the order of their starts.
+
+    If the verdict has no time, the end of its core counts. Without a core either, all operations do.
+    """
+    operations = sorted(history.operations, key=lambda operation: operation.invoke)
+    if not verdict.time and not verdict.core:
+        return operations
+    violation_time = verdict.time or max(named.returned or named.invoke for named in verdict.core)
+    return [operation for operation in operations if operation.invoke <= violation_time]
 
 
 class _NemesisOperation(FaultEvent, kw_only=True):

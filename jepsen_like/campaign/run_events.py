@@ -30,27 +30,25 @@ _CONNECT_SECONDS: Final = 0.005  # a call may have to connect before it sends it
 def join_events(
     timeline: Sequence[TimelineEvent], calls: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]
 ) -> list[TimelineEvent]:
-    """Return all events in time order. A call that consists of one request takes one event.
+    """Return all events in time order. A call and its only request become a single event.
 
     Args:
         timeline: The faults, and the events of members that every run has.
         calls: Those of the history. Each has its client among its objects.
         recorded: Those of ``ClusterRecorder``; empty for real members, whose logs are in ``timeline``.
     """
-    if recorded:  # its steps show the same, with their causes
+    if recorded:  # the recorded steps show these events too, and also their causes
         timeline = [
             event for event in timeline if not isinstance(event, ElectionEvent | RestartEvent | SnapshotEvent)
         ]
-    requests_by_client: dict[ObjectId, list[RpcEvent]] = {}  # the client is an event's first object
-    for event in recorded:
-        if isinstance(event, RpcEvent) and not event.is_pushed:
-            requests_by_client.setdefault(event.objects[0], []).append(event)
-    replaced: set[int] = set()  # the ``id`` of each request whose call is shown instead
+    requests_by_client = _requests_by_client(recorded)
+    replaced_request_ids: set[int] = set()  # the ``id`` of each request whose call is shown instead
     kept_calls: list[TimelineEvent] = []
     for call in calls:
         if not isinstance(call, CallEvent):
-            # This is a note. Unless it is a suspect, one about a watch would repeat a recorded event.
-            if call.is_suspect or not recorded or not _is_about_watch(call):
+            # This is a note. The recorded events already have the responses of watches.
+            is_redundant = bool(recorded) and _is_about_watch(call)
+            if call.is_suspect or not is_redundant:
                 kept_calls.append(call)
             continue
         during = list(_requests_during(call, requests_by_client.get(call.objects[0], [])))
@@ -58,16 +56,33 @@ def join_events(
         spanning = [request for request in during if _spans(call, request)]
         if spanning and not call.is_suspect:  # the request's own event shows the call
             continue
-        if len(spanning) == 1:  # the checker has checked what the client returned, so the story shows that
-            replaced.add(id(spanning[0]))
+        # For a call that the checker has named, show what the client returned instead of the request.
+        if len(spanning) == 1:
+            replaced_request_ids.add(id(spanning[0]))
             call = replace(call, server=spanning[0].server)
-        objects = (item for request in spanning or during[:1] for item in request.objects)
-        kept_calls.append(replace(call, objects=tuple(dict.fromkeys((*call.objects, *objects)))))
-    events = [*timeline, *kept_calls, *(event for event in recorded if id(event) not in replaced)]
-    return sorted(events, key=_position)
+        kept_calls.append(_with_objects_of(call, spanning or during[:1]))
+    kept_recorded = [event for event in recorded if id(event) not in replaced_request_ids]
+    return sorted([*timeline, *kept_calls, *kept_recorded], key=_time_order)
 
 
-def _position(event: TimelineEvent) -> float:
+def _requests_by_client(recorded: Sequence[TimelineEvent]) -> dict[ObjectId, list[RpcEvent]]:
+    """Group the requests that clients have sent by their client, which is an event's first object."""
+    requests: dict[ObjectId, list[RpcEvent]] = {}
+    for event in recorded:
+        if isinstance(event, RpcEvent) and not event.is_pushed:
+            requests.setdefault(event.objects[0], []).append(event)
+    return requests
+
+
+def _with_objects_of(call: CallEvent, requests: Sequence[RpcEvent]) -> CallEvent:
+    """Return the call with the objects of these requests after its own, without duplicates."""
+    objects = list(call.objects)
+    for request in requests:
+        objects += request.objects
+    return replace(call, objects=tuple(dict.fromkeys(objects)))
+
+
+def _time_order(event: TimelineEvent) -> float:
     """Return the key that puts a call before its own requests."""
     return event.at - _SKEW_SECONDS if isinstance(event, CallEvent) else event.at
 
@@ -84,9 +99,11 @@ def _requests_during(call: CallEvent, requests: Sequence[RpcEvent]) -> Iterator[
     first = bisect_left(requests, call.at - _SKEW_SECONDS, key=lambda request: request.at)
     last = bisect_left(requests, end, key=lambda request: request.at)
     for request in requests[first:last]:
-        other_keys = [item for item in request.objects if item.kind == ObjectKind.KEY]
-        has_same_key = any(key.overlaps(other) for key in keys for other in other_keys)
-        if call.server in ("", request.server) and (has_same_key or not keys or not other_keys):
+        request_keys = [item for item in request.objects if item.kind == ObjectKind.KEY]
+        has_same_key = any(key.overlaps(request_key) for key in keys for request_key in request_keys)
+        is_for_other_keys = bool(keys and request_keys) and not has_same_key
+        is_for_other_member = call.server not in ("", request.server)  # "" if the history does not name it
+        if not is_for_other_keys and not is_for_other_member:
             yield request
 
 

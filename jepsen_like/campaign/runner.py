@@ -32,7 +32,7 @@ from .worker import Job, JobResult
 __all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
 
 _OTHER_HASH_SEED: Final = 20_011
-_NOT_OF_THE_STORE: Final = (Checker.DETERMINISM, Checker.HARNESS)  # failures that a rerun cannot confirm
+_HARNESS_CHECKERS: Final = (Checker.DETERMINISM, Checker.HARNESS)  # failures that a rerun cannot confirm
 _UPDATE_SECONDS: Final = 1.0  # maximum interval between listener updates
 _QUEUED_PER_WORKER: Final = 3  # plans, including the one that runs
 _SEARCHES_MAX: Final = 3  # for a concrete failure, per campaign; one bug often breaks several rules
@@ -143,18 +143,18 @@ def run_campaign(
             results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
 
         searched_causes: set[tuple[str, str]] = set()
-        for outcome, second_outcome in _run_all(plans, pool, second_pool, coverage, listener):
+        for outcome, second_outcome in _run_in_completion_order(plans, pool, second_pool, coverage, listener):
             if second_outcome is not None:
-                outcome = _compared(outcome, second_outcome)
+                outcome = _checked_for_determinism(outcome, second_outcome)
             # A hypothetical failure needs an event, such as a power cut, that its run did not have. Once per
             # cause, search for a run that has it.
             if outcome.is_hypothetical and len(searched_causes) < _SEARCHES_MAX:
                 cause = outcome.violations[0].cause()
                 if cause not in searched_causes:
                     searched_causes.add(cause)
-                    outcome = _made_concrete(outcome, pool, folder, listener)
+                    outcome = _replaced_by_concrete(outcome, pool, folder, listener)
             # Run a failure again, to prove that it is reproducible and to save its files.
-            if outcome.verdict != "valid" and outcome.checker not in _NOT_OF_THE_STORE:
+            if outcome.verdict != "valid" and outcome.checker not in _HARNESS_CHECKERS:
                 outcome = confirm(outcome, pool, _run_folder(folder, outcome))
             if results_file is not None:
                 results_file.write(msgspec.json.encode(outcome) + b"\n")
@@ -175,17 +175,23 @@ class _Queued(NamedTuple):
     def unfinished(self) -> list[Future[JobResult]]:
         return [future for future in (self.first, self.second) if future is not None and not future.done()]
 
+    def outcomes(self) -> tuple[RunResult, RunResult | None]:
+        return _outcome_of(self.first), None if self.second is None else _outcome_of(self.second)
 
-def _run_all(
+
+def _run_in_completion_order(
     plans: Iterable[Plan], pool: _Pool, second_pool: _Pool | None, coverage: bool, listener: CampaignListener
 ) -> Iterator[tuple[RunResult, RunResult | None]]:
-    """Yield each plan's results from both pools. Keep the pools busy with a bounded number of plans."""
-    source = iter(plans)
+    """Yield each plan's result from ``pool``, and that from ``second_pool`` or None.
+
+    Only a few plans per worker are submitted at a time, because ``plans`` may be very long.
+    """
+    remaining_plans = iter(plans)
     queue: list[_Queued] = []
     while True:
         capacity = pool.capacity
-        room = max(0, _QUEUED_PER_WORKER * max(1, capacity) - len(queue))
-        for plan in islice(source, room):
+        free_slots = max(0, _QUEUED_PER_WORKER * max(1, capacity) - len(queue))
+        for plan in islice(remaining_plans, free_slots):
             first = pool.submit(Job(plan, coverage=coverage))
             second = None if second_pool is None else second_pool.submit(Job(plan))
             queue.append(_Queued(plan.seed, first, second))
@@ -195,12 +201,13 @@ def _run_all(
         unfinished = [queued.unfinished() for queued in queue]
         if all(unfinished):  # no plan is ready to be yielded
             wait(chain.from_iterable(unfinished), _UPDATE_SECONDS, return_when=FIRST_COMPLETED)
-        for queued in [queued for queued in queue if not queued.unfinished()]:
+        finished = [queued for queued in queue if not queued.unfinished()]
+        for queued in finished:
             queue.remove(queued)
-            yield _outcome(queued.first), None if queued.second is None else _outcome(queued.second)
+            yield queued.outcomes()
 
 
-def _made_concrete(
+def _replaced_by_concrete(
     hypothetical: RunResult, pool: _Pool, folder: Path | None, listener: CampaignListener
 ) -> RunResult:
     """Return a concrete failure that replaces a hypothetical one, or else the hypothetical one."""
@@ -223,21 +230,21 @@ def _run_in_order(pool: _Pool, plans: Sequence[Plan]) -> Iterator[RunResult]:
     size = max(1, pool.capacity)
     for start in range(0, len(plans), size):
         futures = [pool.submit(Job(plan)) for plan in plans[start : start + size]]
-        yield from map(_outcome, futures)
+        yield from map(_outcome_of, futures)
 
 
 def _run_folder(folder: Path | None, outcome: RunResult) -> Path | None:
     return None if folder is None else folder / f"seed-{outcome.seed}"
 
 
-def _outcome(future: Future[JobResult]) -> RunResult:
+def _outcome_of(future: Future[JobResult]) -> RunResult:
     done = future.result()
     if done.outcome is None:
         raise NoWorkers(f"a local worker process {done.refused}")
     return done.outcome
 
 
-def _compared(first: RunResult, second: RunResult) -> RunResult:
+def _checked_for_determinism(first: RunResult, second: RunResult) -> RunResult:
     """Return ``first`` if two runs of a plan agree, and otherwise a violation of determinism.
 
     A harness failure of the second run is returned instead, because it proves no nondeterminism.
@@ -256,17 +263,17 @@ def _compared(first: RunResult, second: RunResult) -> RunResult:
 def confirm(outcome: RunResult, pool: _Pool, target: Path | None) -> RunResult:
     """Run a failing plan again and save it in ``target``. A different result counts as nondeterminism."""
     future = pool.submit(Job(outcome.plan, keep=str(target or "")))
-    again = _outcome(future)
+    again = _outcome_of(future)
     if target is not None and (files := future.result().files):
         write_files(target, files)
-    return _compared(outcome, again)
+    return _checked_for_determinism(outcome, again)
 
 
 def can_shrink(outcome: RunResult) -> bool:
     """Return whether the run can be shrunk: the system under test failed under faults that we injected."""
     if outcome.verdict != "invalid" or outcome.plan.endpoints:
         return False
-    return outcome.checker not in _NOT_OF_THE_STORE
+    return outcome.checker not in _HARNESS_CHECKERS
 
 
 def shrink_run(
@@ -285,26 +292,21 @@ def shrink_run(
 
     Args:
         runs: Maximum number of smaller plans to try.
-        seconds: None is started after this much wall time.
-        progress: Called before each of them with the number tried so far and the smallest failure.
+        seconds: No run starts after this much wall time.
+        progress: Called before each run with the number tried so far and the smallest failure.
 
     Raises:
         ValueError: The plan does not fail.
     """
-    first, record = run_plan(plan)
-    if first.verdict != "invalid":
-        raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
-    if not first.is_hypothetical:
-        # A hypothetical check could end a smaller plan early, or fail it with the same property.
-        first.plan = msgspec.structs.replace(first.plan, hypothetical_checks=False)
-        if any(violation.is_hypothetical for violation in first.violations):
-            first, record = run_plan(first.plan)  # such a violation hides the later ones of its checker
+    first, record = _run_failing_plan(plan)
     wanted_cause, reproduction = _first_violation(first, record)
 
     def fails(candidate: Plan) -> Reproduction | Literal[False]:
         outcome, record = run_plan(candidate)
         cause, failure = _first_violation(outcome, record)
-        return cause == wanted_cause and _without_later_operations(failure, record, wanted_cause)
+        if cause != wanted_cause:
+            return False
+        return _without_later_operations(failure, record, wanted_cause)
 
     shrunk = shrink_plan(
         first.plan,
@@ -317,9 +319,28 @@ def shrink_run(
     smallest = shrunk.reproduction.outcome
     ended = _ended_at_violation(shrunk.reproduction, wanted_cause).outcome
     assert smallest is not None and ended is not None
-    if ended.operations == smallest.operations:  # the order of the results must not depend on this last step
+    # End the run at its violation, unless that changes its size: a larger budget could then give a larger
+    # result.
+    if ended.operations == smallest.operations:
         smallest = ended
     return msgspec.structs.replace(shrunk, plan=smallest.plan), smallest
+
+
+def _run_failing_plan(plan: Plan) -> tuple[RunResult, Record]:
+    """Run the plan from which shrinking starts. Raise ``ValueError`` if it does not fail.
+
+    If it has a violation that is not hypothetical, the result's plan has the hypothetical checks turned off.
+    Such a check could end a smaller plan early, or fail it with the same property.
+    """
+    outcome, record = run_plan(plan)
+    if outcome.verdict != "invalid":
+        raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
+    if outcome.is_hypothetical:
+        return outcome, record
+    outcome.plan = msgspec.structs.replace(outcome.plan, hypothetical_checks=False)
+    if any(violation.is_hypothetical for violation in outcome.violations):
+        return run_plan(outcome.plan)  # such a violation hides the later ones of its checker
+    return outcome, record
 
 
 def _without_later_operations(
@@ -342,16 +363,17 @@ def _ended_at_violation(failure: Reproduction, cause: tuple[str, str] | None) ->
     if failure.seconds is None:
         return failure
     plan = msgspec.structs.replace(failure.outcome.plan, until=round(failure.seconds + 0.001, 3))
-    if plan == failure.outcome.plan:
+    if plan == failure.outcome.plan:  # it already stops there
         return failure
     shorter_cause, shorter = _first_violation(*run_plan(plan))
     return shorter if shorter_cause == cause else failure
 
 
 def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str] | None, Reproduction]:
-    """Return the checker and the property of a run's earliest violation, and its time if it has one.
+    """Return the cause of a run's earliest violation, and what the run reveals to the shrinker.
 
-    The cause is None if the run has no violation. A hypothetical one counts only if there is no other.
+    The cause is the checker and the property, or None if the run has no violation. A hypothetical violation
+    counts only if there is no other.
     """
     if not outcome.violations:
         return None, Reproduction()

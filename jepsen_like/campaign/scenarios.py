@@ -33,9 +33,10 @@ __all__ = [
 #: The failpoints that simulated members reach. They never migrate etcd's data.
 FAILPOINTS: Final = tuple(name for name in POINTS if not name.startswith("adopt."))
 #: Prefixes of the failpoints that only a starting member reaches, and of those that every write reaches.
-_STARTING: Final = ("start.", "wal.recover.")
-_FREQUENT: Final = ("committer.commit.", "loop.", "wal.append.")
+_STARTUP_FAILPOINTS: Final = ("start.", "wal.recover.")
+_FREQUENT_FAILPOINTS: Final = ("committer.commit.", "loop.", "wal.append.")
 _FAILPOINT_WINDOW_MS: Final = 4000
+_STALLED_DISK_FACTOR: Final = 20_000  # slows an fsync so much that it outlasts the scenario's next crash
 #: With these knobs, a member defragments soon after every compaction.
 _EAGER_DEFRAGMENTATION: Final = {
     "net.storage.defrag_schedule._DELAY_MS": 20,
@@ -54,9 +55,9 @@ def _unsynced_majority(rng: random.Random, nodes: Sequence[str], at: int) -> lis
     """Slow down a majority of the disks, then cut the power. Acknowledged writes must be durable."""
     spared = rng.choice(nodes)
     slowdown = rng.choice((20, 60, 200))
-    length = rng.randint(600, 2500)
-    slow = [Fault(at, "slow-disk", length, (name,), slowdown) for name in nodes if name != spared]
-    cut_at = at + rng.randint(200, length)
+    duration_ms = rng.randint(600, 2500)
+    slow = [Fault(at, "slow-disk", duration_ms, (name,), slowdown) for name in nodes if name != spared]
+    cut_at = at + rng.randint(200, duration_ms)
     if rng.random() < 0.5:
         return [*slow, Fault(cut_at, "power-cut-all", rng.randint(100, 1500))]
     # Alternatively, isolate the only member with a fast disk, so that the others must recover alone.
@@ -81,16 +82,14 @@ def _deposed(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
 
 def _divergent_log(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Let a leader append unreplicated entries, crash, and restart with a log that conflicts."""
-    length = rng.randint(1500, 4000)
+    duration_ms = rng.randint(1500, 4000)
     crash_at = at + rng.randint(100, 900)
+    crash_kind = rng.choice(("kill", "power-cut"))
+    down_ms = rng.randint(300, 2500)
+    victim = rng.choice((LEADER, *nodes))
     return [
-        Fault(at, "mute", length, (LEADER,)),
-        Fault(
-            crash_at,
-            rng.choice(("kill", "power-cut")),
-            rng.randint(300, 2500),
-            (rng.choice((LEADER, *nodes)),),
-        ),
+        Fault(at, "mute", duration_ms, (LEADER,)),
+        Fault(crash_at, crash_kind, down_ms, (victim,)),
         Fault(crash_at + rng.randint(300, 2000), "isolate-leader", rng.randint(1200, 3000), (LEADER,)),
     ]
 
@@ -108,51 +107,47 @@ def _split_vote(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault
 def _rolling_crash(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Crash each member in turn at a disk operation and restart it quickly."""
     order = rng.sample(list(nodes), len(nodes))
-    return [
-        Fault(
-            at + position * rng.randint(100, 700),
-            "crash-at-disk",
-            rng.randint(100, 600),
-            (name,),
-            rng.randint(1, 40),
-        )
-        for position, name in enumerate(order)
-    ]
+    faults = []
+    for position, name in enumerate(order):
+        start = at + position * rng.randint(100, 700)
+        down_ms = rng.randint(100, 600)
+        faults.append(Fault(start, "crash-at-disk", down_ms, (name,), amount=rng.randint(1, 40)))
+    return faults
 
 
 def _stale_reader(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Hide a new election from the leader while its clock drifts."""
-    length = rng.randint(2000, 5000)
+    duration_ms = rng.randint(2000, 5000)
     return [
-        Fault(at, "clock-rate", length, (LEADER,), rng.choice((-50_000, 50_000))),
-        Fault(at, rng.choice(("isolate-leader", "deaf", "pause")), length, (LEADER,)),
+        Fault(at, "clock-rate", duration_ms, (LEADER,), rng.choice((-50_000, 50_000))),
+        Fault(at, rng.choice(("isolate-leader", "deaf", "pause")), duration_ms, (LEADER,)),
     ]
 
 
 def _late_messages(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Hold back messages and deliver them in a burst under a new leader."""
     victim = rng.choice(nodes)
-    length = rng.randint(1500, 3500)
+    duration_ms = rng.randint(1500, 3500)
     return [
-        Fault(at, "clog", length, (victim,)),
-        Fault(at + rng.randint(0, 500), "isolate-leader", length, (LEADER,)),
-        Fault(at + length, "reset", 0, (rng.choice(nodes),)),
+        Fault(at, "clog", duration_ms, (victim,)),
+        Fault(at + rng.randint(0, 500), "isolate-leader", duration_ms, (LEADER,)),
+        Fault(at + duration_ms, "reset", 0, (rng.choice(nodes),)),
     ]
 
 
 def _left_behind(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Let a member fall behind until it needs a snapshot, and possibly crash it during the installation."""
     victim = rng.choice(nodes)
-    length = rng.randint(4000, 7000)
+    duration_ms = rng.randint(4000, 7000)
     kind = rng.choice(("isolate", "power-cut", "kill", "deaf", "cut-snapshot"))
-    faults = [Fault(at, kind, length, (victim,), rng.randint(1, 4) if kind == "cut-snapshot" else 0)]
+    faults = [Fault(at, kind, duration_ms, (victim,), rng.randint(1, 4) if kind == "cut-snapshot" else 0)]
     if rng.random() < 0.5:
         second_kind = rng.choice(("crash-at-rare-point", "crash-at-disk", "isolate", "reset"))
         amount = rng.randint(1, 8) if second_kind.startswith("crash") else 0
         duration = 0 if second_kind == "reset" else rng.randint(500, 2500)
-        faults.append(Fault(at + length + rng.randint(0, 400), second_kind, duration, (victim,), amount))
+        faults.append(Fault(at + duration_ms + rng.randint(0, 400), second_kind, duration, (victim,), amount))
     if rng.random() < 0.4:
-        compact_at = at + rng.randint(0, length)
+        compact_at = at + rng.randint(0, duration_ms)
         faults.append(Fault(compact_at, "compact", rng.randint(500, 2500), (victim,), rng.randint(0, 20)))
     return faults
 
@@ -188,29 +183,27 @@ def _snapshot_then_lead(rng: random.Random, nodes: Sequence[str], at: int) -> li
 
 def _compacting(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Compact repeatedly while a member crashes or is defragmented."""
-    length = rng.randint(1500, 4000)
+    duration_ms = rng.randint(1500, 4000)
     victim = rng.choice(nodes)
-    faults = [Fault(at, "compact", length, (rng.choice(nodes),), rng.choice((0, 0, 1, 5, 20)))]
+    faults = [Fault(at, "compact", duration_ms, (rng.choice(nodes),), rng.choice((0, 0, 1, 5, 20)))]
     for _ in range(rng.randint(1, 3)):
         kind = rng.choice(("kill", "power-cut", "crash-at-rare-point", "defragment", "crash-at-disk"))
         amount = rng.randint(1, 20) if kind.startswith("crash") else 0
         duration = 0 if kind == "defragment" else rng.randint(200, 1200)
-        faults.append(Fault(at + rng.randint(0, length), kind, duration, (victim,), amount))
+        faults.append(Fault(at + rng.randint(0, duration_ms), kind, duration, (victim,), amount))
     return faults
 
 
 def _crash_at_commit(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Crash members around the time at which they commit their applied state to disk."""
-    return [
-        Fault(
-            at + position * rng.randint(100, 900),
-            rng.choice(("crash-at-point", "crash-at-point", "crash-in-sync", "kill", "power-cut")),
-            rng.randint(100, 500),
-            (name,),
-            rng.randint(1, 30),
-        )
-        for position, name in enumerate(rng.choices(list(nodes), k=rng.randint(2, 5)))
-    ]
+    victims = rng.choices(list(nodes), k=rng.randint(2, 5))
+    faults = []
+    for position, name in enumerate(victims):
+        start = at + position * rng.randint(100, 900)
+        kind = rng.choice(("crash-at-point", "crash-at-point", "crash-in-sync", "kill", "power-cut"))
+        down_ms = rng.randint(100, 500)
+        faults.append(Fault(start, kind, down_ms, (name,), amount=rng.randint(1, 30)))
+    return faults
 
 
 def _power_loss_all(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -241,9 +234,9 @@ def _trusted_page_cache(rng: random.Random, nodes: Sequence[str], at: int) -> li
     faults: list[Fault] = []
     for name in victims:
         faults += [
-            Fault(at, "slow-disk", crash_at + 5 - at, (name,), 20_000),
+            Fault(at, "slow-disk", crash_at + 5 - at, (name,), _STALLED_DISK_FACTOR),
             Fault(crash_at, "kill", returns_at - crash_at, (name,)),
-            Fault(returns_at + rng.randint(1, 30), "slow-disk", 2000, (name,), 20_000),
+            Fault(returns_at + rng.randint(1, 30), "slow-disk", 2000, (name,), _STALLED_DISK_FACTOR),
             Fault(cut_at, "power-cut", rng.randint(100, 400), (name,)),
         ]
     alone = Fault(cut_at + rng.randint(0, 30), "isolate", rng.randint(1500, 4000), spared)
@@ -260,11 +253,11 @@ def _leader_transfers(rng: random.Random, nodes: Sequence[str], at: int) -> list
 def _transfer_to_dead(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Transfer leadership to a member that stays down or unreachable for a long time."""
     victim = rng.choice(nodes)
-    length = rng.randint(3000, 6000)
+    duration_ms = rng.randint(3000, 6000)
     kind = rng.choice(("kill", "power-cut", "pause", "isolate"))
     transfer_times = [at + rng.randint(50, 1500) for _ in range(rng.randint(1, 2))]
     transfers = [Fault(time, "move-leader", 0, (victim,)) for time in transfer_times]
-    return [Fault(at, kind, length, (victim,)), *transfers]
+    return [Fault(at, kind, duration_ms, (victim,)), *transfers]
 
 
 def _old_terms(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -301,8 +294,8 @@ def _leader_flap(rng: random.Random, nodes: Sequence[str], at: int) -> list[Faul
 def _stale_leader(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Leave a deposed leader unaware of its successor by stalling it or cutting it off from its peers."""
     kind = rng.choice(("mute", "isolate-leader", "pause", "slow-disk"))
-    length = rng.randint(2500, 5000)
-    return [Fault(at, kind, length, (LEADER,), 200 if kind == "slow-disk" else 0)]
+    duration_ms = rng.randint(2500, 5000)
+    return [Fault(at, kind, duration_ms, (LEADER,), 200 if kind == "slow-disk" else 0)]
 
 
 def _auth_enable_lag(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -319,12 +312,12 @@ def _auth_enable_lag(rng: random.Random, nodes: Sequence[str], at: int) -> list[
 def _slow_watchers(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Slow down delivery to a member's clients while old revisions are compacted."""
     victim = rng.choice(nodes)
-    length = rng.randint(1500, 5000)
+    duration_ms = rng.randint(1500, 5000)
     kind = rng.choice(("clog", "bandwidth", "pause", "slow-cpu"))
     amount = {"bandwidth": 10, "slow-cpu": rng.randint(500, 5000)}.get(kind, 0)
     return [
-        Fault(at, kind, length, (victim,), amount),
-        Fault(at + rng.randint(0, 1000), "compact", length, (rng.choice(nodes),), rng.choice((0, 1, 5))),
+        Fault(at, kind, duration_ms, (victim,), amount),
+        Fault(at + rng.randint(0, 1000), "compact", duration_ms, (rng.choice(nodes),), rng.choice((0, 1, 5))),
     ]
 
 
@@ -341,11 +334,11 @@ def _membership_churn(rng: random.Random, nodes: Sequence[str], at: int) -> list
 def _unsynced_truncate(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Isolate a leader that has unsynced entries, so that its successor overwrites the last of them."""
     cut_at = at + rng.randint(600, 1200)
-    length = rng.randint(1500, 3000)
+    duration_ms = rng.randint(1500, 3000)
     return [
         Fault(at, "slow-disk", 300, (LEADER,), 200),  # makes it stop writing inline in its loop
-        Fault(at + 300, "slow-disk", length + 2500, (LEADER,), rng.choice((2000, 5000))),
-        Fault(cut_at, "isolate-leader", length, (LEADER,)),
+        Fault(at + 300, "slow-disk", duration_ms + 2500, (LEADER,), rng.choice((2000, 5000))),
+        Fault(cut_at, "isolate-leader", duration_ms, (LEADER,)),
     ]
 
 
@@ -446,15 +439,17 @@ def reach_failpoint(rng: random.Random, kind: str, nodes: Sequence[str], target:
     # Only the random amount of this fault is used, so its times do not matter.
     amount = generate_fault(rng, kind, tuple(nodes), total_ms=1).amount
     fault = Fault(start, kind, _FAILPOINT_WINDOW_MS, (target,), amount)
-    if kind.startswith("crash") and not point.startswith(_FREQUENT):
-        fault = replace(fault, amount=1)  # there may be no second hit
-    if point.startswith(_STARTING):
+    if kind.startswith("crash") and not point.startswith(_FREQUENT_FAILPOINTS):
+        fault = replace(fault, amount=1)  # crash at the first hit, because there may be no second one
+    if point.startswith(_STARTUP_FAILPOINTS):
+        # Kill the member, and arm the failpoint while it is down, so that its restart reaches it.
         return [Fault(start, "kill", 200, (target,)), replace(fault, at=start + 100)]
     if point.startswith("committer.defragment."):
         return [fault, Fault(start + 1, "defragment", 0, (target,))]
     if point.startswith("committer.purge."):
         return [fault, Fault(start + 500, "compact", 1000, (target,))]
     if needs_snapshot(kind):
+        # The target falls behind in the black hole, and then needs a snapshot from the leader.
         host = LEADER if point.startswith("snapshot.send.") else target
         return [replace(fault, targets=(host,)), Fault(start, "black-hole", 2500, (target,))]
     return [fault]
@@ -471,17 +466,19 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
         knobs |= _EAGER_DEFRAGMENTATION
     for fault in schedule:
         point = fault.event or failpoint_of(fault.kind)
-        if has_trait(fault, Trait.SHORT_LOG) or ".rotate." in point or ".release." in point:
+        needs_segment_turnover = ".rotate." in point or ".release." in point
+        if has_trait(fault, Trait.SHORT_LOG) or needs_segment_turnover:
             knobs |= _SHORT_LOG
-        if point.startswith("snapshot."):
+        if point.startswith("snapshot."):  # many chunks, so that a fault can strike in the middle
             knobs |= {
                 "net.peers.snapshot_send.CHUNK_BYTES": 500,
                 "net.peers.snapshot_receive.COMMIT_CHUNKS": 1,
             }
         if fault.kind == "cut-snapshot" or point.startswith("snapshot."):
-            # With one attempt, an interrupted transfer fails. With more, it resumes. The fault's
-            # random start time selects one attempt in a third of the runs.
-            knobs["net.peers.snapshot_send.ATTEMPTS_MAX"] = 5 if fault.at % 3 else 1
+            # With one attempt, an interrupted transfer fails. With more, it resumes. This function has no
+            # random generator, so the fault's random start time selects the former in a third of the runs.
+            has_single_attempt = fault.at % 3 == 0
+            knobs["net.peers.snapshot_send.ATTEMPTS_MAX"] = 1 if has_single_attempt else 5
         if fault.kind == "stalled-readers":
             knobs |= SMALL_RESPONSE_MEMORY
         if point.startswith("committer.purge."):

@@ -35,7 +35,9 @@ from .plan import Plan, RunResult, without_impossible_faults
 __all__ = ["Reproduction", "run_size", "shrink_plan"]
 
 _SLACK_SECONDS: Final = 1.0  # how much later than the known violation a smaller plan may fail
-_IDLE_MS: Final = (4096, 1024, 256, 64, 16)  # the lengths of the idle intervals that are tried
+#: The lengths of the idle intervals that are tried before and after the hosts are reduced.
+_LONG_IDLE_MS: Final = (4096, 1024)
+_SHORT_IDLE_MS: Final = (256, 64, 16)
 _WHOLE_RUN_MS: Final = 2**31
 _SIMPLEST_WORKLOAD: Final = "register"
 _CAMPAIGN_KINDS: Final = frozenset(name for name, kind in KINDS.items() if Trait.TESTBED not in kind.traits)
@@ -124,12 +126,13 @@ def shrink_plan(
         shrinker.apply(stop_early)
         complexity = fault_complexity(shrinker.plan)
         shrinker.apply(with_simpler_kind)
-        if fault_complexity(shrinker.plan) < complexity:  # a fault that counted operations has needed them
+        # The replaced fault may have counted operations, which the simpler one no longer needs.
+        if fault_complexity(shrinker.plan) < complexity:
             _remove_operations(shrinker, _WHOLE_RUN_MS)
-        _remove_operations(shrinker, *_IDLE_MS[:2])
-        shrinker.apply(_fewer_hosts, _shorter, stop_early)
+        _remove_operations(shrinker, *_LONG_IDLE_MS)
+        shrinker.apply(_fewer_hosts, _shorter_fault_phase, stop_early)
         _remove_operations(shrinker, _WHOLE_RUN_MS, in_one_process=True)
-        _remove_operations(shrinker, *_IDLE_MS[2:])
+        _remove_operations(shrinker, *_SHORT_IDLE_MS)
         shrinker.apply(_default_knobs, simpler_faults)
 
     return shrinker.run(one_round)
@@ -138,7 +141,10 @@ def shrink_plan(
 def _remove_operations(
     shrinker: Shrinker[Plan, Reproduction], *lengths: int, in_one_process: bool = False
 ) -> None:
-    """For each length in ms, try to make each workload idle in each interval in which it is active."""
+    """Divide the run into intervals of each length in ms, and try to make each workload idle in each one.
+
+    With ``in_one_process``, an attempt makes only one process of a workload idle, instead of all.
+    """
     for length in lengths:
         candidates = []
         for workload, process, started_ms in shrinker.reproduction.activity:
@@ -146,12 +152,13 @@ def _remove_operations(
             candidates.append(Idle(workload, process if in_one_process else None, start, start + length))
         for idle in dict.fromkeys(candidates):
             activity = shrinker.reproduction.activity  # each successful attempt changes it
-            if any(map(idle.covers, activity)):
+            removes_operations = any(map(idle.covers, activity))
+            if removes_operations:
                 plan = replaced(shrinker.plan, idle=(*shrinker.plan.idle, idle))
-                shrinker.attempt(plan, partial(_is_smaller, len(activity)))
+                shrinker.attempt(plan, partial(_has_fewer_operations_than, len(activity)))
 
 
-def _is_smaller(operations: int, reproduction: Reproduction) -> bool:
+def _has_fewer_operations_than(operations: int, reproduction: Reproduction) -> bool:
     return len(reproduction.activity) < operations
 
 
@@ -164,7 +171,7 @@ def _fewer_workloads(plan: Plan) -> Iterator[Plan]:
         yield replaced(plan, workloads=(_SIMPLEST_WORKLOAD, *plan.features))
 
 
-def _shorter(plan: Plan) -> Iterator[Plan]:
+def _shorter_fault_phase(plan: Plan) -> Iterator[Plan]:
     """End the run soon after the last fault."""
     end = max((fault.at + fault.duration for fault in plan.all_faults), default=0) / 1000
     for seconds in (end + 1, end + 3, (plan.seconds + end) / 2):

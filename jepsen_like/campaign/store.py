@@ -19,7 +19,7 @@ CAMPAIGN/hypothetical/seed-N/    a hypothetical failure, for which the campaign 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from textwrap import wrap
 from types import MappingProxyType
@@ -109,40 +109,59 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
     """Return a text description of the run, starting with the replay command."""
     plan = outcome.plan
     headline, guarantee = explain_verdict(outcome.verdict, outcome.violations)
-    time_base = f", timed from the start of the clients at {outcome.began_seconds:.3f} s"
+    checker = f" ({outcome.checker})" if outcome.checker else ""
     lines = [
         shlex.join(["tercet", "campaign", "replay", str(directory), *trust_options(plan)]),
         "",
         headline,
         *wrap(guarantee, 100, initial_indent="  ", subsequent_indent="  "),
         "",
-        f"verdict   {outcome.verdict}" + (f" ({outcome.checker})" if outcome.checker else ""),
+        f"verdict   {outcome.verdict}{checker}",
         f"reason    {outcome.reason or 'none'}",
-        *([f"digest    {outcome.digest}"] if outcome.digest else []),
-        f"seed      {plan.seed}, {counted(plan.nodes, 'member')}, {counted(plan.clients, 'client')}, "
-        f"workload {','.join(plan.workloads)}, "
-        f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
-        "",
-        f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.knobs or {}).items()) or 'default'}",
-        *([] if plan.corpus_seed is None else [f"guided    by the stored plan of seed {plan.corpus_seed}"]),
-        *(["settings  differ between members and starts; see logs.jsonl"] if plan.mixed_settings else []),
-        *([f"runbook   {plan.runbook}, after the clients have finished"] if plan.runbook else []),
-        f"schedule  {counted(len(plan.all_faults), 'fault')}{time_base if plan.all_faults else ''}",
-        *(f"  {line}" for line in describe_schedule(plan.all_faults)),
     ]
-    conditions = plan.conditions
-    if conditions is not None:
-        lines.append(f"lasting   {plan.lasting}, with its own timers and knobs")
-        lines += (f"  {line}" for line in describe_schedule(conditions.faults))
-    if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):
-        lines.append(f"proxies   {counted(proxy_faults, 'fault')}, injected by the workloads themselves")
-    unfired = sorted({fault.kind for fault in plan.all_faults} - outcome.faults_fired.keys())
-    if outcome.verdict == "valid" and unfired:
-        lines.append(f"not fired {', '.join(unfired)}")
+    if outcome.digest:
+        lines.append(f"digest    {outcome.digest}")
+    lines += _describe_settings(plan)
+    lines += _describe_faults(outcome)
     if outcome.verdict == "invalid":
         timeline = timeline_of(outcome, record.history, record.verdict)
         lines += ["", *timeline.lines(record.result, record.recorded)]
     return lines
+
+
+def _describe_settings(plan: Plan) -> Iterator[str]:
+    """Yield the lines of ``describe_run`` for the inputs of a run other than its faults."""
+    mutation = f", mutation {plan.mutation}" if plan.mutation else ""
+    yield (
+        f"seed      {plan.seed}, {counted(plan.nodes, 'member')}, {counted(plan.clients, 'client')}, "
+        f"workload {','.join(plan.workloads)}, {plan.seconds:g} s of faults{mutation}"
+    )
+    yield ""
+    knobs = ", ".join(f"{name} {size}" for name, size in (plan.knobs or {}).items())
+    yield f"knobs     {knobs or 'default'}"
+    if plan.corpus_seed is not None:
+        yield f"guided    by the stored plan of seed {plan.corpus_seed}"
+    if plan.mixed_settings:
+        yield "settings  differ between members and starts; see logs.jsonl"
+    if plan.runbook:
+        yield f"runbook   {plan.runbook}, after the clients have finished"
+
+
+def _describe_faults(outcome: RunResult) -> Iterator[str]:
+    """Yield the lines of ``describe_run`` for the faults. For a valid run, add the unfired kinds."""
+    plan = outcome.plan
+    time_base = f", timed from the start of the clients at {outcome.began_seconds:.3f} s"
+    yield f"schedule  {counted(len(plan.all_faults), 'fault')}{time_base if plan.all_faults else ''}"
+    yield from (f"  {line}" for line in describe_schedule(plan.all_faults))
+    conditions = plan.conditions
+    if conditions is not None:
+        yield f"lasting   {plan.lasting}, with its own timers and knobs"
+        yield from (f"  {line}" for line in describe_schedule(conditions.faults))
+    if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):
+        yield f"proxies   {counted(proxy_faults, 'fault')}, injected by the workloads themselves"
+    unfired = sorted({fault.kind for fault in plan.all_faults} - outcome.faults_fired.keys())
+    if outcome.verdict == "valid" and unfired:
+        yield f"not fired {', '.join(unfired)}"
 
 
 def counted(count: int, noun: str) -> str:

@@ -50,7 +50,7 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
         ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
             all actions), or a name or number that no campaign generates.
     """
-    if plan.against:
+    if plan.against:  # the knobs of real members are their flags
         _require_known("knob", plan.knobs or (), FLAGS)
     else:
         require_knobs(plan.knobs or {})
@@ -59,7 +59,8 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
     if plan.schedule is not None:
-        resolve_plan(plan)  # only a plan without a schedule loads its workload file here
+        # This validates the faults. Without a schedule, it would execute the untrusted workload file.
+        resolve_plan(plan)
     actions = _external_actions(plan)
     if any(value not in trusted for _, value in actions):
         listed = "".join(f"  {action} {value!r}\n" for action, value in actions)

@@ -72,27 +72,32 @@ def _python_files(directory: Path) -> Iterator[Path]:
 
 def run_job(job: Job) -> JobResult:
     """Run one job. A harness error becomes an invalid result that contains the traceback."""
-    if job.sources not in ("", sources_digest()):
+    has_required_sources = job.sources in ("", sources_digest())
+    if not has_required_sources:
         version = f"Tercet {core.__version__} with sources {sources_digest()}"
         return JobResult(
             refused=f"has {version}, but the campaign uses {job.sources}: install the same version on both "
             "hosts"
         )
     try:
-        trace_parts: list[bytes] = []
-        tracer = start_tracing() if job.coverage else None
-        with _local_workload(job) as plan:
-            outcome, record = run_plan(
-                plan, trace_parts.append if job.keep else None, explains=bool(job.keep)
-            )
-        if job.workload is not None:  # report the original path, not the temporary one
-            outcome.plan = msgspec.structs.replace(outcome.plan, workloads=job.plan.workloads)
-        if tracer is not None:
-            outcome.arcs = tracer.new_arcs()
-        files = run_files(job.keep, outcome, record, b"".join(trace_parts)) if job.keep else {}
-        return JobResult(outcome, files)
+        return _run_accepted_job(job)
     except Exception:  # report this seed and continue the campaign
         return JobResult(harness_failure(job.plan, traceback.format_exc()))
+
+
+def _run_accepted_job(job: Job) -> JobResult:
+    """Run a job's plan, and return its result with the coverage and the files that the job requests."""
+    wants_files = bool(job.keep)
+    trace_parts: list[bytes] = []
+    tracer = start_tracing() if job.coverage else None
+    with _local_workload(job) as plan:
+        outcome, record = run_plan(plan, trace_parts.append if wants_files else None, explains=wants_files)
+    if job.workload is not None:  # report the original path, not the temporary one
+        outcome.plan = msgspec.structs.replace(outcome.plan, workloads=job.plan.workloads)
+    if tracer is not None:
+        outcome.arcs = tracer.new_arcs()
+    files = run_files(job.keep, outcome, record, b"".join(trace_parts)) if wants_files else {}
+    return JobResult(outcome, files)
 
 
 @contextmanager

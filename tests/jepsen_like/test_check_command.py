@@ -438,7 +438,7 @@ def test_directory_that_cannot_be_listed_is_unknown(tmp_path: Path, monkeypatch:
     assert exit_code(tmp_path) == 2
 
 
-@pytest.mark.parametrize("part", ["check_history", "_print"])
+@pytest.mark.parametrize("part", ["check_history", "_print_verdict"])
 def test_crash_exits_with_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     (tmp_path / "good.edn").write_text(written(done("write", 1)))
     monkeypatch.setattr(check_command, part, lambda *_, **__: 1 / 0)
