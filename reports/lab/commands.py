@@ -148,12 +148,16 @@ def _check_file(file: Path, parts: list[Part], runs: int, seed: int) -> None:
             click.echo(f"{text}\n\nStep through the run: {page}")
             sys.exit(1)
         click.echo(f"{part.name}: {runs} runs passed ({part.title})")
+    click.echo(_success_message(parts, runs))
+
+
+def _success_message(parts: list[Part], runs: int) -> str:
+    """Return the last line for a server that has passed all selected parts, with the student's next step."""
     if runs < RUNS:
-        click.echo(f"Passed with {runs} of the default {RUNS} runs per part. Omit --runs for the full check.")
-    elif len(parts) == len(PARTS):
-        click.echo("Passed. This is Raft.")
-    else:
-        click.echo("Passed." if parts[-1] is PARTS[-1] else "Passed. Continue with the next part.")
+        return f"Passed with {runs} of the default {RUNS} runs per part. Omit --runs for the full check."
+    if len(parts) == len(PARTS):
+        return "Passed. This is Raft."
+    return "Passed." if parts[-1] is PARTS[-1] else "Passed. Continue with the next part."
 
 
 @lab.command("grade", short_help="Grade many submissions.")

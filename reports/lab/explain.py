@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import re
+from collections import Counter
 from functools import cache
 from importlib import resources
 from pathlib import Path
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 from tercet.core.trace import Note, Step, Trace, read_trace
 from tercet.reports.i18n import Phrase, render_phrase
 from tercet.reports.player.page import ClientCall, FailureView, LocalizedText, Play, render_page
-from tercet.reports.trace.view import MESSAGES_ONLY, MILESTONE, STATE_CHANGE, StepView, View, view_of
+from tercet.reports.trace.view import MESSAGES_ONLY, MILESTONE, NO_NODE, STATE_CHANGE, StepView, View, view_of
 from tercet.sim.model.lab.server import ServerClass
 from tercet.sim.model.random.search import SearchResult
 
@@ -60,7 +61,7 @@ def write_failure(part: Part, server_class: ServerClass, failure: SearchResult, 
     try:
         if "MemoryError" not in failure.text:  # every attempt would exhaust the memory again
             failure = shrink_failure(part, server_class, failure)
-    except ValueError:
+    except ValueError:  # the failure has not reproduced
         warning = _NONDETERMINISTIC
     gc.collect()  # the servers of a run are in reference cycles, and may hold all available memory
     recorded = trace_run(part, server_class, failure.schedule, command)
@@ -73,18 +74,18 @@ def write_failure(part: Part, server_class: ServerClass, failure: SearchResult, 
 def failure_play(trace: Trace, rule: str, detail: str, warning: str = "") -> Play:
     """Return the player's input for a trace whose last record reports a violation of ``rule``."""
     summary, source, hint = _load_hints("hints.yaml")[rule]
-    kind, _, number = source.rpartition(" ")  # "5.2", "figure 2" or "thesis 6.4"
+    source_kind, _, source_number = source.rpartition(" ")  # "5.2", "figure 2" or "thesis 6.4"
     chinese_summary, chinese_hint = _load_hints("hints.zh.yaml").get(rule, (summary, hint))
     view = view_of(trace)
     step_positions = [position for position, record in enumerate(trace.records) if isinstance(record, Step)]
     # The last handler that has run counts as the cause of the violation.
-    cause = max(step_positions, default=-1)
+    cause = max(step_positions, default=None)
     violation_step = replace(view.steps[-1], kind="broken", weight=MILESTONE, title="the check fails")
     view = replace(view, steps=(*_fold_repetitions(view.steps[:-1], cause), violation_step), facts=())
     failure = FailureView(
-        detail=detail[:_MAX_DETAIL].encode(errors="replace").decode(),
+        detail=detail[:_MAX_DETAIL].encode(errors="replace").decode(),  # without lone surrogates
         hint={"en": hint, "zh": chinese_hint} if hint else "",
-        source=(f"{kind or 'section'} {{0}}", number),
+        source=(f"{source_kind or 'section'} {{0}}", source_number),
         warning=warning,
         command=trace.header.program,
         calls=_client_calls(trace, view),
@@ -139,39 +140,49 @@ def _english(text: LocalizedText) -> str:
     return text if isinstance(text, str) else text["en"]
 
 
-def _fold_repetitions(steps: tuple[StepView, ...], cause: int) -> list[StepView]:
-    """Hide each step that repeats an earlier one without effect, and count it there.
+def _fold_repetitions(steps: tuple[StepView, ...], cause: int | None) -> list[StepView]:
+    """Hide each step that repeats an earlier one without effect, and add the count to that earlier step.
 
-    A step is a repetition only if its server's state and the network have not changed in between. The step
-    at position ``cause`` led to the violation, and is always shown.
+    The step at position ``cause`` led to the violation, and is always shown. No step after it is hidden.
     """
     folded = list(steps)
-    # By server and title, the position of the step that later ones may repeat. -1 stands for no server.
-    first_positions: dict[int, dict[Phrase, int]] = {}
-    repeats: dict[int, int] = {}  # by the position of the original
-    for position, step in enumerate(steps):
-        if position == cause:
-            folded[position] = replace(step, weight=max(step.weight, STATE_CHANGE))
-            break
-        if step.downs or step.cuts is not None:  # the network has changed
-            first_positions.clear()
-        elif step.change.keys() - {"applied"}:
-            # The server's state has changed, so forget its earlier steps and those without a server.
-            first_positions[step.node] = {}
-            first_positions[-1] = {}
-        if step.weight < STATE_CHANGE:
-            continue
-        titles = first_positions.setdefault(step.node, {})
-        original = titles.get(step.title)
-        if original is not None and step.details in ((), steps[original].details):
-            repeats[original] = repeats.get(original, 0) + 1
-            folded[position] = replace(step, weight=MESSAGES_ONLY)
-        else:
-            titles[step.title] = position
-    for position, count in repeats.items():
+    original_positions = _find_repetitions(steps if cause is None else steps[:cause])
+    for position in original_positions:
+        folded[position] = replace(steps[position], weight=MESSAGES_ONLY)
+    for position, count in Counter(original_positions.values()).items():
         details = (*steps[position].details, ("repetitions not shown: {0}", count))
         folded[position] = replace(steps[position], details=details)
+    if cause is not None and cause < len(steps):
+        folded[cause] = replace(steps[cause], weight=max(steps[cause].weight, STATE_CHANGE))
     return folded
+
+
+def _find_repetitions(steps: tuple[StepView, ...]) -> dict[int, int]:
+    """Map the position of each shown step that repeats an earlier one to the position of that original.
+
+    A repetition has the same server and title as its original, and the same details or none. Neither the
+    server's state nor the network may have changed in between.
+    """
+    original_positions: dict[int, int] = {}
+    # By server and title, the position of the step that later ones may repeat.
+    repeatable: dict[int, dict[Phrase, int]] = {}
+    for position, step in enumerate(steps):
+        changes_network = step.downs or step.cuts is not None
+        changes_server = step.change.keys() - {"applied"}
+        if changes_network:
+            repeatable.clear()
+        elif changes_server:
+            repeatable[step.node] = {}
+            repeatable[NO_NODE] = {}
+        if step.weight < STATE_CHANGE:
+            continue
+        positions_by_title = repeatable.setdefault(step.node, {})
+        original = positions_by_title.get(step.title)
+        if original is not None and step.details in ((), steps[original].details):
+            original_positions[position] = original
+        else:
+            positions_by_title[step.title] = position
+    return original_positions
 
 
 def _client_calls(trace: Trace, view: View) -> tuple[ClientCall, ...]:

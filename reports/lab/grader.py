@@ -137,11 +137,12 @@ class _Submission:
         self._file = file
         self._rules = rules
         self._page = page
+        # The absolute path of the failure page, or "" if none is written.
         self._page_file = "" if output is None else str((output / page).absolute())
         with suppress(OSError):
             os.unlink(self._page_file)  # from an earlier grading
-        self._grades: list[PartGrade] = []
-        self._process = self._start()
+        self._part_grades: list[PartGrade] = []
+        self._process = self._start_process()
 
     def poll(self) -> Grade | None:
         """Record the results of a process that has ended or timed out, and start the next one if needed.
@@ -155,53 +156,55 @@ class _Submission:
         reports = self._process.stop()
         problem = _problem_before_parts(reports, ending)
         if problem:
-            self._grades += [PartGrade(part, "not run", problem=problem) for part in self._remaining()]
+            self._part_grades += [
+                PartGrade(part, "not run", problem=problem) for part in self._remaining_parts()
+            ]
         else:
-            self._record(reports[_FIRST_PART_STAGE:], ending)
-        if not self._remaining():
-            return self._grade()
-        self._process = self._start()
+            self._grade_parts(reports[_FIRST_PART_STAGE:], ending)
+        if not self._remaining_parts():
+            return self._total_grade()
+        self._process = self._start_process()
         return None
 
     def stop(self) -> None:
         """Kill the current process."""
         self._process.stop()
 
-    def _remaining(self) -> tuple[str, ...]:
-        return tuple(self._rules.points)[len(self._grades) :]
+    def _remaining_parts(self) -> tuple[str, ...]:
+        return tuple(self._rules.points)[len(self._part_grades) :]
 
-    def _start(self) -> _Process:
+    def _start_process(self) -> _Process:
         """Start a process for the remaining parts. Only the first failing run of a file gets a page."""
-        has_no_failed_run = all(grade.seed is None for grade in self._grades)
+        has_no_failed_run = all(grade.seed is None for grade in self._part_grades)
         page = self._page_file if has_no_failed_run else ""
-        return _Process(self._file, self._remaining(), self._rules, page)
+        return _Process(self._file, self._remaining_parts(), self._rules, page)
 
-    def _record(self, reports: list[Report], ending: _Ending) -> None:
+    def _grade_parts(self, reports: list[Report], ending: _Ending) -> None:
         """Grade the parts that a process has reported, and the one during which it has ended, if any."""
-        for part, report in zip(self._remaining(), reports, strict=False):
+        for part, report in zip(self._remaining_parts(), reports, strict=False):
             if report.problem:
-                self._grades.append(PartGrade(part, "failed", problem=report.problem, seed=report.seed))
+                self._part_grades.append(PartGrade(part, "failed", problem=report.problem, seed=report.seed))
                 return  # the process exits after a failure, so it has not begun another part
-            self._grades.append(PartGrade(part, "passed", points=self._rules.points[part]))
-        if self._remaining():
-            interrupted = self._remaining()[0]
-            self._grades.append(
+            self._part_grades.append(PartGrade(part, "passed", points=self._rules.points[part]))
+        if self._remaining_parts():
+            interrupted = self._remaining_parts()[0]
+            self._part_grades.append(
                 PartGrade(interrupted, ending.status, problem=f"the process {ending.problem}")
             )
 
-    def _grade(self) -> Grade:
+    def _total_grade(self) -> Grade:
         """Return the total of all parts, with the first problem."""
         problems = (
             grade.problem if grade.status == "not run" else f"{grade.part}: {grade.problem}"
-            for grade in self._grades
+            for grade in self._part_grades
             if grade.problem
         )
         page = _printable(self._page) if os.path.isfile(self._page_file) else ""
         return Grade(
             file=_printable(self._file),
-            points=sum(grade.points for grade in self._grades),
+            points=sum(grade.points for grade in self._part_grades),
             max_points=sum(self._rules.points.values()),
-            parts=tuple(self._grades),
+            parts=tuple(self._part_grades),
             problem=next(problems, ""),
             page=page,
         )
@@ -218,7 +221,7 @@ def _problem_before_parts(reports: list[Report], ending: _Ending) -> str:
     """Return why a process has not reached its first part, or "" if it has."""
     if not reports:
         return f"the grader's own process {ending.problem}"
-    if len(reports) == _IMPORT_STAGE:
+    if len(reports) == _IMPORT_STAGE:  # it has reported only its start
         return f"the import {ending.problem}"
     return reports[_IMPORT_STAGE].problem
 
@@ -267,8 +270,9 @@ class _Process:
         """
         status = self._popen.poll()
         if status is not None:
-            killed = f"was killed by {portable.signal_name(-status)}"
-            return _Ending("crashed", killed if status < 0 else f"exited with status {status}")
+            if status < 0:
+                return _Ending("crashed", f"was killed by {portable.signal_name(-status)}")
+            return _Ending("crashed", f"exited with status {status}")
         self._stage_seconds += self._take_elapsed_seconds()
         reports = self._read_reports()
         # Each stage has a time limit of its own, and a new report starts the next stage.
@@ -314,7 +318,9 @@ class _Process:
         cpu_seconds, is_blocked = activity
         cpu = cpu_seconds - self._cpu_seconds
         self._cpu_seconds = cpu_seconds
-        return max(cpu, wall if is_blocked else wall * _MIN_RATE)
+        # A process that is not blocked may be waiting for a core, so only its CPU time counts in full.
+        counted_wall = wall if is_blocked else wall * _MIN_RATE
+        return max(cpu, counted_wall)
 
     def _read_reports(self) -> list[Report]:
         reports = []

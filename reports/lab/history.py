@@ -44,17 +44,19 @@ def _conflicts(earlier: Call, latest: Call, calls: Sequence[Call]) -> bool:
     This only selects the call that the error message names. An append extends a value, so a later result must
     start with an earlier one unless a put has replaced it.
     """
-    if earlier.returned is None or earlier.returned > latest.invoked or latest.request.operation == "put":
+    precedes_latest = earlier.returned is not None and earlier.returned <= latest.invoked
+    if not precedes_latest or latest.request.operation == "put":
         return False
-    old = earlier.result or ""
-    new = latest.result or ""
-    if new.startswith(old):
+    earlier_value = earlier.result or ""
+    latest_value = latest.result or ""
+    if latest_value.startswith(earlier_value):
         return False
     for call in calls:
         may_follow_earlier = call.returned is None or call.returned > earlier.invoked
         if call.request.operation == "put" and may_follow_earlier:
-            value = call.request.value
-            if new.startswith(value) and not old.startswith(value):  # this put has replaced the old value
+            put_value = call.request.value
+            has_replaced_it = latest_value.startswith(put_value) and not earlier_value.startswith(put_value)
+            if has_replaced_it:
                 return False
     return True
 

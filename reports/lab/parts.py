@@ -92,7 +92,7 @@ def find_failure(
                 choices = LabChoices(settings, part.acts) if scenario is None else ScriptedChoices(settings)
                 outcome = runner.run(settings, choices, scenario)
                 if not outcome.valid:
-                    return runner.with_line(outcome)
+                    return runner.with_offending_line(outcome)
             progress(count)
     return None
 
@@ -127,7 +127,7 @@ def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult)
                 run=run,
                 on_smaller=failures.append,
             )
-        return runner.with_line(failures[-1])
+        return runner.with_offending_line(failures[-1])
 
 
 def trace_run(part: Part, server_class: ServerClass, schedule: Schedule, program: str) -> bytes:
@@ -150,22 +150,22 @@ _DEFAULT_SETTINGS = Settings(
 def _runs_of(part: Part, seed: int) -> Iterator[tuple[Settings, Scenario | None]]:
     """Yield the one or two runs of a seed. A scenario of None means a run with random faults."""
     scenario = scenario_for(part.name, seed)
-    yield _settings(part, seed, scenario), scenario
+    yield _draw_settings(part, seed, scenario), scenario
     if fixed := fixed_scenario_for(part.name, seed):
         script, snapshot_every = fixed
         scenario = Scenario(script, servers=5 if LabAction.RECONFIGURE in part.acts else 3)
         # A fixed scenario expects a first configuration of 3 servers.
-        yield replace(_settings(part, seed, scenario), voters=3, snapshot_every=snapshot_every), scenario
+        yield replace(_draw_settings(part, seed, scenario), voters=3, snapshot_every=snapshot_every), scenario
 
 
-def _settings(part: Part, seed: int, scenario: Scenario | None) -> Settings:
+def _draw_settings(part: Part, seed: int, scenario: Scenario | None) -> Settings:
     """Generate the settings of a run from its seed, within what the part and the scenario require."""
     rng = random.Random(f"{seed}/lab")
-    has_changes = LabAction.RECONFIGURE in part.acts
+    has_membership_changes = LabAction.RECONFIGURE in part.acts
     initial_voters = 0  # all nodes
     if scenario is not None and scenario.servers:
         nodes = scenario.servers
-    elif has_changes:
+    elif has_membership_changes:
         nodes = 5
         initial_voters = rng.choice((3, 4))
     else:
@@ -217,9 +217,8 @@ class _Runner:
         If the servers have changed a variable that they all share, restore it, and report that instead of the
         run's own outcome.
         """
-        self._world = world = LabWorld(
-            settings, choices, self._server_class, self._part.acts, check_history, recorder
-        )
+        world = LabWorld(settings, choices, self._server_class, self._part.acts, check_history, recorder)
+        self._world = world
 
         def finish(_: object) -> None:
             if scenario is not None:
@@ -227,13 +226,9 @@ class _Runner:
             check_liveness(world)
 
         output = Output() if recorder is None else recorder.output
-        random_state = random.getstate()
-        random.seed(settings.seed)  # the server may use the module
-        try:
-            with redirect_stdout(output), redirect_stderr(output):
-                outcome = run_world(world, finish)
-        finally:
-            random.setstate(random_state)
+        # The student's server may use the module ``random``, and may print.
+        with _seeded_random_module(settings.seed), redirect_stdout(output), redirect_stderr(output):
+            outcome = run_world(world, finish)
         if name := self._shared.changed_variable_name():
             self._shared.restore()
             text = f"a server changed {name}, which all servers share"
@@ -241,8 +236,12 @@ class _Runner:
         # The student's text may contain lone surrogates, which cannot be written as UTF-8.
         return replace(outcome, text=outcome.text.encode(errors="replace").decode())
 
-    def with_line(self, failure: SearchResult) -> SearchResult:
-        """Add the student's line to a failure that was noticed only after the line had run."""
+    def with_offending_line(self, failure: SearchResult) -> SearchResult:
+        """Return the failure with the line of the student's code that has caused it, if that can be found.
+
+        Shared and invalid state are noticed only after the line has run, so this replays the run with a
+        tracer. Any other failure is returned unchanged.
+        """
         if failure.rule == "shared state":
             finder = LineFinder(self._server_class, self._shared.changed_variable_name, stops_at_first=True)
         elif failure.rule == "invalid state":
@@ -257,6 +256,17 @@ class _Runner:
         """Return whether the server whose handler is running has an attribute with an invalid value."""
         server = None if self._world is None else self._world.current
         return server is not None and bool(server.running_handler) and not server.has_valid_attributes()
+
+
+@contextmanager
+def _seeded_random_module(seed: int) -> Iterator[None]:
+    """Seed the global generator of ``random``, and restore its state afterward."""
+    state = random.getstate()
+    random.seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(state)
 
 
 @contextmanager

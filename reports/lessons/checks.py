@@ -53,24 +53,27 @@ def run_with_effect(transcript: Transcript, command: str) -> str:
     # An unknown command is rejected below, when the transcript runs it.
     if word in transcript.commands:
         _check_precondition(env, command, word, arguments)
-    before = _state_of(env)
-    first = len(env.records)
+    state_before = _state_of(env)
+    first_new = len(env.records)
     transcript.run([command])
-    steps = [record for record in env.records[first:] if isinstance(record, Step)]
+    steps = [record for record in env.records[first_new:] if isinstance(record, Step)]
     rejections = [rejection.rule for step in steps for rejection in step.effects.rejections]
     has_acted = any(step.effects.send or step.effects.hard_state or step.effects.entries for step in steps)
     # A request counts as rejected only if no step of the command has sent or persisted anything.
     if word in _REQUESTS and rejections and not has_acted:
         return rejections[0]
     has_served_read = any(step.effects.reads for step in steps)  # a read under a lease changes no state
-    if _state_of(env) == before and not has_served_read:
+    if _state_of(env) == state_before and not has_served_read:
         reason = _NO_EFFECT.get(word, "no member, message or link changes; remove it, or check its arguments")
         raise BadCommand(f"{command!r} has no effect: {reason}")
     return ""
 
 
 def _check_precondition(env: InteractionEnv, command: str, word: str, arguments: list[str]) -> None:
-    """Reject a command that would change the state, but not in the way that its name suggests."""
+    """Reject a command that would change the state, but not in the way that its name suggests.
+
+    ``word`` is the name of the command, and ``arguments`` are its other words.
+    """
     if not env.peers and word != "cluster":
         raise BadCommand(f"{command!r}: there is no cluster yet; start with `cluster 1 2 3`")
     named_peers = [env.peers[node] for node in map(env.number, arguments) if node in env.peers]
@@ -81,16 +84,14 @@ def _check_precondition(env: InteractionEnv, command: str, word: str, arguments:
             f"{command!r} has no effect: the member is the leader, which has no election timeout; "
             "name another member, or send heartbeats with `tick`"
         )
-    if (
-        word in ("disk", "apply", "install")
-        and "hold" in arguments
-        and any(not peer.state for peer in named_peers)
-    ):
+    stalls_component = word in ("disk", "apply", "install") and "hold" in arguments
+    if stalls_component and any(not peer.state for peer in named_peers):
         raise BadCommand(f"{command!r} has no effect: the member is down; `restart` it first")
     if word == "change":
         _check_change(env, command, arguments)
     last_record = env.records[-1] if env.records else None
-    if word == "cluster" and isinstance(last_record, Note) and last_record.kind == "rule":
+    follows_without = isinstance(last_record, Note) and last_record.kind == "rule"
+    if word == "cluster" and follows_without:
         raise BadCommand(
             f"{command!r} enables all rules again, so the `without` before it has no effect; swap the two"
         )
@@ -100,11 +101,13 @@ def _check_change(env: InteractionEnv, command: str, arguments: list[str]) -> No
     """Reject a change that adds an existing voter or removes an unknown member, which the core accepts."""
     configurations = [peer.state.configuration for peer in env.peers.values() if peer.state]
     for argument in arguments:
+        sign = argument[0]  # as in "+4" or "-2"
         node = env.number(argument[1:])
-        if argument[0] == "+" and configurations and all(node in config.voters for config in configurations):
+        is_voter = bool(configurations) and all(node in config.voters for config in configurations)
+        if sign == "+" and is_voter:
             raise BadCommand(f"{command!r} has no effect: n{node} is already a voter; `join` a new member")
         is_known = node in env.peers or any(node in config.members for config in configurations)
-        if argument[0] == "-" and not is_known:
+        if sign == "-" and not is_known:
             raise BadCommand(f"{command!r} has no effect: there is no member n{node}; name an existing one")
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import yaml
 
-from tercet.reports.ablations import without
+from tercet.reports.ablations import without as disable_rule
 from tercet.sim.model.harm import find_run
 
 from .rules import RUNS_FILE, RecordedRun, catalog, recorded_runs
@@ -25,7 +25,7 @@ _HEADER = (
 
 
 def main(names: Sequence[str]) -> None:
-    """Search for the runs of the named rules, or of all, and store each as soon as it is found."""
+    """For each named rule, or for all, find a run that is harmful only without the rule, and store it."""
     rules = {rule.name: rule for rule in catalog().rules}
     unknown = [name for name in names if name not in rules]
     if unknown:
@@ -33,15 +33,17 @@ def main(names: Sequence[str]) -> None:
     runs = dict(recorded_runs())
     for name in names or rules:
         try:
-            # The search calls ``without`` to disable the rule, and finds a run that is harmful only then.
-            seed, events = find_run(rules[name].scope, without, name)
+            seed, events = find_run(rules[name].scope, disable_rule, name)
         except LookupError as problem:
             sys.exit(str(problem))
         print(f"{name}: {rules[name].scope.harm} after {len(events)} events (seed {seed})", flush=True)
         runs[name] = RecordedRun(seed, events)
-        in_order = {rule: msgspec.to_builtins(runs[rule]) for rule in rules if rule in runs}
-        text = _HEADER + yaml.safe_dump(in_order, sort_keys=False)
-        Path(__file__).with_name(RUNS_FILE).write_text(text, encoding="utf-8")
+        _write_runs({rule: runs[rule] for rule in rules if rule in runs})  # in the order of the catalog
+
+
+def _write_runs(runs: dict[str, RecordedRun]) -> None:
+    text = _HEADER + yaml.safe_dump(msgspec.to_builtins(runs), sort_keys=False)
+    Path(__file__).with_name(RUNS_FILE).write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

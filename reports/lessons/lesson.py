@@ -94,18 +94,24 @@ class _Parser:
 
     def lesson(self, node: yaml.Node) -> Lesson:
         """Convert the root node of a file. Raise ``BadLesson`` at the first mistake, with its line."""
-        fields = fields_of(node, "the lesson", _LESSON_FIELDS, "title: Elections", _STAGE_FIELDS + LANGUAGES)
+        fields = fields_of(
+            node,
+            "the lesson",
+            _LESSON_FIELDS,
+            example="title: Elections",
+            misplaced=_STAGE_FIELDS + LANGUAGES,
+        )
         for required in ("title", "about", "stages"):
             if required not in fields:
                 raise error_at(node, f"the lesson has no `{required}`; add `{required}:` without indentation")
         stages = enumerate(items_of(fields["stages"], "`stages`"), 1)
         lesson = Lesson(
-            title=self._text(fields, "title"),
-            about=self._text(fields, "about"),
+            title=self._optional_text(fields, "title"),
+            about=self._optional_text(fields, "about"),
             source=string_of(fields["source"], "`source`") if "source" in fields else "",
             stages=tuple(self._stage(stage, number) for number, stage in stages),
-            notes=self._text(fields, "notes"),
-            exercises=self._texts(fields, "exercises"),
+            notes=self._optional_text(fields, "notes"),
+            exercises=self._optional_texts(fields, "exercises"),
             name=string_of(fields["name"], "`name`") if "name" in fields else "",
         )
         if not any(stage.do for stage in lesson.stages):
@@ -117,41 +123,51 @@ class _Parser:
 
     def _stage(self, node: yaml.Node, number: int) -> Stage:
         """Convert an item of ``stages``. ``number`` counts from 1, and names the stage in errors."""
-        fields = fields_of(node, f"stage {number}", _STAGE_FIELDS, "- do: tick 1", _LESSON_FIELDS + LANGUAGES)
+        fields = fields_of(
+            node,
+            f"stage {number}",
+            _STAGE_FIELDS,
+            example="- do: tick 1",
+            misplaced=_LESSON_FIELDS + LANGUAGES,
+        )
         if not fields:
             raise error_at(node, f"stage {number} is empty; add `do` or `caption`, or remove it")
         stage = Stage(
-            chapter=self._text(fields, "chapter"),
-            caption=self._text(fields, "caption"),
-            do=_lines(fields, "do"),
-            quiet=_flag(fields, "quiet"),
-            expect=_lines(fields, "expect"),
-            question=self._text(fields, "question"),
-            correct=self._text(fields, "correct"),
-            incorrect=self._texts(fields, "incorrect"),
-            explanation=self._text(fields, "explanation"),
-            difference=self._text(fields, "difference"),
+            chapter=self._optional_text(fields, "chapter"),
+            caption=self._optional_text(fields, "caption"),
+            do=_optional_lines(fields, "do"),
+            quiet=_optional_flag(fields, "quiet"),
+            expect=_optional_lines(fields, "expect"),
+            question=self._optional_text(fields, "question"),
+            correct=self._optional_text(fields, "correct"),
+            incorrect=self._optional_texts(fields, "incorrect"),
+            explanation=self._optional_text(fields, "explanation"),
+            difference=self._optional_text(fields, "difference"),
         )
         _check_question(stage, fields)
         return stage
 
-    def _text(self, fields: dict[str, yaml.Node], name: str) -> LocalizedText:
+    def _optional_text(self, fields: dict[str, yaml.Node], name: str) -> LocalizedText:
         return self._localized(fields[name], name) if name in fields else ""
 
-    def _texts(self, fields: dict[str, yaml.Node], name: str) -> tuple[LocalizedText, ...]:
+    def _optional_texts(self, fields: dict[str, yaml.Node], name: str) -> tuple[LocalizedText, ...]:
         items = items_of(fields[name], f"`{name}`") if name in fields else []
         return tuple(self._localized(item, name) for item in items)
 
     def _localized(self, node: yaml.Node, name: str) -> LocalizedText:
         """Convert a text, or a mapping from every language to a text, that is the field ``name``."""
-        if not isinstance(node, yaml.MappingNode):
-            text = string_of(node, f"`{name}`")
-            if not text.strip():
-                raise error_at(node, f"`{name}` is empty; write its text, or remove it")
-            # A choice such as "n1" or "2" is the same in every language.
-            if name not in ("correct", "incorrect"):
-                self._untranslated.append((node, name))
-            return text
+        if isinstance(node, yaml.MappingNode):
+            return self._translations(node, name)
+        text = string_of(node, f"`{name}`")
+        if not text.strip():
+            raise error_at(node, f"`{name}` is empty; write its text, or remove it")
+        # A choice such as "n1" or "2" is the same in every language.
+        if name not in ("correct", "incorrect"):
+            self._untranslated.append((node, name))
+        return text
+
+    def _translations(self, node: yaml.MappingNode, name: str) -> dict[str, str]:
+        """Convert the field ``name``, which must map every language, and nothing else, to a text."""
         for key, _ in node.value:
             if key.value not in LANGUAGES:
                 language = string_of(key, "a language")
@@ -198,14 +214,14 @@ def _check_question(stage: Stage, fields: dict[str, yaml.Node]) -> None:
         raise error_at(fields["incorrect"], f"a question has at most {_MAX_CHOICES} choices; remove some")
 
 
-def _flag(fields: dict[str, yaml.Node], name: str) -> bool:
+def _optional_flag(fields: dict[str, yaml.Node], name: str) -> bool:
     value = string_of(fields[name], f"`{name}`").lower() if name in fields else "false"
     if value not in ("true", "false"):
         raise error_at(fields[name], f"`{name}` cannot be {value!r}; write true or false")
     return value == "true"
 
 
-def _lines(fields: dict[str, yaml.Node], name: str) -> tuple[Line, ...]:
+def _optional_lines(fields: dict[str, yaml.Node], name: str) -> tuple[Line, ...]:
     """Convert a block of lines, or a list of such blocks. Omit comments and empty lines."""
     if name not in fields:
         return ()

@@ -7,9 +7,9 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from tercet.core.trace import Header, Trace
-from tercet.reports.ablations import without
+from tercet.reports.ablations import without as disable_rule
 from tercet.reports.i18n import LANGUAGES, Phrase, join_phrases, render_phrase
-from tercet.reports.player.page import Play, RuleGroupView, RuleIndex, RuleView, StageView, packed
+from tercet.reports.player.page import NO_PICTURE, Play, RuleGroupView, RuleIndex, RuleView, StageView, packed
 from tercet.reports.trace.view import MESSAGES_ONLY, STATE_CHANGE, StepView, View, view_of
 from tercet.sim.model.harm import HarmKind, Run, replay
 from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
@@ -43,9 +43,9 @@ def rule_play(name: str, *, is_enabled: bool) -> RulePlay:
     rule = next(rule for rule in catalog().rules if rule.name == name)
     recorded = recorded_runs()[name]
     disabled_rule = "" if is_enabled else name
-    # The replay calls ``without`` to disable ``disabled_rule``. With "", all rules stay enabled.
-    run = replay(rule.scope, recorded.seed, recorded.events, without, disabled_rule, watch=True)
-    # With the rule, the read that had a wrong response often has none. Continue until it gets the right one.
+    run = replay(rule.scope, recorded.seed, recorded.events, disable_rule, disabled_rule, watch=True)
+    # With the rule, the read that otherwise gets a wrong response is often still waiting at the end of the
+    # events. Let the cluster run until it responds. ``recovery`` has the positions of those further steps.
     recovery = run.finish_read() if run.harm is None else range(0)
     play_name = rule.play_name(is_enabled=is_enabled)
     members = tuple((node, run.env.name(node)) for node in run.env.peers)
@@ -121,7 +121,11 @@ def _paragraphs(*texts: dict[str, str]) -> dict[str, str]:
 
 
 def _stages(rule: Rule, run: Run, view: View, recovery: range, *, is_enabled: bool) -> Iterator[StageView]:
-    """Yield the initial state, the events, the steps ``recovery`` that follow them, and the verdict."""
+    """Yield the stages of a rule's play: the initial state, the recorded events, the recovery, the verdict.
+
+    Args:
+        recovery: The steps after the events in which a waiting read completes. If empty, it has no stage.
+    """
     initial_step = run.first - 1
     last_step = len(view.steps) - 1
     introduction = _paragraphs(rule.rule, _localized(_initial_state(rule, run, is_enabled=is_enabled)))
@@ -133,7 +137,9 @@ def _stages(rule: Rule, run: Run, view: View, recovery: range, *, is_enabled: bo
         caption = _localized(
             "The same events happen with the rule, except those that are no longer possible."
         )
-    stops = [stop for event, span in run.spans for stop in _stops(event, span, view.steps)]
+    stops: list[int] = []
+    for event, span in run.spans:
+        stops += _stops(event, span, view.steps)
     is_last_a_response = view.steps[last_step].kind == "client"
     if is_last_a_response and not recovery:
         stops.remove(last_step)  # the stage of the verdict shows it
@@ -153,7 +159,7 @@ def _stages(rule: Rule, run: Run, view: View, recovery: range, *, is_enabled: bo
         caption=_localized(_verdict(rule, run)),
         first=last_step,
         stops=(last_step,),
-        picture=-1 if is_last_a_response else last_step,
+        picture=NO_PICTURE if is_last_a_response else last_step,
     )
 
 
@@ -180,10 +186,11 @@ def _initial_state(rule: Rule, run: Run, *, is_enabled: bool) -> Phrase:
 
 def _stops(event: str, span: range, steps: tuple[StepView, ...]) -> list[int]:
     """Return the steps that the player shows of one event."""
-    if not event.startswith(("pass", "retry")):
+    lets_time_pass = event.startswith(("pass", "retry"))
+    if not lets_time_pass:
         # The search has removed every delivery that does not matter, so even a heartbeat is shown.
         return [at for at in span if _is_notable(steps[at]) and steps[at].kind != "lost"]
-    # Time passes in this event. Show each distinct step once, and every response to a client.
+    # The members repeat themselves meanwhile. Show each distinct step once, and every response to a client.
     first_of_each: dict[object, int] = {}
     for at in span:
         step = steps[at]
@@ -244,7 +251,7 @@ def _verdict(rule: Rule, run: Run) -> Phrase:
             server,
             run.scope.deadline_ticks,
         )
-    if harm.missing is None:
+    if harm.missing is None:  # no acknowledged write is missing from a read
         return (
             "No progress. A client has repeated its request at {0} for {1} ticks without a response, "
             "although a majority is running and connected. An election timeout has 10 to 19 ticks.",
@@ -252,15 +259,16 @@ def _verdict(rule: Rule, run: Run) -> Phrase:
             run.scope.deadline_ticks,
         )
     assert harm.missing.index is not None
-    facts = run.env.name(harm.missing.member), harm.missing.data, server
+    acknowledged_by = run.env.name(harm.missing.member)
+    arguments = acknowledged_by, harm.missing.data, server
     if harm.kind == HarmKind.STALE_READ:
         return (
             "Stale read. {0} had acknowledged {1} before this read began, but {2} does not return it.",
-            *facts,
+            *arguments,
         )
     return (
         "Lost write. {0} had acknowledged {1} before this read began, but {2} does not return it. {2} has "
         "applied another entry at index {3}.",
-        *facts,
+        *arguments,
         harm.missing.index,
     )

@@ -8,7 +8,7 @@ import msgspec
 
 from tercet.core.trace import Header, Note, Trace
 from tercet.reports.ablations import without
-from tercet.reports.player.page import Choice, Play, StageView, packed
+from tercet.reports.player.page import NO_PICTURE, Choice, Play, StageView, packed
 from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
@@ -80,31 +80,35 @@ class _Runner:
         quiet = []
         rejected: dict[str, Line] = {}  # by rule, the first request that the rule has rejected
         for command in stage.do:
-            before = len(records)
-            rule = self._run(command)
-            if rule:
-                rejected.setdefault(rule, command)
+            first_of_command = len(records)
+            rejecting_rule = self._run_command(command)
+            if rejecting_rule:
+                rejected.setdefault(rejecting_rule, command)
             if stage.quiet or command.text.startswith(("quietly ", "cluster ")):
-                quiet.append((before, len(records)))
-        self._check(stage.expect, rejected)
+                quiet.append((first_of_command, len(records)))
+        self._check_expectations(stage.expect, rejected)
         return Span(first, len(records), tuple(quiet))
 
-    def _run(self, command: Line) -> str:
-        """Run a command, and return the result of ``run_with_effect``."""
+    def _run_command(self, command: Line) -> str:
+        """Run a command, and record each violation that it causes as unexpected.
+
+        Returns:
+            The name of the rule if a member has rejected the command's request, and otherwise "".
+        """
         records = self.transcript.env.records
-        before = len(records)
+        first_new = len(records)
         try:
             rule = run_with_effect(self.transcript, command.text)
         except BadCommand as problem:
             raise self._error(command, str(problem)) from None
-        for record in records[before:]:
+        for record in records[first_new:]:
             if isinstance(record, Note) and record.kind == "broken":
                 name = record.text.partition(":")[0]
                 message = f"{record.text}. If the lesson intends this, add `expect: 'broken: {name}:'`"
                 self.unexpected_violations[record.text] = self._error(command, message)
         return rule
 
-    def _check(self, expectations: tuple[Line, ...], rejected: dict[str, Line]) -> None:
+    def _check_expectations(self, expectations: tuple[Line, ...], rejected: dict[str, Line]) -> None:
         """Raise ``BadLesson`` for an unexpected rejection, or for an expectation that does not hold.
 
         Args:
@@ -152,7 +156,7 @@ def _stage_view(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageV
     """Return a stage's texts and the steps at which the player stops. There is at least one stop."""
     stops = [step for step in range(span.first, span.end) if _is_stop(steps, step, span)]
     last = span.end - 1
-    picture = -1
+    picture = NO_PICTURE
     if not stops or span.is_quiet(last):
         picture = last  # show the resulting state, which is unchanged without commands
         stops.append(last)
@@ -173,7 +177,8 @@ def _is_stop(steps: tuple[StepView, ...], at: int, span: Span) -> bool:
     """Return whether the player stops at a step. Of consecutive message losses, only the last is a stop."""
     if span.is_quiet(at) or steps[at].weight < STATE_CHANGE:
         return False
-    return not (steps[at].kind == "lost" and at + 1 < span.end and steps[at + 1].kind == "lost")
+    is_followed_by_loss = at + 1 < span.end and steps[at + 1].kind == "lost"
+    return not (steps[at].kind == "lost" and is_followed_by_loss)
 
 
 def _choices(stage: Stage) -> tuple[Choice, ...]:

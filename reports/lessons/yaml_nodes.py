@@ -113,12 +113,15 @@ def _line_with_open_quote(lines: list[str]) -> int | None:
     do not look like this.
     """
     quoted = [index for index, line in enumerate(lines) if '"' in line]
-    if len(quoted) < 2 or not re.search(r'[-:] "', lines[quoted[-1]]):
+    if len(quoted) < 2:
         return None
-    return quoted[-2] if re.fullmatch(r'[^"]*[-:] "[^"]*', lines[quoted[-2]]) else None
+    previous, last = quoted[-2:]
+    last_starts_quoted_value = re.search(r'[-:] "', lines[last])
+    previous_has_only_opening_quote = re.fullmatch(r'[^"]*[-:] "[^"]*', lines[previous])
+    return previous if last_starts_quoted_value and previous_has_only_opening_quote else None
 
 
-def _kind(node: yaml.Node) -> str:
+def _describe_node(node: yaml.Node) -> str:
     if isinstance(node, yaml.ScalarNode):
         return f"the text {node.value[:40]!r}" if node.value else "empty"
     return "a list" if isinstance(node, yaml.SequenceNode) else "a mapping (`name: value`)"
@@ -135,7 +138,9 @@ def fields_of(
         misplaced: The keys that are valid at another level of indentation.
     """
     if not isinstance(node, yaml.MappingNode):
-        raise error_at(node, f"{what} needs fields, but is {_kind(node)}; write them as in `{example}`")
+        raise error_at(
+            node, f"{what} needs fields, but is {_describe_node(node)}; write them as in `{example}`"
+        )
     fields: dict[str, yaml.Node] = {}
     for key, value in node.value:
         name = string_of(key, "a field name")
@@ -157,7 +162,7 @@ def items_of(node: yaml.Node, what: str) -> list[yaml.Node]:
     """Return the items of a list. Raise ``BadLesson`` if the node is no list."""
     if not isinstance(node, yaml.SequenceNode):
         raise error_at(
-            node, f"{what} needs a list, but is {_kind(node)}; start each item on a line with `- `"
+            node, f"{what} needs a list, but is {_describe_node(node)}; start each item on a line with `- `"
         )
     return list(node.value)
 
@@ -167,7 +172,8 @@ def string_of(node: yaml.Node, what: str) -> str:
     if not isinstance(node, yaml.ScalarNode):
         raise error_at(
             node,
-            f"{what} needs text, but is {_kind(node)}; {_QUOTE}, or write `|` and indent the lines below",
+            f"{what} needs text, but is {_describe_node(node)}; {_QUOTE}, "
+            "or write `|` and indent the lines below",
         )
     # In `caption: Entry #2 is lost`, YAML reads "#2 is lost" as a comment.
     following = (node.end_mark.buffer or "")[node.end_mark.pointer :]
@@ -188,8 +194,9 @@ def numbered_lines(node: yaml.Node, what: str) -> list[tuple[int, str]]:
     if node.style == "|":
         # The text starts on the line after the `|`.
         return list(enumerate(lines, first + 1))
-    # A block that starts with ">" has its text on the next line, and ends on the line after the text.
-    line_breaks = node.end_mark.line - node.start_mark.line
-    if line_breaks > (2 if node.style == ">" else 0):
+    # In any other style, YAML joins several lines, so only one is allowed. A block that starts with ">" has
+    # its text on the next line, and ends on the line after the text.
+    line_breaks_of_one_line = 2 if node.style == ">" else 0
+    if node.end_mark.line - node.start_mark.line > line_breaks_of_one_line:
         raise error_at(node, f"YAML joins the lines of {what} into one; write `|` after the colon")
     return [(first, line) for line in lines]

@@ -35,7 +35,10 @@ def export_page(
     language: str = "",
     rule_index: RuleIndex | None = None,
 ) -> str:
-    """Write ``plays`` as one page, and place the in-browser core as ``core`` specifies.
+    """Write ``plays`` as one page, with the in-browser core unless it cannot be downloaded.
+
+    Args:
+        core: Where to put the core: "beside" the page in a file of its own, "inside" the page, or "none".
 
     Returns:
         A message that names the files written.

@@ -40,12 +40,14 @@ def live_view(trace: Trace) -> View:
     """Return the view of a recording. Checkpoints (at the start and after gaps) are not shown as events."""
     view = view_of(trace, title=_TITLE)
     steps = list(view.steps)
-    next_titles: dict[int, str] = {}  # by member, for its next checkpoint
+    # The title of a checkpoint depends on the member's previous record: a note, a step, or none.
+    next_titles: dict[int, str] = {}  # by member
     for index, record in enumerate(trace.records):
         if isinstance(record, Note):
             next_titles[record.node] = _RETURNED_TITLE
         elif isinstance(record, Step):
-            if record.sequence == 0:
+            is_checkpoint = record.sequence == 0
+            if is_checkpoint:
                 title = next_titles.get(record.node, _STARTED_TITLE)
                 steps[index] = _checkpoint_view(steps[index], record, title)
             next_titles[record.node] = _RESUMED_TITLE

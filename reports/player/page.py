@@ -30,6 +30,7 @@ from ..i18n import LANGUAGES, Phrase, catalog, render_phrase
 from ..trace.view import View, view_of
 
 __all__ = [
+    "NO_PICTURE",
     "Choice",
     "ClientCall",
     "FailureView",
@@ -46,6 +47,9 @@ __all__ = [
 
 #: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
 LocalizedText = str | dict[str, str]
+
+#: The ``StageView.picture`` of a stage in which every stop describes its step.
+NO_PICTURE = -1
 
 _RELATIVE_IMPORT = re.compile(r'(?<= from ")\./')
 
@@ -68,7 +72,7 @@ class StageView(msgspec.Struct, frozen=True, kw_only=True):
     difference: LocalizedText = ""  # from the Raft paper; replaces the differences of the stage's steps
     first: int = 0
     stops: tuple[int, ...] = ()  # the steps shown; never empty
-    picture: int = -1  # the stop that shows the result of hidden steps; it has no step description
+    picture: int = NO_PICTURE  # the stop that shows the result of hidden steps; it has no step description
 
 
 class ClientCall(msgspec.Struct, frozen=True):

@@ -95,9 +95,8 @@ def _is_heartbeat_traffic(record: Record) -> bool:
     effects = record.effects
     sent = effects.send + effects.send_after_persist
     has_only_heartbeats = all(isinstance(message, HeartbeatRequest | HeartbeatReply) for message in sent)
-    return (
-        has_only_heartbeats and msgspec.structs.replace(effects, send=(), send_after_persist=()) == Effects()
-    )
+    other_effects = msgspec.structs.replace(effects, send=(), send_after_persist=())
+    return has_only_heartbeats and other_effects == Effects()
 
 
 def _skip_lost_heartbeats(transcript: Transcript, first: int) -> None:
@@ -116,31 +115,41 @@ def _run_branch(trace: Trace, branch: Branch) -> tuple[Trace, int]:
 
     The end is the position of the last record of the turn's event, before the cluster runs on by itself.
     """
+    kept_records: tuple[Record, ...]
     if branch.at == NEW_RUN:
         trace = Trace(Header(program=trace.header.program, world=TRANSCRIPT_WORLD), (), truncated=False)
         transcript = Transcript(InteractionEnv(watch=True), without, bounded_drift=True)
+        kept_records = ()
     else:
         transcript = fork(trace, branch.at, without)
-    env = transcript.env
-    # After its event, a turn lets the cluster run with ``go``. That command alone is an event too.
-    event_command_count = len(branch.do)
-    if event_command_count > 1 and branch.do[-1].startswith("go "):
-        event_command_count -= 1
-    first = len(env.records)
-    transcript.run(branch.do[:event_command_count])
-    if branch.do == (_CONTINUE,):
-        _skip_lost_heartbeats(transcript, first)
-    # A fork finishes pending disk writes and applies anyway, so the event ends before those records.
-    event_records = list(env.records)
-    while event_records and _is_completion(event_records[-1]):
-        event_records.pop()
-    transcript.run(branch.do[event_command_count:])
-    records = trace.records[: branch.at + 1] + tuple(env.records)
+        kept_records = trace.records[: branch.at + 1]
+    event_record_count = _run_turn(transcript, branch.do)
+    records = kept_records + tuple(transcript.env.records)
     if not records:
         raise BadCommand("the new run has no members; start it with the command cluster")
-    event_end = branch.at + len(event_records)
-    header = _with_new_members(trace.header, env)
+    event_end = len(kept_records) + event_record_count - 1
+    header = _with_new_members(trace.header, transcript.env)
     return msgspec.structs.replace(trace, header=header, records=records), event_end
+
+
+def _run_turn(transcript: Transcript, commands: tuple[str, ...]) -> int:
+    """Run the commands of a turn, and return how many records the transcript has at the end of its event.
+
+    A turn is an event, such as ``crash 1``, and optionally a final ``go`` that lets the cluster run on. If
+    ``go`` is the only command, it is the event.
+    """
+    runs_on = len(commands) > 1 and commands[-1].startswith("go ")
+    event_commands = commands[:-1] if runs_on else commands
+    first_new = len(transcript.env.records)
+    transcript.run(event_commands)
+    if commands == (_CONTINUE,):
+        _skip_lost_heartbeats(transcript, first_new)
+    # A fork finishes pending disk writes and applies anyway, so the event ends before those records.
+    event_records = list(transcript.env.records)
+    while event_records and _is_completion(event_records[-1]):
+        event_records.pop()
+    transcript.run(commands[len(event_commands) :])
+    return len(event_records)
 
 
 def _with_new_members(header: Header, env: InteractionEnv) -> Header:

@@ -10,8 +10,10 @@ from html import escape
 
 import msgspec
 
-__all__ = ["Bar", "Row", "Window", "draw_chart", "shortened"]
+__all__ = ["NO_STEP", "Bar", "Row", "Window", "draw_chart", "shortened"]
 
+#: The ``step`` of a bar or a row that does not open the player.
+NO_STEP = -1
 _MAX_LABEL_CHARS = 180  # maximum characters in a row label; the bar's tooltip has the full text
 _TICKS = 6  # maximum intervals on an axis
 
@@ -24,7 +26,7 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True):
     css_class: str = ""
     label: str = ""  # text inside the bar, shown if it fits
     title: str = ""
-    step: int = -1  # trace step that a click opens; -1 if none
+    step: int = NO_STEP  # trace step that a click opens
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,7 +36,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     bars: Sequence[Bar]
     css_class: str = ""
     small: str = ""  # secondary label
-    step: int = -1
+    step: int = NO_STEP
 
 
 class Window(msgspec.Struct, frozen=True):
@@ -59,7 +61,9 @@ class Window(msgspec.Struct, frozen=True):
         sizes = (base * 10.0**power for power in range(-6, 12) for base in (1, 2, 5))
         # Take the smallest of 1, 2 or 5 times a power of 10 that gives at most ``_TICKS`` intervals.
         interval = next(size for size in sizes if span / size <= _TICKS)
-        first = int(self.begin / interval) + (1 if self.begin > 0 else 0)
+        first = int(self.begin / interval)
+        if self.begin > 0:  # the division has rounded down, to a tick that is not inside the window
+            first += 1
         return [round(multiple * interval, 6) for multiple in range(first, int(self.end / interval) + 1)]
 
 
@@ -99,7 +103,7 @@ def _label(percent: float, text: str) -> str:
 
 
 def _link(text: str, step: int) -> str:
-    return text if step < 0 else f'<a href="#step-{step}" data-step="{step}">{text}</a>'
+    return text if step == NO_STEP else f'<a href="#step-{step}" data-step="{step}">{text}</a>'
 
 
 def _bar(window: Window, bar: Bar) -> str:
@@ -107,7 +111,7 @@ def _bar(window: Window, bar: Bar) -> str:
     left = window.percent(bar.begin)
     width = window.percent(window.end if bar.end is None else bar.end) - left
     css_class = f"{bar.css_class} open" if bar.end is None else bar.css_class
-    step_attribute = f' data-step="{bar.step}"' if bar.step >= 0 else ""
+    step_attribute = f' data-step="{bar.step}"' if bar.step != NO_STEP else ""
     title = f' title="{escape(bar.title)}"' if bar.title else ""
     style = f"left:{left}%;width:{width:.3f}%"
     return f'<i class="{css_class}" style="{style}"{title}{step_attribute}>{escape(bar.label)}</i>'

@@ -30,22 +30,29 @@ def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | Non
     groups = _repetitions(line for line in lines if begin <= line.seconds <= window.end)
     if not groups:
         return ""
-    # One message that a member logs with ever new details must not displace all others.
-    latest_by_message = {(group[0].member, group[0].message): group for group in groups}
-
-    def importance(group: list[StoredLogLine]) -> tuple[bool, bool, float]:
-        first = group[0]
-        return latest_by_message[first.member, first.message] is group, first.level != "info", first.seconds
-
-    # The most important come last: the latest group of each message, then warnings and errors, then recent
-    # lines.
-    ranked = sorted(groups, key=importance)
+    ranked = _least_important_first(groups)
     html = f'<p class="quiet">From {begin:.3f} to {window.end:.3f} s</p>'
     html += _table(ranked[-_MAX_ROWS:], steps)
     if folded_groups := ranked[:-_MAX_ROWS]:
         summary = counted(sum(map(len, folded_groups)), "other line")
         html += f"<details><summary>{summary}</summary>{_table(folded_groups, steps)}</details>"
     return html
+
+
+def _least_important_first(groups: list[list[StoredLogLine]]) -> list[list[StoredLogLine]]:
+    """Sort groups of equal lines by importance.
+
+    The latest group of each member's message counts most, so that one message with ever new details cannot
+    displace all others. Then warnings and errors count more than "info", and then recent lines.
+    """
+    latest_by_message = {(group[0].member, group[0].message): group for group in groups}
+
+    def importance(group: list[StoredLogLine]) -> tuple[bool, bool, float]:
+        first = group[0]
+        is_latest = latest_by_message[first.member, first.message] is group
+        return is_latest, first.level != "info", first.seconds
+
+    return sorted(groups, key=importance)
 
 
 def _repetitions(lines: Iterable[StoredLogLine]) -> list[list[StoredLogLine]]:

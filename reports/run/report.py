@@ -35,13 +35,13 @@ from tercet.jepsen_like.history.format import History
 from tercet.net.telemetry.latencies import Latencies
 from tercet.net.telemetry.latency_plot import latency_plot
 from tercet.sim.story.selection import Story, StoryLine, tell_story
-from tercet.sim.story.text import Labels, format_story
+from tercet.sim.story.text import Labels
 from tercet.sim.timeline import PanicEvent, ViolationEvent
 
 from ..player.page import play_of, render_page
-from .chart import Bar, Row, Window, draw_chart
+from .chart import NO_STEP, Bar, Row, Window, draw_chart
 from .logs import log_table
-from .story import render_stories
+from .story import number_labels, render_stories
 from .timeline import Steps, event_rows, line_row, member_rows
 
 __all__ = ["fill_template", "render_history_report", "render_report", "write_report"]
@@ -79,10 +79,12 @@ def render_report(run: StoredRun, name: str) -> str:
         story_html = render_stories(story, run.timeline, None if steps is None else steps.for_event)
         story_rows = _story_rows(story, Labels(run.timeline), steps)
     faults = event_rows((event for event in run.timeline if event.kind == "fault"), steps)
-    whole = Window(0.0, max(outcome.virtual_seconds, 0.001) * _PAST_THE_END)
-    logs = log_table(run.logs, _zoom_window(story_rows, whole) or whole, steps)
+    whole_run = Window(0.0, max(outcome.virtual_seconds, 0.001) * _PAST_THE_END)
+    logs = log_table(run.logs, _zoom_window(story_rows, whole_run) or whole_run, steps)
     latencies = latency_plot(_latencies(run.history), _LATENCY_TITLE)
-    lead, further_text = _reasons([str(violation) for violation in outcome.violations] or [outcome.reason])
+    lead, further_text = _lead_and_further_text(
+        [str(violation) for violation in outcome.violations] or [outcome.reason]
+    )
     reasons = (lead, _sentence(known_issue(outcome)))
     parts = {
         "TITLE": escape(headline),
@@ -94,8 +96,10 @@ def render_report(run: StoredRun, name: str) -> str:
         "DETAILS": _details(further_text),
         "PANICS": _panics(run),
         "STORY": story_html + player.hypothetical_link,
-        "CHARTS": _charts(whole, story_rows, faults, player.members),
-        "APPENDIX": _folded("Member logs", logs) + _folded("Latencies", latencies) + _reproduction(run, name),
+        "CHARTS": _charts(whole_run, story_rows, faults, player.members),
+        "APPENDIX": _folded_section("Member logs", logs)
+        + _folded_section("Latencies", latencies)
+        + _reproduction(run, name),
         "PLAYER": player.page,
     }
     return fill_template("page/page.html", parts)
@@ -107,13 +111,14 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
     events = explained.events
     headline, guarantee = explain_verdict("invalid", explained.violations)
     labels = Labels(events, explained.clock)
-    story_rows = _story_rows(explained.story, labels, None)
-    faults = [line_row(StoryLine((event,)), labels, None) for event in events if event.kind == "fault"]
+    story_rows = _story_rows(explained.story, labels, steps=None)
+    faults = [line_row(StoryLine((event,)), labels, steps=None) for event in events if event.kind == "fault"]
     nemesis = Row(label="nemesis", bars=[bar for row in faults for bar in row.bars], css_class="nemesis")
     end = max(getattr(event, "end", None) or event.at for event in events)
-    whole = Window(0.0, max(end, 0.001) * _PAST_THE_END, explained.clock.unit)
-    latencies = _latencies(history) if explained.clock.unit else {}
-    lead, further_text = _reasons([str(violation) for violation in explained.violations])
+    whole_run = Window(0.0, max(end, 0.001) * _PAST_THE_END, explained.clock.unit)
+    has_real_times = bool(explained.clock.unit)  # otherwise the times are positions in the history
+    latencies = _latencies(history) if has_real_times else {}
+    lead, further_text = _lead_and_further_text([str(violation) for violation in explained.violations])
     size = f"{counted(len(history), 'operation')} of clients, and {len(history.nemesis)} of the nemesis"
     summary = f"{name} has {size}. Times are given {explained.clock.heading}."
     parts = {
@@ -126,8 +131,10 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
         "DETAILS": _details(further_text),
         "PANICS": "",
         "STORY": render_stories(explained.story, events, clock=explained.clock),
-        "CHARTS": _charts(whole, story_rows, [nemesis], ()),
-        "APPENDIX": _folded("Latencies", latency_plot(latencies, _LATENCY_TITLE) if latencies else ""),
+        "CHARTS": _charts(whole_run, story_rows, faults=[nemesis], members=()),
+        "APPENDIX": _folded_section(
+            "Latencies", latency_plot(latencies, _LATENCY_TITLE) if latencies else ""
+        ),
         "PLAYER": "",
     }
     return fill_template("page/page.html", parts)
@@ -140,7 +147,7 @@ def _panics(run: StoredRun) -> str:
     return "".join(f"<pre>{escape(quote)}</pre>" for quote in quotes)
 
 
-def _folded(heading: str, html: str) -> str:
+def _folded_section(heading: str, html: str) -> str:
     """Return a section that the reader can open, or "" if it would be empty."""
     return f'<details class="folded"><summary>{heading}</summary>{html}</details>' if html else ""
 
@@ -150,7 +157,9 @@ def _reproduction(run: StoredRun, name: str) -> str:
     plan = run.outcome.plan
     is_file = plan.main_workload.endswith(".py")
     parts = {
-        "FACTS": "".join(f"<dt>{key}</dt><dd>{escape(value)}</dd>" for key, value in _facts(run).items()),
+        "FACTS": "".join(
+            f"<dt>{key}</dt><dd>{escape(value)}</dd>" for key, value in _identifying_rows(run).items()
+        ),
         "SIMULATED": "hidden" if plan.is_real else "",
         "REAL": "" if plan.is_real else "hidden",
         "FOLDER": escape(shlex.quote(name)),
@@ -178,7 +187,7 @@ def _run_summary(run: StoredRun) -> str:
     return f"A cluster of {members} served {clients} for {length}: {operations}, {faults}."
 
 
-def _reasons(texts: Sequence[str]) -> tuple[str, list[str]]:
+def _lead_and_further_text(texts: Sequence[str]) -> tuple[str, list[str]]:
     """Return one sentence on the first violation, or on why the verdict is unknown, and all further text."""
     sentences = [_sentence(text) for text in dict.fromkeys(texts) if text]
     if not sentences:
@@ -227,7 +236,7 @@ def _player_of(run: StoredRun, title: str) -> _Player:
 
 def _story_rows(story: Story, labels: Labels, steps: Steps | None) -> list[Row]:
     """Return a row for each call and marked note of a story, and a last one for its violation."""
-    format_story(story, labels)  # gives the labels the numbers that they have in the story
+    number_labels(story, labels)
     rows = []
     for line in story.lines:
         event = line.events[0]
@@ -236,22 +245,24 @@ def _story_rows(story: Story, labels: Labels, steps: Steps | None) -> list[Row]:
     return rows
 
 
-def _charts(whole: Window, story_rows: Sequence[Row], faults: Sequence[Row], members: Sequence[Row]) -> str:
+def _charts(
+    whole_run: Window, story_rows: Sequence[Row], faults: Sequence[Row], members: Sequence[Row]
+) -> str:
     """Return the chart of the whole run, preceded by one of the marked calls if they are too short in it."""
     # Faults and the violation are also drawn behind every row.
-    bands = [msgspec.structs.replace(bar, step=-1, title="") for row in faults for bar in row.bars]
+    bands = [msgspec.structs.replace(bar, step=NO_STEP, title="") for row in faults for bar in row.bars]
     for row in story_rows:
-        if row.css_class == "wrong":
+        if row.css_class == "wrong":  # the row of the violation
             bands.append(Bar(begin=row.bars[0].begin, end=row.bars[0].end, css_class="violation"))
     rows = [*faults, *members, *story_rows]
-    html = f"<h2>Whole run</h2>{draw_chart(whole, rows, bands)}"
-    zoom = _zoom_window(story_rows, whole)
+    html = f"<h2>Whole run</h2>{draw_chart(whole_run, rows, bands)}"
+    zoom = _zoom_window(story_rows, whole_run)
     if zoom is None:
         return html
     return f"<h2>Around the failure</h2>{draw_chart(zoom, rows, bands)}{html}"
 
 
-def _zoom_window(story_rows: Sequence[Row], whole: Window) -> Window | None:
+def _zoom_window(story_rows: Sequence[Row], whole_run: Window) -> Window | None:
     """Return a window around the marked lines, or None unless they span a small part of the run.
 
     The result is also None if fewer than 2 lines are marked.
@@ -262,9 +273,11 @@ def _zoom_window(story_rows: Sequence[Row], whole: Window) -> Window | None:
     begin = min(bar.begin for bar in bars)
     end = max(bar.begin if bar.end is None else bar.end for bar in bars)
     margin = max((end - begin) * _ZOOM_MARGIN, _ZOOM_SECONDS)
-    if end - begin + 2 * margin > _ZOOM_THRESHOLD * whole.end:
+    if end - begin + 2 * margin > _ZOOM_THRESHOLD * whole_run.end:
         return None
-    return msgspec.structs.replace(whole, begin=max(0.0, begin - margin), end=min(whole.end, end + margin))
+    return msgspec.structs.replace(
+        whole_run, begin=max(0.0, begin - margin), end=min(whole_run.end, end + margin)
+    )
 
 
 def _latencies(history: History) -> dict[str, Latencies]:
@@ -278,7 +291,7 @@ def _latencies(history: History) -> dict[str, Latencies]:
     return dict(sorted(latencies.items()))
 
 
-def _facts(run: StoredRun) -> dict[str, str]:
+def _identifying_rows(run: StoredRun) -> dict[str, str]:
     """Return the rows that identify a run, such as its seed. Rows without a value are omitted."""
     plan = run.outcome.plan
     checked = ""

@@ -17,7 +17,7 @@ from tercet.sim.search.failure_report import events_of, format_fault_count, form
 from tercet.sim.search.runs import SimulationResult
 from tercet.sim.story.findings import findings_of
 from tercet.sim.story.programs import is_about_programs
-from tercet.sim.story.selection import StoryLine, tell_story
+from tercet.sim.story.selection import Story, StoryLine, tell_story
 from tercet.sim.story.text import Labels, line_text
 from tercet.sim.timeline import (
     CallEvent,
@@ -46,6 +46,7 @@ _CLOSE_SECONDS: Final = 0.25  # calls of a few milliseconds are legible in a cha
 _ZOOM_THRESHOLD: Final = 0.6  # a longer part of the run is legible without a chart of its own
 _MARGIN: Final = 0.15  # on each side of a zoomed chart, as a fraction of its span
 _MARGIN_SECONDS: Final = 0.008  # at least
+_PAST_THE_END: Final = 1.02  # keeps an event at the end of the run visible
 _LABEL_PERCENT: Final = 10  # a narrower bar has no room for text
 
 
@@ -58,29 +59,36 @@ def render_test_page(
     all_events = events_of(result)
     story = tell_story(all_events)
     table_events = [event for event in all_events if is_about_programs(event)]
-    drawable = [event for event in table_events if _is_drawn(event)]
-    # Of a long run, the charts have the lines of the story, and the last events.
-    charted_ids = {id(line.events[0]) for line in story.lines} | set(map(id, drawable[-_BARS_MAX:]))
-    chart_events = [event for event in drawable if id(event) in charted_ids]
-    whole = Window(0.0, max(result.seconds, 0.001) * 1.02)
-    charts = [f"<h2>Whole run</h2>{_chart(whole, result, chart_events)}"]
-    for window in _zoom_windows(chart_events, whole):
-        heading = f"<h2>From {window.begin:.3f} to {window.end:.3f} s</h2>"
-        charts.append(heading + _chart(window, result, chart_events))
+    title = escape(f"{name} fails {format_fault_count(result.timeline)}")
+    charts = _charts(result, story, table_events)
     source = escape("\n".join(format_source(story)))
     parts = {
-        "TITLE": escape(f"{name} fails {format_fault_count(result.timeline)}"),
-        "HEADING": escape(f"{name} fails {format_fault_count(result.timeline)}").replace("_", "_<wbr>"),
+        "TITLE": title,
+        "HEADING": title.replace("_", "_<wbr>"),  # a long name may break after an underscore
         "REASON": escape(f"{type(cause).__name__}: {headline}".removesuffix(": ")),
         "DETAILS": f"<pre>{escape(details)}</pre>" if details else "",
         "FINDINGS": _findings(all_events),
         "STORY": render_stories(story, all_events),
-        "CHARTS": "".join(charts),
+        "CHARTS": charts,
         "EVENTS": _table(table_events),
         "SOURCE": f"<h2>Your code</h2><pre>{source}</pre>" if source else "",
         "COMMANDS": escape("\n".join(commands)),
     }
     return fill_template("page/simulated_test.html", parts)
+
+
+def _charts(result: SimulationResult, story: Story, events: Sequence[TimelineEvent]) -> str:
+    """Return the chart of the whole run, followed by zoomed charts of its faults and suspect calls."""
+    drawable = [event for event in events if _is_drawn(event)]
+    # Of a long run, the charts have only the lines of the story, and the last events.
+    charted_ids = {id(line.events[0]) for line in story.lines} | set(map(id, drawable[-_BARS_MAX:]))
+    chart_events = [event for event in drawable if id(event) in charted_ids]
+    whole = Window(0.0, max(result.seconds, 0.001) * _PAST_THE_END)
+    charts = [f"<h2>Whole run</h2>{_chart(whole, result, chart_events)}"]
+    for window in _zoom_windows(chart_events, whole):
+        heading = f"<h2>From {window.begin:.3f} to {window.end:.3f} s</h2>"
+        charts.append(heading + _chart(window, result, chart_events))
+    return "".join(charts)
 
 
 def _is_drawn(event: TimelineEvent) -> bool:
@@ -106,15 +114,9 @@ def _findings(events: Sequence[TimelineEvent]) -> str:
 
 def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window]:
     """Return windows around the last groups of faults and suspect calls that are close in time."""
-    groups: list[list[TimelineEvent]] = []
-    for event in events:
-        if event.is_suspect or event.kind == "fault" or _has_warning(event):
-            # A pause of more than 5% of the run, and more than ``_CLOSE_SECONDS``, starts a new group.
-            if not groups or event.at - groups[-1][-1].at > max(whole.end / 20, _CLOSE_SECONDS):
-                groups.append([])
-            groups[-1].append(event)
+    notable = [event for event in events if event.is_suspect or event.kind == "fault" or _has_warning(event)]
     windows = []
-    for group in groups:
+    for group in _split_at_pauses(notable, pause_seconds=max(whole.end / 20, _CLOSE_SECONDS)):
         bars = map(event_bar, group)
         # A long bar, such as that of a partition, must not widen the window.
         ends = (bar.end for bar in bars if bar.end is not None and bar.end < bar.begin + _CLOSE_SECONDS)
@@ -127,6 +129,16 @@ def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window
     return windows[-_ZOOMS_MAX:]
 
 
+def _split_at_pauses(events: Sequence[TimelineEvent], pause_seconds: float) -> list[list[TimelineEvent]]:
+    """Group events that are in time order. A gap of more than ``pause_seconds`` starts a new group."""
+    groups: list[list[TimelineEvent]] = []
+    for event in events:
+        if not groups or event.at - groups[-1][-1].at > pause_seconds:
+            groups.append([])
+        groups[-1].append(event)
+    return groups
+
+
 def _chart(window: Window, result: SimulationResult, events: Sequence[TimelineEvent]) -> str:
     """Draw a row for each fault, a lane for each host, and a row for each error, suspect and warning."""
     faults = [event for event in events if isinstance(event, FaultEvent)]
@@ -135,7 +147,7 @@ def _chart(window: Window, result: SimulationResult, events: Sequence[TimelineEv
         lane = Bar(begin=0.0, end=window.end, css_class="lane")
         # A fault without targets affects all hosts.
         bands = [event_bar(fault) for fault in faults if host in (fault.targets or result.hosts)]
-        host_events = sorted((event for event in events if event.host == host), key=_layer)
+        host_events = sorted((event for event in events if event.host == host), key=_drawing_order)
         event_bars = [_lane_bar(event, window) for event in host_events]
         bars = (lane, *bands, *_io_marks(window, result, host), *event_bars)
         rows.append(Row(label=host, bars=bars, css_class="host"))
@@ -152,11 +164,12 @@ def _io_marks(window: Window, result: SimulationResult, host: str) -> list[Bar]:
             action = f"sends to {io.peer}" if io.peer else "begins an fsync"
             title = f"{io.at:.6f} s: {action}"
             mark = Bar(begin=io.at, end=io.at, css_class=io.event, title=title)
-            marks.setdefault((io.event, int(window.percent(io.at) * _MARKS_PER_PERCENT)), mark)
+            slot = int(window.percent(io.at) * _MARKS_PER_PERCENT)
+            marks.setdefault((io.event, slot), mark)
     return list(marks.values())
 
 
-def _layer(event: TimelineEvent) -> tuple[bool, bool, bool]:
+def _drawing_order(event: TimelineEvent) -> tuple[bool, bool, bool]:
     """Order the bars of a lane so that long ones do not hide short or important ones.
 
     Later bars cover earlier ones: open-ended bars come first, then ordinary ones, then suspect ones, and

@@ -28,7 +28,7 @@ from tercet.sim.timeline import DecisionEvent, Importance, LogEvent, StepEvent, 
 
 from .chart import shortened
 
-__all__ = ["render_stories"]
+__all__ = ["number_labels", "render_stories"]
 
 _MAIN_ANCHOR: Final = "story"
 #: These bound the size of the page and the time to write it. Further objects have no link.
@@ -57,17 +57,25 @@ def render_stories(
         step_of: Returns the step of the trace that a click on an event's line opens. None without a player.
     """
     labels = Labels(events, clock)
-    # Write the text before any link, so that the labels get the same numbers as in the terminal.
-    format_story(story, labels)
+    number_labels(story, labels)
     legend = legend_of(story, labels)
 
     object_stories = _object_stories(story, events)
     anchors = {item: f"{_MAIN_ANCHOR}-{number}" for number, item in enumerate(object_stories, 1)}
     writer = _Writer(labels, anchors, step_of)
     sections = [writer.section(_MAIN_ANCHOR, story, legend)]
+    no_labels = Labels(())  # only the legend of the main story lists the labels
     for item, object_story in object_stories.items():
-        sections.append(writer.section(anchors[item], object_story, legend_of(object_story, Labels(()))))
+        sections.append(writer.section(anchors[item], object_story, legend_of(object_story, no_labels)))
     return f'<div class="stories">{"".join(sections)}</div>'
+
+
+def number_labels(story: Story, labels: Labels) -> None:
+    """Give the labels the numbers that they have in the terminal. Call this before any other use of them.
+
+    A label such as "L1" gets its number at its first mention, so this formats the story once.
+    """
+    format_story(story, labels)
 
 
 def _object_stories(story: Story, events: Sequence[TimelineEvent]) -> dict[ObjectId, Story]:
@@ -149,7 +157,7 @@ class _Writer:
         """Return a story with its heading, its legend and the faults that it has no room for."""
         heading = escape(heading_of(story, self._labels))
         back = "" if anchor == _MAIN_ANCHOR else f'<p><a href="#{_MAIN_ANCHOR}">← Back to the failure</a></p>'
-        lines = "".join(map(self._line, story.lines))
+        lines = "".join(map(self._list_item, story.lines))
         if self._anchors and anchor == _MAIN_ANCHOR:
             legend = [*legend, "Click an object, such as a key or a client, to see its story."]
         notes = "".join(f'<p class="quiet">{escape(sentence)}</p>' for sentence in legend)
@@ -160,7 +168,7 @@ class _Writer:
         content = f"<h2>{heading}</h2>{back}<ol>{lines}</ol>{notes}"
         return f'<section class="story" id="{anchor}" tabindex="-1">{content}</section>'
 
-    def _line(self, line: StoryLine) -> str:
+    def _list_item(self, line: StoryLine) -> str:
         """Render a line as a list item, with links to its trace step and to the stories of its objects."""
         event = line.events[0]
         columns = line_text(line, self._labels)
@@ -189,7 +197,7 @@ class _Writer:
     def _with_links(self, text: str, objects: Sequence[ObjectId]) -> tuple[str, list[ObjectId]]:
         """Return the HTML of a text with links for its objects, and the objects that it does not mention."""
         spellings = {self._spelling(item): item for item in reversed(objects)}  # the first object wins
-        spellings.pop("", None)
+        spellings.pop("", None)  # the objects that no line can mention
         mentioned = set()
         html = ""
         position = 0
@@ -231,7 +239,8 @@ def _mentions(text: str, spellings: Iterable[str]) -> Iterator[tuple[int, str]]:
     previous_end = 0
     for word in _WORD_START.finditer(text):
         begin = word.start()
-        if begin < previous_end or not text.startswith(longest_first, begin):
+        is_inside_previous_mention = begin < previous_end
+        if is_inside_previous_mention or not text.startswith(longest_first, begin):
             continue
         for spelling in longest_first:
             if text.startswith(spelling, begin) and not _SAME_WORD.match(text, begin + len(spelling)):

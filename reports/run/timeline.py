@@ -29,8 +29,8 @@ from tercet.sim.timeline import (
 )
 from tercet.sim.violation import Checker, Violation
 
-from ..trace.view import STATE_CHANGE, View
-from .chart import Bar, Row, shortened
+from ..trace.view import NO_NODE, STATE_CHANGE, View
+from .chart import NO_STEP, Bar, Row, shortened
 
 __all__ = ["Steps", "event_bar", "event_row", "event_rows", "line_row", "member_rows"]
 
@@ -47,17 +47,17 @@ class Steps:
 
     def __init__(self, trace: Trace, view: View) -> None:
         self._view = view
-        self._times = [record.time_ns for record in trace.records]
+        self._times_ns = [record.time_ns for record in trace.records]
         visible = [position for position, step in enumerate(view.steps) if step.weight >= STATE_CHANGE]
-        self._visible = visible or [0]
+        self._visible_positions = visible or [0]
 
     def at(self, time_ns: int) -> int:
         """Return the last step before ``time_ns`` that changed visible state.
 
         If there is none, return the first such step.
         """
-        position = bisect_left(self._times, time_ns)
-        return self._visible[max(0, bisect_left(self._visible, position) - 1)]
+        position = bisect_left(self._times_ns, time_ns)
+        return self._visible_positions[max(0, bisect_left(self._visible_positions, position) - 1)]
 
     def at_seconds(self, seconds: float) -> int:
         """Like ``at``, but take seconds and include steps at that time, to the microsecond."""
@@ -74,20 +74,20 @@ class Steps:
             member = event.server
             end = event.end or event.at
         if event.kind in ("member", "call"):
-            first = bisect_left(self._times, round(event.at * _NS_PER_SECOND) - _SKEW_NS)
-            last = bisect_left(self._times, round(end * _NS_PER_SECOND) + _SKEW_NS)
+            first = bisect_left(self._times_ns, round(event.at * _NS_PER_SECOND) - _SKEW_NS)
+            last = bisect_left(self._times_ns, round(end * _NS_PER_SECOND) + _SKEW_NS)
             for position in range(first, last):
                 step = self._view.steps[position]
                 # A member's own event matches any of its steps. A call matches only one that the player
                 # shows.
                 is_shown = step.weight >= STATE_CHANGE or event.kind == "member"
-                if is_shown and step.node >= 0 and self._view.name_at(step) == member:
+                if is_shown and step.node != NO_NODE and self._view.name_at(step) == member:
                     return position
         return self.at_seconds(end)
 
 
-def event_bar(event: TimelineEvent, step: int = -1) -> Bar:
-    """Return the bar of an event. A click opens the trace at ``step``, unless that is -1."""
+def event_bar(event: TimelineEvent, step: int = NO_STEP) -> Bar:
+    """Return the bar of an event. A click opens the trace at ``step``, unless that is ``NO_STEP``."""
     if isinstance(event, RequestEvent):
         return _request_bar(event)
     end = event.end if isinstance(event, CallEvent | RpcEvent | CrashEvent | FaultEvent) else event.at
@@ -106,7 +106,7 @@ def _request_bar(event: RequestEvent) -> Bar:
     return Bar(begin=event.began, end=None if event.advice else event.at, css_class=css_class, title=title)
 
 
-def event_row(event: TimelineEvent, step: int = -1) -> Row:
+def event_row(event: TimelineEvent, step: int = NO_STEP) -> Row:
     """Return a row that shows only this event. ``step`` is as for ``event_bar``."""
     small = f"at {event.at:.3f} s"
     match event:
@@ -144,7 +144,7 @@ def event_row(event: TimelineEvent, step: int = -1) -> Row:
 
 def event_rows(events: Iterable[TimelineEvent], steps: Steps | None) -> list[Row]:
     """Return one row for each event, with a link to the trace at its time."""
-    return [event_row(event, -1 if steps is None else steps.at_seconds(event.at)) for event in events]
+    return [event_row(event, NO_STEP if steps is None else steps.at_seconds(event.at)) for event in events]
 
 
 class _RolePeriod(NamedTuple):
@@ -179,20 +179,22 @@ def _role_periods(view: View, node: int, crash_time_ns: float | None) -> list[_R
             at or after that time.
     """
     periods = [_RolePeriod(begin=0.0, role="down", term=0, step=0)]
-    facts = {"up": 0, "role": 0, "term": 0}
+    is_up = False
+    role_number = 0
+    term = 0
     for position, step in enumerate(view.steps):
         if crash_time_ns is not None and crash_time_ns <= step.time_ns:
             crash_time_ns = None  # a later step may start the member again
-            facts["up"] = 0
+            is_up = False
         elif node in step.downs:
-            facts["up"] = 0
-        elif node != step.node:
-            continue
-        if node == step.node:
-            facts.update({name: int(step.change[name]) for name in facts if name in step.change})
-        role = Role(facts["role"]).name.lower().replace("_", "-") if facts["up"] else "down"
-        if role != periods[-1].role or facts["term"] != periods[-1].term:
-            periods.append(_RolePeriod(step.time_ns / _NS_PER_SECOND, role, facts["term"], position))
+            is_up = False
+        if step.node == node:
+            is_up = bool(step.change.get("up", is_up))
+            role_number = int(step.change.get("role", role_number))
+            term = int(step.change.get("term", term))
+        role = Role(role_number).name.lower().replace("_", "-") if is_up else "down"
+        if role != periods[-1].role or term != periods[-1].term:
+            periods.append(_RolePeriod(step.time_ns / _NS_PER_SECOND, role, term, position))
     return periods
 
 
@@ -212,9 +214,9 @@ def _role_bars(periods: list[_RolePeriod], last_end: float) -> Iterator[Bar]:
 
 
 def line_row(line: StoryLine, labels: Labels, steps: Steps | None) -> Row:
-    """Return the row of a story's line, with bars for its events. Those of many are an even sample."""
+    """Return the row of a story's line, with a bar for each event, or for an even sample of too many."""
     columns = line_text(line, labels)
-    step = -1 if steps is None else steps.for_event(line.events[0])
+    step = NO_STEP if steps is None else steps.for_event(line.events[0])
     stride = ceil(len(line.events) / _REPETITIONS_MAX)
     events = line.events[::stride]
     bars = [replace(event_bar(event, step), title=columns.text) for event in events]

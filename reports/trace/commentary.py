@@ -113,10 +113,12 @@ def progress(step: Step, before: RaftState, after: RaftState, name: Name) -> Ite
     reply = step.event.message if isinstance(step.event, Receive) else None
     if not isinstance(reply, AppendReply):
         return
-    earlier = {peer.node_id: (peer.next_index, peer.match_index) for peer in before.leadership.progress}
+    indexes_before = {
+        peer.node_id: (peer.next_index, peer.match_index) for peer in before.leadership.progress
+    }
     for peer in after.leadership.progress:
         indexes = peer.next_index, peer.match_index
-        if peer.node_id == reply.sender and indexes != earlier.get(peer.node_id):
+        if peer.node_id == reply.sender and indexes != indexes_before.get(peer.node_id):
             yield "for {0}, it now has nextIndex={1} and matchIndex={2}", name(peer.node_id), *indexes
 
 
@@ -133,12 +135,16 @@ def kept_entries(step: Step, before: RaftState, after: RaftState) -> Iterator[Ph
         for entry in request.entries
         if log.base_index < entry.index <= last_kept and log.term_at(entry.index) == entry.term
     ]
-    # The indexes can have a gap only if a rule is disabled.
-    if not known_indexes or known_indexes[-1] - known_indexes[0] >= len(known_indexes):
+    if not known_indexes:
         return
-    yield "already has {0}", range_text(known_indexes[0], known_indexes[-1])
-    if len(known_indexes) == len(request.entries) and known_indexes[-1] < after.log.last_index:
-        later = range_text(known_indexes[-1] + 1, after.log.last_index)
+    first_known = known_indexes[0]
+    last_known = known_indexes[-1]
+    has_gap = last_known - first_known >= len(known_indexes)  # possible only if a rule is disabled
+    if has_gap:
+        return
+    yield "already has {0}", range_text(first_known, last_known)
+    if len(known_indexes) == len(request.entries) and last_known < after.log.last_index:
+        later = range_text(last_known + 1, after.log.last_index)
         yield "keeps {0}, because the request does not conflict with its log", later
 
 
@@ -162,7 +168,7 @@ def missing_entry(leader: RaftState, states: Mapping[int, RaftState], committed:
         committed: The highest index that any member has ever committed.
     """
     voters = leader.configuration.voters
-    copies: Counter[tuple[int, int]] = Counter()
+    copies: Counter[tuple[int, int]] = Counter()  # of each uncommitted entry, by its index and term
     for log in (states[voter].log for voter in voters if voter in states):
         for entry in log.entries(max(committed, log.base_index) + 1, log.last_index):
             copies[entry.index, entry.term] += 1
@@ -198,21 +204,32 @@ class ClientResponses:
 
     def after(self, step: Step, applied: int) -> list[Phrase]:
         """Return the responses of a step, after which its member has applied the log up to ``applied``."""
+        self._track_proposals(step)
+        self._queue_responses(step)
+        waiting = self._responses[step.node]
+        self._responses[step.node] = [(index, text) for index, text in waiting if index > applied]
+        return [text for index, text in waiting if index <= applied]
+
+    def _track_proposals(self, step: Step) -> None:
+        """Record a client's new writes, and the member from whose client the appended entries come."""
         event = step.event
-        uncommitted_writes = self._writes.setdefault(step.node, [])
-        origin = 0  # the member whose client has proposed the entries of this step
         if isinstance(event, Propose):
-            uncommitted_writes += event.entries
+            self._writes.setdefault(step.node, []).extend(event.entries)
             origin = step.node
         elif isinstance(event, Receive) and isinstance(event.message, ProposeRequest):
             origin = event.message.sender
-        if origin:
-            self._origins.update({(entry.index, entry.term): origin for entry in step.effects.entries})
+        else:
+            return
+        for entry in step.effects.entries:
+            self._origins[entry.index, entry.term] = origin
+
+    def _queue_responses(self, step: Step) -> None:
+        """Queue a response for each committed write of the member's client, and for each confirmed read."""
+        uncommitted_writes = self._writes.setdefault(step.node, [])
         waiting = self._responses.setdefault(step.node, [])
         for entry in step.effects.committed:
-            # Respond only for an entry that has come from this member's client, and whose write is still
-            # waiting.
-            if self._origins.get((entry.index, entry.term)) == step.node and entry.data in uncommitted_writes:
+            is_from_own_client = self._origins.get((entry.index, entry.term)) == step.node
+            if is_from_own_client and entry.data in uncommitted_writes:
                 uncommitted_writes.remove(entry.data)
                 label = proposal_label(entry.data)
                 waiting.append(
@@ -220,5 +237,3 @@ class ClientResponses:
                 )
         for read in step.effects.reads:
             waiting.append((read.read_index, "responds to its client's read"))
-        self._responses[step.node] = [(index, text) for index, text in waiting if index > applied]
-        return [text for index, text in waiting if index <= applied]

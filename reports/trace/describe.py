@@ -57,6 +57,7 @@ __all__ = ["Name", "consequences", "event_text", "message_text", "range_text", "
 #: Maps a node ID to its name.
 Name = Callable[[int], str]
 
+_LABELS_MAX = 3  # of the proposals in one message or event
 _ROLES = {
     Role.FOLLOWER: "follower",
     Role.PRE_CANDIDATE: "pre-candidate",
@@ -142,7 +143,7 @@ def message_text(message: Message) -> Phrase:
         case ProposeRequest(entries=(data,)) if data.startswith(OWN_MESSAGE):
             return "{0}", data.removeprefix(OWN_MESSAGE).decode()
         case ProposeRequest():
-            labels: list[Phrase] = [proposal_label(data) for data in message.entries[:3]]
+            labels: list[Phrase] = [proposal_label(data) for data in message.entries[:_LABELS_MAX]]
             labels += ["a configuration change"] * len(message.conf_changes)
             return "forwarded proposal: {0}", join_phrases(labels)
         case SnapshotRequest():
@@ -206,9 +207,9 @@ def event_text(event: Event, name: Name) -> Phrase:
         case Receive(message=message):
             return "receives from {0}: {1}", name(message.sender), message_text(message)
         case Propose(entries=entries):
-            labels: list[Phrase] = [proposal_label(data) for data in entries[:3]]
-            if len(entries) > 3:
-                return "client request: {0} and {1} more", join_phrases(labels), len(entries) - 3
+            labels: list[Phrase] = [proposal_label(data) for data in entries[:_LABELS_MAX]]
+            if len(entries) > _LABELS_MAX:
+                return "client request: {0} and {1} more", join_phrases(labels), len(entries) - _LABELS_MAX
             return "client request: {0}", join_phrases(labels)
         case ReadIndex():
             return "client read request"
@@ -282,18 +283,19 @@ def consequences(
 
 
 def _role_changes(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> list[Phrase]:
-    """Describe changes of term, role, vote and leader."""
+    """Describe changes of term, role, vote and leader. A vote or a leader of 0 means none."""
     phrases: list[Phrase] = []
-    if after["term"] != before["term"] and after["role"] == before["role"]:
-        phrases.append(("enters term {0}", after["term"]))
-    if after["role"] != before["role"]:
+    has_new_role = after["role"] != before["role"]
+    if has_new_role:
         phrases.append(("becomes {0} in term {1}", role_name(after["role"]), after["term"]))
+    elif after["term"] != before["term"]:
+        phrases.append(("enters term {0}", after["term"]))
     if after["vote"] and (after["vote"], after["term"]) != (before["vote"], before["term"]):
         phrases.append(("votes for {0}", name(after["vote"])))
     if after["leader"] != before["leader"]:
         if after["leader"] and after["role"] != Role.LEADER:
             phrases.append(("follows {0}", name(after["leader"])))
-        elif not after["leader"] and after["role"] == before["role"]:
+        elif not after["leader"] and not has_new_role:
             phrases.append("has no known leader")
     return phrases
 

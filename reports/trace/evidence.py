@@ -89,7 +89,8 @@ def restart_losses(before: RaftState, after: RaftState, name: Name) -> list[Phra
     if after.current_term < before.current_term:
         losses.append(("has forgotten term {0}", before.current_term))
     has_same_vote = (after.current_term, after.voted_for) == (before.current_term, before.voted_for)
-    if before.voted_for and not has_same_vote and after.current_term <= before.current_term:
+    is_in_later_term = after.current_term > before.current_term  # then the old vote no longer matters
+    if before.voted_for and not has_same_vote and not is_in_later_term:
         losses.append(
             ("has forgotten its vote for {0} in term {1}", name(before.voted_for), before.current_term)
         )
@@ -98,7 +99,8 @@ def restart_losses(before: RaftState, after: RaftState, name: Name) -> list[Phra
         losses.append(("has lost {0}", range_text(last_kept + 1, before.log.last_index)))
     if after.commit_index < before.commit_index:
         template = "its commitIndex falls from {0} to {1}"
-        if last_kept >= before.commit_index:
+        has_all_committed_entries = last_kept >= before.commit_index
+        if has_all_committed_entries:
             template = "its commitIndex falls from {0} to {1}, which is safe: a leader will raise it again"
         losses.append((template, before.commit_index, after.commit_index))
     return losses

@@ -53,11 +53,16 @@ def note_text(note: Note) -> Phrase:
     for template, pattern in _CLIENT_NOTES.items():
         if match := pattern.fullmatch(text):
             return template, *match.groups()
-    return extract_numbers(text) if text.isascii() and text[:1].isdigit() else text
+    starts_with_number = text.isascii() and text[:1].isdigit()
+    return extract_numbers(text) if starts_with_number else text
 
 
 def with_member_names(phrase: Phrase, names: Mapping[int, str]) -> Phrase:
-    """Replace the member IDs in a phrase from ``extract_numbers``, or in its arguments, with ``names``."""
+    """Replace the member IDs in a phrase from ``extract_numbers``, or in its arguments, with ``names``.
+
+    The template shows which numbers are members: ``("leader {0} in term {1}", "2", "3")`` gets the
+    arguments "n2" and "3".
+    """
     if not isinstance(phrase, tuple):
         return phrase
     template, *values = phrase

@@ -16,7 +16,7 @@ from tercet.core.raft import Role
 from tercet.core.trace import Trace
 
 from ..i18n import render_phrase
-from .view import MESSAGES_ONLY, STATE_CHANGE, InFlightMessage, StepView, View, view_of
+from .view import MESSAGES_ONLY, NO_NODE, STATE_CHANGE, InFlightMessage, StepView, View, view_of
 
 __all__ = ["render_still"]
 
@@ -135,13 +135,13 @@ class _Diagram:
             )
         return "".join(parts)
 
-    def _x(self, index: int) -> float:
+    def _x_of_step(self, index: int) -> float:
         """Return the x coordinate of a step. A step without a column lies between its neighbors."""
         column = bisect_left(self.columns, index)
-        exact = column < len(self.columns) and self.columns[column] == index
-        return _LEFT_MARGIN + _COLUMN_WIDTH * (column + 0.5 if exact else column)
+        has_own_column = column < len(self.columns) and self.columns[column] == index
+        return _LEFT_MARGIN + _COLUMN_WIDTH * (column + 0.5 if has_own_column else column)
 
-    def _y(self, node: int) -> float:
+    def _y_of_lane(self, node: int) -> float:
         return _TOP_MARGIN + _LANE_HEIGHT * (node + 0.5)
 
     def _draw_grid(self) -> None:
@@ -159,7 +159,7 @@ class _Diagram:
     def _draw_lanes(self) -> None:
         """Draw each member's lane as bands colored by role, starting a new band when role or term changes."""
         for node, (name, _) in enumerate(self.view.nodes):
-            y = self._y(node)
+            y = self._y_of_lane(node)
             self.parts.append(f'<text class="name ink" x="20" y="{y + 6}">{escape(name)}</text>')
             start = _LEFT_MARGIN
             previous_label = ""
@@ -182,10 +182,10 @@ class _Diagram:
 
     def _draw_message(self, flight: InFlightMessage) -> None:
         """Draw an arrow from the sender's lane to the receiver's. A lost message ends halfway, in a cross."""
-        is_lost = flight.arrived < 0
-        x1 = self._x(flight.left)
-        sender_y = self._y(flight.sender)
-        receiver_y = self._y(flight.to)
+        is_lost = flight.arrived < 0  # no step has received it
+        x1 = self._x_of_step(flight.left)
+        sender_y = self._y_of_lane(flight.sender)
+        receiver_y = self._y_of_lane(flight.to)
         direction = 1 if receiver_y > sender_y else -1
         y1 = sender_y + 8 * direction  # the arrow stays clear of both bands
         if is_lost:
@@ -193,7 +193,7 @@ class _Diagram:
             y2 = (sender_y + receiver_y) / 2
             ending = _cross(x2, y2)
         else:
-            x2 = self._x(flight.arrived)
+            x2 = self._x_of_step(flight.arrived)
             y2 = receiver_y - 9 * direction
             ending = _arrowhead(x1, y1, x2, y2)
         # The kind of a reply ends with "+".
@@ -209,11 +209,11 @@ class _Diagram:
         x = _LEFT_MARGIN + _COLUMN_WIDTH * (column + 0.5)
         if step.kind in _NOTE_STYLES:
             css_class, symbol = _NOTE_STYLES[step.kind]
-            y = _TOP_MARGIN - 14 if step.node < 0 else self._y(step.node) - 30
+            y = _TOP_MARGIN - 14 if step.node == NO_NODE else self._y_of_lane(step.node) - 30
             text = f"{symbol} {escape(render_phrase(step.title)[:34])}"
             self.labels.append(f'<text class="{css_class} small halo" x="{x - 4}" y="{y}">{text}</text>')
-        elif step.node >= 0:
-            y = self._y(step.node)
+        elif step.node != NO_NODE:
+            y = self._y_of_lane(step.node)
             title = f"<title>{escape(render_phrase(step.title))}</title>"
             self.parts.append(f'<circle class="ink" cx="{x}" cy="{y}" r="2.6">{title}</circle>')
             if step.kind != "start":  # its ``change`` is the node's whole state
@@ -288,16 +288,17 @@ def _roles_by_column(view: View, node: int, columns: list[int]) -> list[tuple[st
     role = 0
     term = -1
     rows: list[tuple[str, int]] = []
-    position = 0
+    first_unseen = 0
     for index in columns:
-        while position <= index:
-            step = view.steps[position]
-            position += 1
-            is_up = is_up and node not in step.downs
+        # The steps between two columns can change the state too.
+        for step in view.steps[first_unseen : index + 1]:
+            if node in step.downs:
+                is_up = False
             if step.node == node:
                 is_up = bool(step.change.get("up", is_up))
                 role = _int(step.change.get("role", role))
                 term = _int(step.change.get("term", term))
+        first_unseen = index + 1
         rows.append((_ROLES[role] if is_up else "down", term))
     return rows
 

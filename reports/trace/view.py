@@ -10,6 +10,7 @@ Cut links, crashed nodes and disabled rules come from the trace's ``Conditions``
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -21,6 +22,7 @@ from tercet.core.raft import (
     AppendRequest,
     Applied,
     Configuration,
+    Entry,
     Event,
     MemberDown,
     ProposeConfChange,
@@ -68,6 +70,8 @@ QUIET = 0
 MESSAGES_ONLY = 1
 STATE_CHANGE = 2
 MILESTONE = 3
+#: The ``StepView.node`` of a record that concerns no node, and the index of an unknown node.
+NO_NODE = -1
 # The values of the fact "seat".
 VOTER = 0
 LEARNER = 1
@@ -107,7 +111,7 @@ class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     time_ns: int
-    node: int  # index in the list of nodes; -1 if the record has no node
+    node: int  # index in the list of nodes, or ``NO_NODE``
     kind: str  # tick, receive, propose, read, persisted, applied, start, or a note's kind
     weight: int = 0  # 0 invisible, 1 messages only, 2 state change, 3 role, term, fault or restart
     title: Phrase = "tick"
@@ -137,7 +141,7 @@ class View(msgspec.Struct, frozen=True):
 
     def name_at(self, step: StepView) -> str:
         """Return the name of a step's node, or "" if it has none."""
-        if step.node < 0:
+        if step.node == NO_NODE:
             return ""
         name, _ = self.nodes[step.node]
         return name
@@ -155,8 +159,8 @@ class _Node:
         self.last_facts = dict.fromkeys(_FACTS, 0)
         self.last_index = 0
         self.clock = (0, 0)  # elapsed ticks and election timeout
-        self.unsynced = 0  # the first index that a stalled disk lacks; 0 if none
-        self.changes: list[int] = []  # the indexes of the configuration changes that it has not applied
+        self.first_unsynced_index = 0  # that a stalled disk lacks; 0 if none
+        self.unapplied_changes: list[int] = []  # the indexes of those configuration changes
         self.configuration: Configuration | None = None  # the last one that a step's ``change`` has listed
 
     def facts(self, effects: Effects, event: Event) -> dict[str, int]:
@@ -230,13 +234,13 @@ class _ViewBuilder:
     def __init__(self, trace: Trace, shared: int | None) -> None:
         """Order the nodes by name. ``shared`` is as for ``view_of``."""
         self.trace = trace
-        self.shared = len(trace.records) if shared is None else shared
+        self.last_shared_position = len(trace.records) if shared is None else shared
         self.is_transcript = trace.header.world == TRANSCRIPT_WORLD  # also true once a branch has started
         self.responses = ClientResponses()
-        self.committed = 0  # the highest commit index that any member of this cluster has had
+        self.highest_commit_index = 0  # that any member of this cluster has had
         self.names = {node: trace.name_of(node) for node in trace.nodes}
-        self.ids = sorted(self.names, key=lambda node: _natural_key(self.names[node]))
-        self.nodes = {node: _Node(offset, node) for offset, node in enumerate(self.ids)}
+        self.node_ids = sorted(self.names, key=lambda node: _natural_key(self.names[node]))
+        self.nodes = {node: _Node(offset, node) for offset, node in enumerate(self.node_ids)}
         self.steps: list[StepView] = []
         self.conditions = Conditions()
         self.messages = MessageTracker(trace.header)
@@ -248,24 +252,32 @@ class _ViewBuilder:
         self.mismatch_count = 0
         self.verdict = ""  # set if the run failed
         self.is_hypothetical = False  # the remaining steps did not happen
-        self.context = ExitStack()  # holds the rules that the transcript disabled
+        self.disabled_rule_contexts = ExitStack()  # holds the rules that the transcript disabled
 
     def name_of(self, node: int) -> str:
         return self.names.get(node) or f"{node:x}"
 
     def view(self, title: str) -> View:
         """Process all records and return the view. An empty ``title`` is derived from the header."""
-        with ExitStack() as self.context:
+        with ExitStack() as self.disabled_rule_contexts:
             for position, record in enumerate(self.trace.records):
                 self.steps.append(self._view_of_record(position, record))
-        names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
+        names = tuple((self.name_of(node), f"{node:x}") for node in self.node_ids)
         pending = self.messages.pending(self.conditions)
-        flights = tuple(self._flight(number, is_pending=number in pending) for number in self.flight_indexes)
+        flights = tuple(
+            self._view_of_message(number, is_pending=number in pending) for number in self.flight_indexes
+        )
         # Only the checkpoints of a flight recording have sequence 0.
         has_gaps = any(isinstance(record, Step) and record.sequence == 0 for record in self.trace.records)
         steps = tuple(self.steps)
         return View(
-            title or self._title(), self._summary_rows(), names, steps, flights, self._origin_ns(), has_gaps
+            title or self._default_title(),
+            self._summary_rows(),
+            names,
+            steps,
+            flights,
+            self._origin_ns(),
+            has_gaps,
         )
 
     def _origin_ns(self) -> int:
@@ -281,7 +293,7 @@ class _ViewBuilder:
             return 0
         return self.steps[0].time_ns
 
-    def _flight(self, number: int, *, is_pending: bool) -> InFlightMessage:
+    def _view_of_message(self, number: int, *, is_pending: bool) -> InFlightMessage:
         """Return the view of the tracker's message with this number."""
         sent = self.messages.sent[number]
         message = sent.message
@@ -302,14 +314,9 @@ class _ViewBuilder:
         """Advance the conditions, the messages and the nodes by one record, and return its view."""
         before = self.conditions
         self.conditions = self.conditions.after(record)
-        first_new = len(self.messages.sent)
-        delivered_or_lost = self.messages.add(record, self.conditions)
-        flight = self.flight_indexes.get(delivered_or_lost, -1)
-        new_messages = self.messages.sent[first_new:]
-        for number, sent in enumerate(new_messages, first_new):
-            # The player cannot draw a message to or from a node that is not in the trace.
-            if sent.message.sender in self.nodes and sent.message.to in self.nodes:
-                self.flight_indexes[number] = len(self.flight_indexes)
+        sent_before = len(self.messages.sent)
+        flight = self._track_messages(record)
+        has_sent = len(self.messages.sent) > sent_before
         match record:
             case Note():
                 self.is_hypothetical |= record.kind == "hypothetical"
@@ -320,16 +327,31 @@ class _ViewBuilder:
             case Step() if record.error:
                 step = self._view_of_raising_step(position, record, before, flight)
             case Step():
-                step = self._view_of_step(position, record, flight, has_sent=bool(new_messages))
+                step = self._view_of_step(position, record, flight, has_sent=has_sent)
         if self.is_hypothetical:
             return replace(step, title=("hypothetical: {0}", step.title))
         return step
 
-    def _title(self) -> Phrase:
+    def _track_messages(self, record: Record) -> int:
+        """Give an index in ``View.flights`` to each message that a record sends.
+
+        Returns:
+            The index of the message that the record delivers or loses, or -1 if there is none.
+        """
+        first_new = len(self.messages.sent)
+        delivered_or_lost = self.messages.add(record, self.conditions)
+        flight = self.flight_indexes.get(delivered_or_lost, -1)
+        for number, sent in enumerate(self.messages.sent[first_new:], first_new):
+            # The player cannot draw a message to or from a node that is not in the trace.
+            if sent.message.sender in self.nodes and sent.message.to in self.nodes:
+                self.flight_indexes[number] = len(self.flight_indexes)
+        return flight
+
+    def _default_title(self) -> Phrase:
         header = self.trace.header
         if header.seed is None:
-            return "{0} members, {1} world", len(self.ids), header.world
-        return "{0} members, {1} world, seed {2}", len(self.ids), header.world, header.seed
+            return "{0} members, {1} world", len(self.node_ids), header.world
+        return "{0} members, {1} world, seed {2}", len(self.node_ids), header.world, header.seed
 
     def _summary_rows(self) -> tuple[tuple[str, Phrase], ...]:
         """Return ``View.facts``: the origin of the trace, its verdict and the result of its replay."""
@@ -359,19 +381,16 @@ class _ViewBuilder:
             flight: The index of the message that it reports as lost, or -1.
         """
         now = self.conditions
-        newly_down = set(now.down) - set(before.down)
-        crashed = [node for node in self.nodes.values() if node.node_id in newly_down]
-        for node in crashed:
-            node.up = False
-        downs = tuple(node.index for node in crashed)
+        downs = self._mark_crashed_nodes(before)
+        if record.kind == "reset":
+            self._forget_cluster()
+        if now.disabled_rules != before.disabled_rules:
+            self._disable_only(now.disabled_rules)
+
         title = note_text(record) if record.text else change_text(before, now, self.name_of)
         details: list[str] = []
         if record.kind == "broken" and self.is_transcript:
             title = with_member_names(title, self.names)
-        if record.kind == "reset":  # the members of the new cluster have lost nothing when they start
-            self.committed = 0
-            for node in self.nodes.values():
-                node.state = None
         if record.kind == "verdict":
             self.verdict, *details = record.text.split("\n")
             title = ("verdict: {0}", self.verdict)
@@ -379,12 +398,6 @@ class _ViewBuilder:
         node_index = self._index_of(record.node)
         if not record.node and len(downs) == 1:  # the note names no node, but concerns only one
             node_index = downs[0]
-        if now.disabled_rules != before.disabled_rules:
-            # Enable all rules again, and then disable the current ones, so that the replay matches the
-            # recording.
-            self.context.close()
-            for rule in now.disabled_rules:
-                self.context.enter_context(without(rule))
         return StepView(
             record.time_ns,
             node_index,
@@ -394,25 +407,47 @@ class _ViewBuilder:
             tuple(details),
             flight=flight,
             downs=downs,
-            cuts=None if now.cut == before.cut else self._cuts(),
-            stalls=None if (now.paused, now.held) == (before.paused, before.held) else self._stalls(),
-            queue=() if record.in_flight is None else self._queue(),
+            cuts=None if now.cut == before.cut else self._cut_links(),
+            stalls=None
+            if (now.paused, now.held) == (before.paused, before.held)
+            else self._stalled_components(),
+            queue=() if record.in_flight is None else self._delivery_order(),
             disabled_rules=None if now.disabled_rules == before.disabled_rules else now.disabled_rules,
         )
 
-    def _queue(self) -> tuple[int, ...]:
+    def _mark_crashed_nodes(self, before: Conditions) -> tuple[int, ...]:
+        """Mark the nodes that have gone down since the conditions ``before``, and return their indexes."""
+        newly_down = set(self.conditions.down) - set(before.down)
+        crashed = [node for node in self.nodes.values() if node.node_id in newly_down]
+        for node in crashed:
+            node.up = False
+        return tuple(node.index for node in crashed)
+
+    def _forget_cluster(self) -> None:
+        """Forget the members' states, so that the starts of a new cluster do not appear to lose them."""
+        self.highest_commit_index = 0
+        for node in self.nodes.values():
+            node.state = None
+
+    def _disable_only(self, rules: tuple[str, ...]) -> None:
+        """Disable these rules of the core and enable all others, so that the replay matches the recording."""
+        self.disabled_rule_contexts.close()
+        for rule in rules:
+            self.disabled_rule_contexts.enter_context(without(rule))
+
+    def _delivery_order(self) -> tuple[int, ...]:
         """Return the indexes of the messages in flight, in delivery order."""
         return tuple(
             self.flight_indexes[number] for number in self.messages.in_flight if number in self.flight_indexes
         )
 
-    def _cuts(self) -> tuple[CutLink, ...]:
+    def _cut_links(self) -> tuple[CutLink, ...]:
         """Return the cut links. One that is cut in both directions is listed once."""
         cut = {(self._index_of(sender), self._index_of(to)) for sender, to in self.conditions.cut}
         links = [CutLink(sender, to, (to, sender) in cut) for sender, to in sorted(cut)]
         return tuple(link for link in links if link.sender < link.to or not link.both_ways)
 
-    def _stalls(self) -> tuple[tuple[int, str], ...]:
+    def _stalled_components(self) -> tuple[tuple[int, str], ...]:
         paused = [(self._index_of(node), "process") for node in self.conditions.paused]
         held = [(self._index_of(node), component) for node, component in self.conditions.held]
         return (*paused, *held)
@@ -426,21 +461,14 @@ class _ViewBuilder:
         node.up = True
         self.lab_steps.started(record)
         self.responses.restart(record.node)
-        facts = node.last_facts = self._facts_at_start(record, node.state)
+        facts = self._facts_at_start(record, node.state)
+        node.last_facts = facts
         entries = record.entries
         if node.state is not None:
             entries = node.state.log.entries(node.state.log.base_index + 1, node.state.log.last_index)
         node.last_index = facts["base"] + len(entries)
-        self.committed = max(self.committed, facts["commit"])
-
-        # Replace the whole displayed log: keep nothing after the base, and add all entries.
-        change: dict[str, Any] = {"up": True, **facts, "cut": facts["base"]}
-        change["vote"] = self._index_of(facts["vote"])
-        change["leader"] = -1
-        change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in entries]
-        self._add_clock(node, change)
-        self._add_configuration(node, change)
-        self._add_unsynced(node, 0, change)
+        self.highest_commit_index = max(self.highest_commit_index, facts["commit"])
+        change = self._change_at_start(node, entries)
 
         details: tuple[Phrase, ...] = (("empty log, term {0}", facts["term"]),)
         if record.entries:
@@ -457,6 +485,19 @@ class _ViewBuilder:
             change=change,
             mismatch=mismatch,
         )
+
+    def _change_at_start(self, node: _Node, entries: Sequence[Entry]) -> dict[str, Any]:
+        """Return the whole state of a node that has just started with this log, as ``StepView.change``."""
+        facts = node.last_facts
+        # Replace the whole displayed log: keep nothing after the base, and add all entries.
+        change: dict[str, Any] = {"up": True, **facts, "cut": facts["base"]}
+        change["vote"] = self._index_of(facts["vote"])
+        change["leader"] = NO_NODE
+        change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in entries]
+        self._add_clock(node, change)
+        self._add_configuration(node, change)
+        self._add_unsynced(node, 0, change)
+        return change
 
     def _facts_at_start(self, record: Start, state: RaftState | None) -> dict[str, int]:
         """Return the facts of a node that starts. ``state`` is None if the start cannot be replayed."""
@@ -489,27 +530,22 @@ class _ViewBuilder:
         effects = record.effects
         is_apply_held = (record.node, "apply") in self.conditions.held
         before = node.last_facts
-        after = node.facts(effects, event)
-        if self.is_transcript:
-            # A transcript applies entries at once. The record that reports this is not a step of its own.
-            after["applied"] = max(after["applied"], before["applied"])
-            if effects.committed and not is_apply_held:
-                after["applied"] = effects.committed[-1].index
-        self.committed = max(self.committed, after["commit"])
+        after = self._facts_after(node, record, is_apply_held=is_apply_held)
+        self.highest_commit_index = max(self.highest_commit_index, after["commit"])
 
         deleted = node.deleted_indexes(effects)
         details = consequences(effects, self.name_of, before, after, deleted, is_apply_held=is_apply_held)
-        reasons, rejections = self._rejections(node, record, after["term"])
+        reasons, rejections = self._explain_rejections(node, record, after["term"])
         details += reasons
         change = self._track_change(node, effects, after)
         node.last_facts = after
-        weight = self._weight(record, change, has_sent=has_sent, has_details=bool(details))
+        weight = self._importance_of(record, change, has_sent=has_sent, has_details=bool(details))
         step = StepView(
             time_ns=record.time_ns,
             node=node.index,
             kind=type(event).__name__.lower(),
             weight=weight,
-            title=self._headline(record, change),
+            title=self._step_title(record, change),
             details=tuple(details),
             rejections=tuple(rejections),
             change=change,
@@ -522,21 +558,43 @@ class _ViewBuilder:
         if self.is_lab:
             step = self._with_lab_text(step, record, before, after)
 
-        # These parts of the step's ``change`` do not affect its weight.
+        # The weight must not depend on these parts of the change, so they are added last.
+        return replace(step, change=step.change | self._minor_changes(node))
+
+    def _facts_after(self, node: _Node, record: Step, *, is_apply_held: bool) -> dict[str, int]:
+        """Return a node's facts after a step that has just been replayed."""
+        facts = node.facts(record.effects, record.event)
+        if self.is_transcript:
+            # A transcript applies entries at once. The record that reports this is not a step of its own.
+            facts["applied"] = max(facts["applied"], node.last_facts["applied"])
+            if record.effects.committed and not is_apply_held:
+                facts["applied"] = record.effects.committed[-1].index
+        return facts
+
+    def _minor_changes(self, node: _Node) -> dict[str, Any]:
+        """Record and return the changes of a node's timer and configuration, and whether it is newly up."""
+        change: dict[str, Any] = {}
         if not node.up:  # the trace starts while the node is already running
-            node.up = change["up"] = True
+            node.up = True
+            change["up"] = True
         self._add_clock(node, change)
         self._add_configuration(node, change)
-        return step
+        return change
 
     def _with_commentary(self, step: StepView, position: int, record: Step, before: RaftState) -> StepView:
         """Return the step of a transcript with the explanations for students, which can make it visible."""
-        after = self.nodes[record.node].state
+        node = self.nodes[record.node]
+        after = node.state
         notable: list[Phrase] = []
         further: list[Phrase] = []
         # The state is None if the replay has diverged. Only ``notable`` details make the step visible.
         if after is not None:
-            notable = self._notable_details(position, record, before, after, step.change)
+            self._track_stalled_disk(node, after, step.change)
+            notable = self._notable_details(record, before, after, step.change)
+            responses = self.responses.after(record, node.last_facts["applied"])
+            # Before the branch, a lesson describes the responses in its own words.
+            if position > self.last_shared_position:
+                notable += responses
             further = [*kept_entries(record, before, after), *progress(record, before, after, self.name_of)]
         weight = step.weight
         changes_applied_or_unsynced = bool(step.change.keys() & {"applied", "unsynced"})
@@ -558,26 +616,29 @@ class _ViewBuilder:
         weight = max(step.weight, STATE_CHANGE) if is_notable else step.weight
         return replace(step, weight=weight, title=title, details=tuple(details))
 
+    def _track_stalled_disk(self, node: _Node, state: RaftState, change: dict[str, Any]) -> None:
+        """Update the first index that the node's disk lacks, while it is stalled and until it catches up."""
+        is_disk_held = (node.node_id, "disk") in self.conditions.held
+        if is_disk_held or node.first_unsynced_index:
+            is_behind = state.persisted_index < state.log.last_index
+            self._add_unsynced(node, state.persisted_index + 1 if is_behind else 0, change)
+
     def _notable_details(
-        self, position: int, record: Step, before: RaftState, after: RaftState, change: dict[str, Any]
+        self, record: Step, before: RaftState, after: RaftState, change: dict[str, Any]
     ) -> list[Phrase]:
-        """Return the details that make a step worth showing, and add a stalled disk to ``change``."""
+        """Describe a step's handling of requests, its stalled disk, and an entry that a new leader lacks."""
         node = self.nodes[record.node]
         notable = list(request_handling(record, before, after, self.name_of))
         is_disk_held = (record.node, "disk") in self.conditions.held
-        if is_disk_held or node.unsynced:
-            is_behind = after.persisted_index < after.log.last_index
-            self._add_unsynced(node, after.persisted_index + 1 if is_behind else 0, change)
-        if is_disk_held and node.unsynced and record.effects.entries:
-            notable.append(("its stalled disk lacks {0}", range_text(node.unsynced, after.log.last_index)))
+        if is_disk_held and node.first_unsynced_index and record.effects.entries:
+            notable.append(
+                ("its stalled disk lacks {0}", range_text(node.first_unsynced_index, after.log.last_index))
+            )
         if is_disk_held:
             notable += waiting_for_disk(before, after)
         if change.get("role") == Role.LEADER and not self.conditions.disabled_rules:
             states = {other.node_id: other.state for other in self.nodes.values() if other.state is not None}
-            notable += missing_entry(after, states, self.committed)
-        responses = self.responses.after(record, node.last_facts["applied"])
-        if position > self.shared:  # before the branch, a lesson describes the responses in its own words
-            notable += responses
+            notable += missing_entry(after, states, self.highest_commit_index)
         return notable
 
     def _transcript_title(self, record: Step, title: Phrase) -> Phrase:
@@ -598,10 +659,11 @@ class _ViewBuilder:
 
     def _add_unsynced(self, node: _Node, index: int, change: dict[str, Any]) -> None:
         """Record the first index that the node's stalled disk lacks, or 0, if it changed."""
-        if index != node.unsynced:
-            node.unsynced = change["unsynced"] = index
+        if index != node.first_unsynced_index:
+            node.first_unsynced_index = index
+            change["unsynced"] = index
 
-    def _rejections(
+    def _explain_rejections(
         self, node: _Node, record: Step, term: int
     ) -> tuple[list[Phrase], list[tuple[Phrase, str]]]:
         """Return the details that give the values behind a step's rejections, and ``StepView.rejections``.
@@ -620,7 +682,8 @@ class _ViewBuilder:
                 reason = rejected_request(record.event, rejection.rule, node.state, self.name_of)
             if reason is not None:
                 details.append(reason)
-            # The core's own detail is a terse note for developers.
+            # The core's own detail is a terse note for developers. Show it only if there is no better reason,
+            # and never to students.
             detail = rejection.detail if reason is None and not self.is_transcript else ""
             explanations.append(rejection_text(Rejection(rejection.rule, detail), self.name_of))
         return details, explanations
@@ -643,10 +706,10 @@ class _ViewBuilder:
             flight=flight,
             mismatch=self._replay_record(position, record),
             downs=(node.index,),
-            stalls=None if self.conditions.held == before.held else self._stalls(),
+            stalls=None if self.conditions.held == before.held else self._stalled_components(),
         )
 
-    def _headline(self, record: Step, change: dict[str, Any]) -> Phrase:
+    def _step_title(self, record: Step, change: dict[str, Any]) -> Phrase:
         """Return a step's title: its event or, for a tick that starts an election, the timeout."""
         if isinstance(record.event, Tick):
             # A candidate that campaigns again keeps its role, and a sole voter sends no request.
@@ -679,7 +742,8 @@ class _ViewBuilder:
             if name in change:
                 change[name] = self._index_of(facts[name])
         if effects.install is not None:
-            change["cut"] = node.last_index = effects.install.index
+            change["cut"] = effects.install.index
+            node.last_index = effects.install.index
         if effects.entries:
             change["cut"] = effects.entries[0].index - 1
             change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in effects.entries]
@@ -687,8 +751,8 @@ class _ViewBuilder:
         return change
 
     def _index_of(self, node: int) -> int:
-        """Return the position of a node's ID in ``View.nodes``, or -1 for 0 and for unknown IDs."""
-        return self.nodes[node].index if node in self.nodes else -1
+        """Return the position of a node's ID in ``View.nodes``, or ``NO_NODE`` for 0 and unknown IDs."""
+        return self.nodes[node].index if node in self.nodes else NO_NODE
 
     def _add_clock(self, node: _Node, change: dict[str, Any]) -> None:
         """Record the election timer as (elapsed ticks, election timeout) if it changed."""
@@ -707,19 +771,23 @@ class _ViewBuilder:
         log = node.state.log
         first = max(node.state.applied_index, log.base_index) + 1
         changes = [entry.index for entry in log.changes(first, log.last_index)]
-        if changes != node.changes:
-            node.changes = change["changes"] = changes
+        if changes != node.unapplied_changes:
+            node.unapplied_changes = changes
+            change["changes"] = changes
         if node.state.configuration == node.configuration:
             return
         node.configuration = node.state.configuration
         for name, ids in (("voters", node.configuration.voters), ("learners", node.configuration.learners)):
             change[name] = [self.nodes[node_id].index for node_id in ids if node_id in self.nodes]
 
-    def _weight(self, record: Step, change: dict[str, Any], *, has_sent: bool, has_details: bool) -> int:
+    def _importance_of(
+        self, record: Step, change: dict[str, Any], *, has_sent: bool, has_details: bool
+    ) -> int:
         """Return how important a step is, from ``QUIET`` to ``MILESTONE``. The player hides light steps."""
         if change.keys() & {"role", "term", "leader", "up", "seat", "joint"} or record.effects.install:
             return MILESTONE
-        if has_details or record.effects.rejections or change.keys() - {"clock", "applied", "base"}:
+        changes_visible_state = bool(change.keys() - {"clock", "applied", "base"})
+        if has_details or record.effects.rejections or changes_visible_state:
             return STATE_CHANGE
         if isinstance(record.event, Tick) and not has_sent:
             return QUIET
