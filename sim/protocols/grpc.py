@@ -7,7 +7,7 @@ The n-th message of the server is taken as the response to the n-th message of t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import zip_longest
@@ -37,6 +37,12 @@ _READ: Final = re.compile(
 _ROUTINE: Final = re.compile(r"Authenticate|MemberList|Status|Check")
 #: The fields that name the subject of a request.
 _SUBJECT_FIELDS: Final = ("key", "name", "machine", "method")
+#: The responses that show whether their request has found or changed anything, with the field that does.
+_RESULT_FIELDS: Final = {
+    "RangeResponse": "count",
+    "DeleteRangeResponse": "deleted",
+    "TxnResponse": "succeeded",
+}
 
 
 class _Frame(NamedTuple):
@@ -106,12 +112,14 @@ def _frames(data: bytes, start: int) -> Iterator[_Frame]:
     """Yield the complete frames from ``start`` on."""
     while start + FRAME_BYTES <= len(data):
         length_high, length_low, frame_type, flags, stream_id = FRAME.unpack_from(data, start)
-        end = start + FRAME_BYTES + (length_high << 8 | length_low)
+        payload_bytes = length_high << 8 | length_low  # ``struct`` has no format for 24 bits
+        end = start + FRAME_BYTES + payload_bytes
         if end > len(data):
             return
         payload = data[start + FRAME_BYTES : end]
         if frame_type in (FrameType.DATA, FrameType.HEADERS) and flags & Flag.PADDED:
-            payload = payload[1 : len(payload) - payload[0]]
+            padding_bytes = payload[0]  # the padding itself is at the end
+            payload = payload[1 : len(payload) - padding_bytes]
         if frame_type == FrameType.HEADERS and flags & Flag.PRIORITY:
             payload = payload[_PRIORITY_BYTES:]
         yield _Frame(frame_type, flags, stream_id, payload, start, end)
@@ -122,7 +130,7 @@ def _streams(data: bytes, start: int) -> dict[int, Stream]:
     """Return the headers and messages that one side of a connection has sent, by stream ID."""
     streams: dict[int, Stream] = {}
     header_decoder = HeaderDecoder(max_table_bytes=_TABLE_BYTES_MAX)
-    header_block = b""
+    header_block = b""  # a HEADERS frame and its CONTINUATION frames must be decoded together
     for frame in _frames(data, start):
         if frame.type in (FrameType.HEADERS, FrameType.CONTINUATION):
             stream = streams.setdefault(frame.stream_id, Stream(frame.start, message_start=frame.start))
@@ -158,12 +166,14 @@ def _exchanges(requests: Stream, responses: Stream | None) -> Iterator[Exchange]
     """Yield an exchange for each message that the client has sent in one call."""
     path = requests.path
     replies = [] if responses is None else _replies(path, responses)
+    has_error_status = responses is not None and responses.headers.get(b"grpc-status", b"0") != b"0"
+    # Surplus replies are dropped, and a request without a reply gets None.
     for request, reply in zip_longest(requests.messages, replies[: len(requests.messages)]):
         exchange = _describe_request(path, request)
         if reply is not None:
             exchange.response = (reply.start, reply.end)
             _add_result(exchange, parse(path, reply, is_request=False))
-        elif responses is not None and responses.headers.get(b"grpc-status", b"0") != b"0":
+        elif responses is not None and has_error_status:
             # The error is in the trailers, of which only the end is known.
             exchange.response = (responses.headers_end - 1, responses.headers_end)
             exchange.outcome = describe_bytes(responses.headers.get(b"grpc-message", b""), _SUBJECT_CHARS)
@@ -212,18 +222,25 @@ def _describe_request(path: str, message: _Message) -> Exchange:
     if request is not None and name == "LeaseGrant":
         exchange.periods.append(request.TTL)
     if request is not None and name == "Txn":
-        operations = (operation.WhichOneof("request") or "" for operation in request.success)
-        kinds = dict.fromkeys(operation.removeprefix("request_") for operation in operations)
+        kinds = _kinds_of_operations(request.success)
         exchange.pattern = " ".join([name, *kinds])
-        exchange.is_write = bool(request.failure) or list(kinds) not in ([], ["range"])
+        # The else branch is not examined, so any operation in it counts as a write.
+        exchange.is_write = bool(request.failure) or any(kind != "range" for kind in kinds)
     return exchange
+
+
+def _kinds_of_operations(operations: Iterable[Any]) -> list[str]:
+    """Return the distinct kinds of a transaction's operations, such as "put" and "range", in order."""
+    field_names = (operation.WhichOneof("request") or "" for operation in operations)
+    return list(dict.fromkeys(name.removeprefix("request_") for name in field_names))
 
 
 def _subjects(message: Message) -> Iterator[bytes]:
     """Yield the keys and names in a request, including those of the requests that it contains."""
     for descriptor, value in message.ListFields():
         if descriptor.message_type is not None:
-            for inner in [value] if isinstance(value, Message) else value:
+            nested_messages = [value] if isinstance(value, Message) else value  # the field may be repeated
+            for inner in nested_messages:
                 yield from _subjects(inner)
         elif descriptor.name in _SUBJECT_FIELDS and isinstance(value, str | bytes):
             yield value.encode() if isinstance(value, str) else value
@@ -233,11 +250,16 @@ def _add_result(exchange: Exchange, response: Any) -> None:
     """Note whether the request has found or changed nothing. ``response`` is None if its type is unknown."""
     if response is None:
         return
-    result_field = {"RangeResponse": "count", "DeleteRangeResponse": "deleted", "TxnResponse": "succeeded"}
-    name = result_field.get(response.DESCRIPTOR.name)
-    if name is not None:
-        value = getattr(response, name)
-        exchange.outcome = f"{name}={value}"
-        exchange.is_negative = not value
-        exchange.result_form = "failed" if name == "succeeded" and not value else ""
-        exchange.is_empty = not value and name != "succeeded"  # the other branch may have changed something
+    field_name = _RESULT_FIELDS.get(response.DESCRIPTOR.name)
+    if field_name is None:
+        return
+    value = getattr(response, field_name)
+    exchange.outcome = f"{field_name}={value}"
+    if value:
+        return
+    exchange.is_negative = True
+    if field_name == "succeeded":
+        # The transaction has taken its else branch, which may have changed something. So it is not empty.
+        exchange.result_form = "failed"
+    else:
+        exchange.is_empty = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from collections.abc import Iterator
+from http import HTTPStatus
 from typing import Final, NamedTuple
 
 import h11
@@ -29,6 +30,13 @@ _MILLISECONDS_MIN: Final = 10_000  # such a period is taken to be in millisecond
 _OPERATION: Final = re.compile(r'"(?:method|action|op|operation|operationName|command)": ?"([\w./-]{1,40})"')
 
 
+class _BodyPart(NamedTuple):
+    """The end of a piece of a body. The two numbers differ by the head, and by the framing of chunks."""
+
+    body_length: int  # of the body up to here
+    position: int  # in the sender's stream
+
+
 class Message(NamedTuple):
     """A request or a response. Positions count the bytes of its sender's stream."""
 
@@ -37,8 +45,7 @@ class Message(NamedTuple):
     start: int
     end: int  # the position after its last byte
     is_complete: bool
-    #: For each part of the body, the length of the body up to its end, and the position there.
-    parts: list[tuple[int, int]]
+    parts: list[_BodyPart]
 
     @property
     def method(self) -> str:
@@ -63,8 +70,8 @@ class Message(NamedTuple):
         length = 0
         for line in self.body.splitlines(keepends=True):
             length += len(line)
-            _, position = self.parts[bisect_left(self.parts, (length,))]
-            yield line, position
+            part_index = bisect_left(self.parts, length, key=lambda part: part.body_length)
+            yield line, self.parts[part_index].position
 
 
 def message_pairs(requests: bytes, responses: bytes) -> Iterator[tuple[Message, Message | None]]:
@@ -82,8 +89,8 @@ def message_pairs(requests: bytes, responses: bytes) -> Iterator[tuple[Message, 
         if response is None:
             continue
         response_start = response.end
-        # Another protocol follows after Switching Protocols, and in a tunnel.
-        if response.status == 101 or request.method == "CONNECT":
+        # The rest of the connection uses another protocol, or is a tunnel.
+        if response.status == HTTPStatus.SWITCHING_PROTOCOLS or request.method == "CONNECT":
             return
 
 
@@ -109,7 +116,7 @@ def _add_response(exchange: Exchange, response: Message) -> None:
     exchange.outcome = f"{status.strip()} {_describe_body(response.body)}".strip()
     if not response.is_complete:
         exchange.outcome += " (incomplete)"
-    exchange.has_failed = response.status >= 400
+    exchange.has_failed = response.status >= HTTPStatus.BAD_REQUEST
     body = response.body.strip()
     exchange.is_negative = bool(body) and is_falsy(body)
     exchange.result_form = f"{response.status} {form_of(body) if body else ''}".strip()
@@ -117,24 +124,37 @@ def _add_response(exchange: Exchange, response: Message) -> None:
 
 
 def _add_pattern(exchange: Exchange, head: h11.Request, body: bytes) -> None:
-    """Fill in what the search needs to know about a request. It looks only at the start of a long body."""
+    """Fill in the pattern, the subject, the timestamps and the periods of a request, which the search uses.
+
+    Only the start of a long body is examined.
+    """
     target = head.target.decode(errors="replace")
-    text = body[:_PIECE_BYTES].decode(errors="replace")
-    operation = _OPERATION.search(text)
-    exchange.pattern = head.method.decode() if operation is None else f"{head.method.decode()} {operation[1]}"
-    path, _, _query = target.partition("?")
-    host = dict(head.headers).get(b"host", b"").decode(errors="replace") if path.startswith("/") else ""
-    # Replicas such as web1 and web2 get the same requests.
-    service = re.sub(r"\d+", "#", host.partition(":")[0])
-    exchange.subject = service + without_ids(path)
-    exchange.times = times_in(f"{target} {text}")
-    for number in map(int, _PERIOD.findall(f"{target} {text}")):
+    body_text = body[:_PIECE_BYTES].decode(errors="replace")
+    exchange.pattern = head.method.decode()
+    operation = _OPERATION.search(body_text)
+    if operation is not None:
+        exchange.pattern += f" {operation[1]}"
+    exchange.subject = _subject_of(head, target)
+    exchange.times = times_in(f"{target} {body_text}")
+    for number in map(int, _PERIOD.findall(f"{target} {body_text}")):
         exchange.periods.append(number / 1000 if number >= _MILLISECONDS_MIN else number)
+
+
+def _subject_of(head: h11.Request, target: str) -> str:
+    """Return the host and the path of a request with "#" for numbers and IDs, such as "web#/jobs/#"."""
+    path, _, _query = target.partition("?")
+    if not path.startswith("/"):  # such as a whole URL, which already has the host
+        return without_ids(path)
+    host, _, _port = dict(head.headers).get(b"host", b"").decode(errors="replace").partition(":")
+    # Replicas such as web1 and web2 get the same requests.
+    return re.sub(r"\d+", "#", host) + without_ids(path)
 
 
 def _client_after(request: h11.Request) -> h11.Connection:
     """Return a parser for the response to ``request``. The method decides whether it has a body."""
-    headers = [(b"host", b"server"), *(header for header in request.headers if header[0] == b"upgrade")]
+    # h11 requires a host, and accepts a switch of protocols only if the request has proposed one.
+    headers = [(b"host", b"server")]
+    headers += [(name, value) for name, value in request.headers if name == b"upgrade"]
     client = h11.Connection(h11.CLIENT)
     client.send(h11.Request(method=request.method, target=request.target, headers=headers))
     client.send(h11.EndOfMessage())
@@ -148,33 +168,43 @@ def _read_message(parser: h11.Connection, stream: bytes, start: int) -> Message 
     """
     head: h11.Request | h11.Response | h11.InformationalResponse | None = None
     body = bytearray()
-    parts: list[tuple[int, int]] = []
-    position = start
+    parts: list[_BodyPart] = []
+    fed_until = start  # the position up to which the parser has received the stream
     while True:
         event = parser.next_event()
         if event is h11.NEED_DATA:
-            if position == len(stream):
+            if fed_until == len(stream):
                 break
-            piece = stream[position : position + _PIECE_BYTES]
+            piece = stream[fed_until : fed_until + _PIECE_BYTES]
             parser.receive_data(piece)
-            position += len(piece)
-        elif isinstance(event, h11.Request | h11.Response | h11.InformationalResponse):
-            # The final response follows an interim one, such as 100 Continue. Only 101 is itself final.
-            if not isinstance(event, h11.InformationalResponse) or event.status_code == 101:
+            fed_until += len(piece)
+        elif isinstance(event, h11.InformationalResponse):
+            # Skip an interim response such as 100 Continue. No final one follows a switch of protocols.
+            if event.status_code == HTTPStatus.SWITCHING_PROTOCOLS:
                 head = event
+        elif isinstance(event, h11.Request | h11.Response):
+            head = event
         elif isinstance(event, h11.Data):
             body += event.data
-            parts.append((len(body), position - len(parser.trailing_data[0])))
+            parts.append(_BodyPart(len(body), position=fed_until - _unparsed_bytes(parser)))
         else:  # the message has ended, or another protocol follows
             assert head is not None
-            return Message(head, bytes(body), start, position - len(parser.trailing_data[0]), True, parts)
+            end = fed_until - _unparsed_bytes(parser)
+            return Message(head, bytes(body), start, end, is_complete=True, parts=parts)
     if head is None:
         return None
-    ends_with_connection = not {b"content-length", b"transfer-encoding"} & dict(head.headers).keys()
-    return Message(head, bytes(body), start, position, ends_with_connection, parts)
+    states_length = any(name in (b"content-length", b"transfer-encoding") for name, _ in head.headers)
+    return Message(head, bytes(body), start, fed_until, is_complete=not states_length, parts=parts)
+
+
+def _unparsed_bytes(parser: h11.Connection) -> int:
+    """Return how many bytes the parser has received beyond its latest event."""
+    unparsed, _is_closed = parser.trailing_data
+    return len(unparsed)
 
 
 def _describe_request(head: h11.Request, body: bytes) -> str:
+    """Return text such as "POST web/jobs {...} (Idempotency-Key: 7)"."""
     headers = dict(head.headers)
     target = head.target
     if target.startswith(b"/"):

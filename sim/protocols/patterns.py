@@ -22,6 +22,7 @@ _INTEGER: Final = re.compile(r"(?<![\w.])([1-9]\d{1,5})(?:\.0+)?(?![\w.])")
 _ROUND_SECONDS: Final = 30
 _STATUS: Final = re.compile(r"[a-zA-Z_]{1,12}")
 _FORM_ITEMS_MAX: Final = 4
+_FORM_KEYS_MAX: Final = 8
 _FORM_DEPTH_MAX: Final = 2
 _JSON_BYTES_MAX: Final = 4096
 
@@ -46,7 +47,9 @@ def is_falsy(result: object) -> bool:
     result = _decoded(result)
     if isinstance(result, dict):
         result = list(result.values())
-    return all(map(is_falsy, result)) if isinstance(result, list) else result in (None, 0, "", "0")
+    if isinstance(result, list):
+        return all(map(is_falsy, result))
+    return result in (None, 0, "", "0")  # False equals 0
 
 
 def form_of(result: object, depth: int = 0) -> str:
@@ -54,19 +57,29 @@ def form_of(result: object, depth: int = 0) -> str:
 
     A script or an HTTP call does different things with the same request. Only its result shows whether it
     has, for example, granted or denied a lock.
+
+    Args:
+        depth: The number of lists around ``result``.
     """
     result = _decoded(result)
     if isinstance(result, dict):
         names = sorted({without_ids(name) for name, value in result.items() if not is_falsy(value)})
-        return "{" + ", ".join(names[: 2 * _FORM_ITEMS_MAX]) + "}"
+        return "{" + ", ".join(names[:_FORM_KEYS_MAX]) + "}"
     if isinstance(result, list):
         if result and depth >= _FORM_DEPTH_MAX:
             return "[...]"
-        # The words in a list are usually data, such as the names of jobs. Its length makes no difference.
+        # Equal forms are listed once, so that the length of the list makes no difference.
         forms = dict.fromkeys(form_of(item, depth + 1) for item in result[:_FORM_ITEMS_MAX])
         return f"[{', '.join(forms)}]"
+    return _form_of_scalar(result, is_in_list=depth > 0)
+
+
+def _form_of_scalar(result: object, *, is_in_list: bool) -> str:
+    """Return a word such as "text" or "number" for a value. Keep one that reports a status, such as "OK"."""
     if isinstance(result, str):
-        if result == "0" or (depth == 0 and _STATUS.fullmatch(result)):
+        # The words in a list are usually data, such as the names of jobs.
+        is_status = not is_in_list and _STATUS.fullmatch(result)
+        if result == "0" or is_status:
             return result
         return "text" if result else "empty"
     if isinstance(result, bool):

@@ -27,8 +27,58 @@ _CHANGES: Final = ("INSERT", "UPDATE", "DELETE", "MERGE")
 _PLAIN_TAGS: Final = ("BEGIN", "START", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "SET", "LISTEN")
 #: NULL, false and 0, as text and in binary.
 _FALSY_VALUES: Final = (None, b"f", b"0", bytes(1), bytes(4), bytes(8))
-#: For each message of an extended query, the types of the response that completes it.
-_LAST_RESPONSES: Final = {b"P": b"1", b"B": b"2", b"D": b"Tn", b"C": b"3", b"E": b"CIs"}
+_LENGTH_BYTES: Final = 4
+_HEADER_BYTES: Final = 1 + _LENGTH_BYTES  # the type and the length of a message
+_ENCRYPTION_REQUEST_BYTES: Final = 8
+_PROCESS_ID_BYTES: Final = 4
+_UNKNOWN_TYPE: Final = 0  # in place of the OID of a type
+
+
+class _Client:
+    """The types of the client's messages, named as in the manual."""
+
+    QUERY: Final = b"Q"
+    PARSE: Final = b"P"
+    BIND: Final = b"B"
+    DESCRIBE: Final = b"D"
+    EXECUTE: Final = b"E"
+    CLOSE: Final = b"C"
+    SYNC: Final = b"S"
+    FUNCTION_CALL: Final = b"F"
+    COPY_DONE: Final = b"c"
+    COPY_FAIL: Final = b"f"
+
+
+class _Server:
+    """The types of the server's messages, named as in the manual."""
+
+    AUTHENTICATION: Final = b"R"
+    READY_FOR_QUERY: Final = b"Z"
+    PARSE_COMPLETE: Final = b"1"
+    BIND_COMPLETE: Final = b"2"
+    CLOSE_COMPLETE: Final = b"3"
+    PARAMETER_DESCRIPTION: Final = b"t"
+    ROW_DESCRIPTION: Final = b"T"
+    NO_DATA: Final = b"n"
+    DATA_ROW: Final = b"D"
+    COMMAND_COMPLETE: Final = b"C"
+    EMPTY_QUERY: Final = b"I"
+    PORTAL_SUSPENDED: Final = b"s"
+    COPY_IN: Final = b"G"
+    ERROR: Final = b"E"
+    NOTICE: Final = b"N"
+    PARAMETER_STATUS: Final = b"S"
+    NOTIFICATION: Final = b"A"
+
+
+#: For each message of an extended query, the responses that complete it if it succeeds.
+_LAST_RESPONSES: Final = {
+    _Client.PARSE: (_Server.PARSE_COMPLETE,),
+    _Client.BIND: (_Server.BIND_COMPLETE,),
+    _Client.DESCRIBE: (_Server.ROW_DESCRIPTION, _Server.NO_DATA),
+    _Client.CLOSE: (_Server.CLOSE_COMPLETE,),
+    _Client.EXECUTE: (_Server.COMMAND_COMPLETE, _Server.EMPTY_QUERY, _Server.PORTAL_SUSPENDED),
+}
 
 
 class _Message(NamedTuple):
@@ -66,8 +116,11 @@ class _Fields:
         values: list[bytes | None] = []
         for _ in range(self.number("H")):
             length = self.number("i")
-            values.append(None if length < 0 else self._body[self._position : self._position + length])
-            self._position += max(length, 0)
+            if length < 0:
+                values.append(None)
+            else:
+                values.append(self._body[self._position : self._position + length])
+                self._position += length
         return values
 
 
@@ -93,15 +146,16 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
     """Yield the statements and notifications. Raises ``ValueError`` and others for malformed messages."""
     request_start = 0
     response_start = 0
-    # A request for TLS or GSSAPI has 8 bytes. The server declines it with the single byte N.
-    while requests[request_start + 4 : request_start + 8] in _ENCRYPTION_REQUESTS:
+    # Skip the requests for TLS or GSSAPI that the server has declined, each with the single byte N.
+    while _is_encryption_request(requests, request_start):
         if responses[response_start : response_start + 1] not in (b"N", b""):
             return  # the rest is encrypted
-        request_start += 8
+        request_start += _ENCRYPTION_REQUEST_BYTES
         response_start += 1
-    startup_end = request_start + int.from_bytes(requests[request_start : request_start + 4])
+    # The startup message has no type, and begins with its length.
+    startup_end = request_start + int.from_bytes(requests[request_start : request_start + _LENGTH_BYTES])
     session = _Session(_messages(responses, response_start))
-    session.start(min(max(startup_end, request_start), len(requests)))
+    session.start(startup_end=min(startup_end, len(requests)))
     for message in _messages(requests, startup_end):
         yield from session.take_exchanges()
         session.handle(message)
@@ -109,25 +163,27 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
     yield from session.take_exchanges()
 
 
+def _is_encryption_request(requests: bytes, start: int) -> bool:
+    return requests[start + _LENGTH_BYTES : start + _ENCRYPTION_REQUEST_BYTES] in _ENCRYPTION_REQUESTS
+
+
 def _messages(stream: bytes, start: int) -> Iterator[_Message]:
-    """Yield the complete messages from ``start`` on."""
-    while start + 5 <= len(stream):
-        end = start + 1 + int.from_bytes(stream[start + 1 : start + 5])
-        if end < start + 5 or not stream[start : start + 1].isalnum():
+    """Yield the complete messages from ``start`` on. Raise ``ValueError`` if a header is invalid."""
+    while start + _HEADER_BYTES <= len(stream):
+        message_type = stream[start : start + 1]
+        body_start = start + _HEADER_BYTES
+        length = int.from_bytes(stream[start + 1 : body_start])  # it includes its own bytes
+        if length < _LENGTH_BYTES or not message_type.isalnum():
             raise ValueError(f"no message begins at byte {start}")
+        end = body_start + length - _LENGTH_BYTES
         if end > len(stream):
             return
-        yield _Message(stream[start : start + 1], stream[start + 5 : end], start, end)
+        yield _Message(message_type, stream[body_start:end], start, end)
         start = end
 
 
 class _Session:
-    """The state of one connection, as the server has it.
-
-    The types of the client's messages are Q (Query), P (Parse), B (Bind), D (Describe), E (Execute), C
-    (Close), S (Sync), and c and f, which end a COPY. Those of the server include Z (ReadyForQuery), E
-    (ErrorResponse), R (authentication), A (a notification) and G (CopyInResponse).
-    """
+    """The state of one connection, as the server has it."""
 
     def __init__(self, responses: Iterator[_Message]) -> None:
         """Start outside a transaction. Each message of the client consumes its part of ``responses``."""
@@ -135,9 +191,9 @@ class _Session:
         self._exchanges: list[Exchange] = []  # those that the caller has not taken
         self._statements: dict[bytes, _Statement] = {}  # by name
         self._portals: dict[bytes, _Portal] = {}  # by name
-        self._transactions = 0  # how many have begun
-        self._transaction = 0  # the number of the open one, or 0
-        self._last: Exchange | None = None  # the last statement since the last Sync
+        self._begun_transactions = 0
+        self._open_transaction = 0  # its number from 1, or 0 if there is none
+        self._last_since_sync: Exchange | None = None  # the last statement of an extended query
         #: A statement that the server has not finished preparing, as long as no Execute has followed.
         self._preparing: Exchange | None = None
         self._skips_to_sync = False  # an extended query has failed
@@ -153,164 +209,193 @@ class _Session:
         """Consume the responses to the client's first messages, which end at ``startup_end``."""
         exchange = Exchange(call="connect", request=(0, startup_end), is_routine=True)
         self._exchanges.append(exchange)
-        responses = self._read_until(b"ZR")
+        responses = self._read_until(_Server.READY_FOR_QUERY, _Server.AUTHENTICATION)
         if responses:  # further steps of the authentication follow
             exchange.response = (responses[-1].start, responses[-1].end)
-            self._read_until(b"Z")
+            self._read_until(_Server.READY_FOR_QUERY)
 
     def finish(self) -> None:
-        """Consume what the server has sent after its last response."""
+        """Add a statement that was never executed, and consume the rest of what the server has sent."""
         if self._preparing is not None:
             self._exchanges.append(self._preparing)
-        self._read_until(b"")
+        self._read_until()
 
     def handle(self, message: _Message) -> None:
         """Process a message of the client, and consume the responses to it."""
-        if message.type in b"cf":
+        if message.type in (_Client.COPY_DONE, _Client.COPY_FAIL):
             self._is_copying = False
-        elif message.type == b"S" and not self._is_copying:
-            self._sync()
-        elif message.type == b"Q" and not self._skips_to_sync:
-            self._query(message)
-        elif message.type == b"F":  # a function call, for large objects
-            self._read_until(b"Z")
+        elif message.type == _Client.SYNC and not self._is_copying:
+            self._handle_sync()
+        elif message.type == _Client.QUERY and not self._skips_to_sync:
+            self._handle_simple_query(message)
+        elif message.type == _Client.FUNCTION_CALL:  # drivers use it for large objects
+            self._read_until(_Server.READY_FOR_QUERY)
         elif message.type in _LAST_RESPONSES and not self._skips_to_sync:
-            self._extended_query(message)
+            self._handle_extended_query(message)
 
-    def _read_until(self, types: bytes) -> list[_Message]:
-        """Consume responses up to one of these types, and return them. Return [] if there is none.
+    def _read_until(self, *last_types: bytes) -> list[_Message]:
+        """Consume responses up to one of these types, and return them. Return [] if the stream ends first.
 
-        Notifications and fatal errors become exchanges of their own. Empty ``types`` consume all responses.
+        Notifications and fatal errors respond to no request, so they become exchanges of their own.
         """
         responses = []
         for response in self._responses:
-            span = (response.start, response.end)
-            if response.type == b"A":
-                fields = _Fields(response.body[4:])  # after the sender's process ID
-                channel = describe_bytes(fields.string(), _OUTCOME_CHARS)
-                payload = describe_bytes(fields.string(), _OUTCOME_CHARS)
-                call = f"notification on {channel}"
-                self._exchanges.append(Exchange(call=call, request=None, response=span, outcome=payload))
-            elif response.type == b"E" and b"\0VERROR\0" not in response.body:
-                # The server also sends a fatal error to an idle client, so it responds to no statement.
-                self._exchanges.append(
-                    Exchange(
-                        call="the server ends the session",
-                        request=None,
-                        response=span,
-                        outcome=_describe_error(response),
-                        has_failed=True,
-                        transaction=self._transaction,
-                    )
-                )
-            elif response.type not in b"NS":  # notices and changed settings
+            if response.type == _Server.NOTIFICATION:
+                self._exchanges.append(_notification_exchange(response))
+            elif _is_fatal_error(response):  # the server also sends one to an idle client
+                self._exchanges.append(_session_end_exchange(response, self._open_transaction))
+            elif response.type not in (_Server.NOTICE, _Server.PARAMETER_STATUS):
                 responses.append(response)
-                if response.type in types:
+                if response.type in last_types:
                     return responses
         return []
 
-    def _query(self, message: _Message) -> None:
-        portal = _Portal(_Statement(_Fields(message.body).string().decode(errors="replace")))
+    def _handle_simple_query(self, message: _Message) -> None:
+        """Add the exchange of a Query message, which may have several statements."""
+        sql = _Fields(message.body).string().decode(errors="replace")
+        portal = _Portal(_Statement(sql))
         exchange = self._new_exchange(portal, message)
         self._exchanges.append(exchange)
-        responses = self._read_until(b"Z")
+        responses = self._read_until(_Server.READY_FOR_QUERY)
         if responses:
             _add_result(exchange, portal, responses)
-            self._set_status(responses[-1], exchange)
+            self._follow_transaction_status(responses[-1], exchange)
 
-    def _extended_query(self, message: _Message) -> None:
+    def _handle_extended_query(self, message: _Message) -> None:
         """Handle one message of an extended query. Only an Execute or a failure becomes an exchange."""
         portal = self._portal_of(message)
-        responses = self._read_until(_LAST_RESPONSES[message.type] + b"E")
-        self._skips_to_sync = bool(responses) and responses[-1].type == b"E"
-        if message.type != b"E" and not self._skips_to_sync:
+        responses = self._read_until(*_LAST_RESPONSES[message.type], _Server.ERROR)
+        has_failed = bool(responses) and responses[-1].type == _Server.ERROR
+        self._skips_to_sync = has_failed
+        if message.type == _Client.EXECUTE or has_failed:
+            self._add_execution(portal, message, responses)
+        elif responses:
             for response in responses:
                 _note_description(portal.statement, response)
-            if not responses and message.type in b"PB":  # planning a statement can wait for a lock too
-                self._preparing = self._new_exchange(portal, message)
-                self._preparing.is_write = False
-            return
+        elif message.type in (_Client.PARSE, _Client.BIND):
+            # The server has not responded. Planning a statement can wait for a lock too.
+            self._preparing = self._new_exchange(portal, message)
+            self._preparing.is_write = False
+
+    def _add_execution(self, portal: _Portal, message: _Message, responses: list[_Message]) -> None:
+        """Add the exchange of a statement that was executed or has failed. ``responses`` may be empty."""
         exchange = self._new_exchange(portal, message)
         self._exchanges.append(exchange)
-        self._last = exchange
+        self._last_since_sync = exchange
         self._preparing = None
         if not responses:
             return
         _add_result(exchange, portal, responses)
-        self._is_copying = any(response.type == b"G" for response in responses)
-        # A pipeline can hold several transactions before the server reports its status.
-        if responses[-1].body.startswith((b"BEGIN", b"START")) and not self._transaction:
+        self._is_copying = any(response.type == _Server.COPY_IN for response in responses)
+        # A pipeline can hold several transactions before the server reports its status at the next Sync. So
+        # follow them here, by the tag of the completed command.
+        has_begun_transaction = responses[-1].body.startswith((b"BEGIN", b"START"))
+        if has_begun_transaction and not self._open_transaction:
             self._begin_transaction(exchange)
         elif exchange.ends_transaction:
-            self._transaction = 0
+            self._open_transaction = 0
 
     def _portal_of(self, message: _Message) -> _Portal:
-        """Return the subject of a message. Parse and Bind create it."""
+        """Return the statement that a message of an extended query concerns, with any parameters."""
         fields = _Fields(message.body)
-        if message.type == b"P":
-            name = fields.string()
-            sql = fields.string().decode(errors="replace")
-            self._statements[name] = _Statement(sql, fields.numbers("I"))
-            return _Portal(self._statements[name])
-        if message.type == b"B":
-            name = fields.string()
-            statement = self._statement(fields.string())
-            formats = fields.numbers("h")
-            types = dict(enumerate(statement.parameter_types))
-            parameters = [
-                describe_value(value, types.get(index, 0), _is_binary(formats, index))
-                for index, value in enumerate(fields.values())
-            ]
-            self._portals[name] = _Portal(statement, parameters, fields.numbers("h"))
-            return self._portals[name]
+        if message.type == _Client.PARSE:
+            return _Portal(self._prepare_statement(fields))
+        if message.type == _Client.BIND:
+            return self._bind_portal(fields)
         # Describe and Close begin with S for a statement or P for a portal. Execute always names a portal.
-        is_statement = message.type != b"E" and fields.number("B") == ord("S")
+        names_statement = message.type != _Client.EXECUTE and fields.number("B") == ord("S")
         name = fields.string()
-        if is_statement or name not in self._portals:  # DECLARE also creates a portal
+        if names_statement or name not in self._portals:  # DECLARE creates a portal without a Bind
             return _Portal(self._statement(name))
         return self._portals[name]
+
+    def _prepare_statement(self, fields: _Fields) -> _Statement:
+        """Store and return the statement that the fields of a Parse message define."""
+        name = fields.string()
+        sql = fields.string().decode(errors="replace")
+        self._statements[name] = _Statement(sql, parameter_types=fields.numbers("I"))
+        return self._statements[name]
+
+    def _bind_portal(self, fields: _Fields) -> _Portal:
+        """Store and return the portal that the fields of a Bind message define."""
+        portal_name = fields.string()
+        statement = self._statement(fields.string())
+        parameter_formats = fields.numbers("h")
+        types_by_index = dict(enumerate(statement.parameter_types))
+        parameters = []
+        for index, value in enumerate(fields.values()):
+            type_oid = types_by_index.get(index, _UNKNOWN_TYPE)
+            parameters.append(describe_value(value, type_oid, is_binary=_is_binary(parameter_formats, index)))
+        column_formats = fields.numbers("h")
+        self._portals[portal_name] = _Portal(statement, parameters, column_formats)
+        return self._portals[portal_name]
 
     def _statement(self, name: bytes) -> _Statement:
         """Return a prepared statement. The text of one from PREPARE is not known."""
         return self._statements.get(name) or _Statement(f"EXECUTE {name.decode(errors='replace')}")
 
-    def _sync(self) -> None:
+    def _handle_sync(self) -> None:
         """Handle a Sync, which ends an extended query. Its last statement fails if the commit does."""
-        responses = self._read_until(b"Z")
-        last = self._last
-        self._last = None
+        responses = self._read_until(_Server.READY_FOR_QUERY)
+        last = self._last_since_sync
+        self._last_since_sync = None
         self._skips_to_sync = False
         if not responses:
             return
-        if last is not None and responses[0].type == b"E":  # the implicit commit has failed
+        if last is not None and responses[0].type == _Server.ERROR:  # the implicit commit has failed
             last.outcome = _describe_error(responses[0])
             last.has_failed = True
-        self._set_status(responses[-1], last)
+        self._follow_transaction_status(responses[-1], last)
 
     def _new_exchange(self, portal: _Portal, message: _Message) -> Exchange:
         exchange = describe_statement(portal.statement.sql, portal.parameters)
         exchange.request = (message.start, message.end)
-        exchange.transaction = self._transaction
-        if exchange.ends_transaction and not self._transaction:  # a pool resets a connection
+        exchange.transaction = self._open_transaction
+        if exchange.ends_transaction and not self._open_transaction:  # a pool resets a connection
             exchange.is_routine = True
         return exchange
 
-    def _set_status(self, ready: _Message, last: Exchange | None) -> None:
+    def _follow_transaction_status(self, ready: _Message, last: Exchange | None) -> None:
         """Follow the transaction status of ReadyForQuery. ``last`` is the statement before it, if any."""
-        # I means idle. The other values mean an open transaction, which may have failed.
-        if ready.body != b"I":
-            if not self._transaction:
+        is_in_transaction = ready.body != b"I"  # I means idle, T a transaction, and E a failed one
+        if is_in_transaction:
+            if not self._open_transaction:
                 self._begin_transaction(last)
             return
-        if self._transaction and last is not None:
+        if self._open_transaction and last is not None:
             last.ends_transaction = True
-        self._transaction = 0
+        self._open_transaction = 0
 
     def _begin_transaction(self, first: Exchange | None) -> None:
-        self._transactions += 1
-        self._transaction = self._transactions
+        self._begun_transactions += 1
+        self._open_transaction = self._begun_transactions
         if first is not None and not first.transaction:
-            first.transaction = self._transaction
+            first.transaction = self._open_transaction
+
+
+def _notification_exchange(notification: _Message) -> Exchange:
+    fields = _Fields(notification.body[_PROCESS_ID_BYTES:])
+    channel = describe_bytes(fields.string(), _OUTCOME_CHARS)
+    payload = describe_bytes(fields.string(), _OUTCOME_CHARS)
+    span = (notification.start, notification.end)
+    return Exchange(call=f"notification on {channel}", request=None, response=span, outcome=payload)
+
+
+def _is_fatal_error(response: _Message) -> bool:
+    """Return whether a response ends the session: its severity (the field V) is FATAL or PANIC."""
+    return response.type == _Server.ERROR and b"\0VERROR\0" not in response.body
+
+
+def _session_end_exchange(fatal_error: _Message, transaction: int) -> Exchange:
+    """Return the exchange for a fatal error. ``transaction`` is the number of the open one, or 0."""
+    return Exchange(
+        call="the server ends the session",
+        request=None,
+        response=(fatal_error.start, fatal_error.end),
+        outcome=_describe_error(fatal_error),
+        has_failed=True,
+        transaction=transaction,
+    )
 
 
 def _is_binary(formats: list[int], index: int) -> bool:
@@ -321,9 +406,9 @@ def _is_binary(formats: list[int], index: int) -> bool:
 def _note_description(statement: _Statement, response: _Message) -> None:
     """Store the types of a ParameterDescription or a RowDescription. Ignore other responses."""
     fields = _Fields(response.body)
-    if response.type == b"t":
+    if response.type == _Server.PARAMETER_DESCRIPTION:
         statement.parameter_types = fields.numbers("I")
-    elif response.type == b"T":
+    elif response.type == _Server.ROW_DESCRIPTION:
         statement.columns = []
         for _ in range(fields.number("H")):
             name = describe_bytes(fields.string(), _OUTCOME_CHARS)
@@ -332,60 +417,76 @@ def _note_description(statement: _Statement, response: _Message) -> None:
 
 
 def _add_result(exchange: Exchange, portal: _Portal, responses: list[_Message]) -> None:
-    """Fill in the outcome of a statement. A simple query can have several results.
-
-    The response types are D (a row), E (an error), C (CommandComplete) and s (PortalSuspended). The last one
-    has no tag, so it counts as a SELECT of the rows so far.
-    """
+    """Fill in the outcome of a request. A simple query has a result for each of its statements."""
     exchange.response = (responses[0].start, responses[-1].end)
     outcomes = []
-    counts = []  # of the rows that each statement has returned or changed
-    rows: list[_Message] = []
+    row_counts = []  # of the rows that each statement has returned or changed
+    rows: list[_Message] = []  # of the current statement
     for response in responses:
         _note_description(portal.statement, response)
-        if response.type == b"D":
+        if response.type == _Server.DATA_ROW:
             rows.append(response)
-        elif response.type == b"E":
+        elif response.type == _Server.ERROR:
             exchange.has_failed = True
             outcomes.append(_describe_error(response))
-        elif response.type in b"Cs":
-            tag = response.body.rstrip(b"\0").decode().split() or ["SELECT", str(len(rows))]
+        elif response.type in (_Server.COMMAND_COMPLETE, _Server.PORTAL_SUSPENDED):
+            tag = _command_tag(response, len(rows))
             if tag == ["ROLLBACK"] and exchange.call.upper().startswith(("COMMIT", "END")):
                 exchange.has_failed = True
                 outcomes.append("rolled back, because a statement had failed")
             else:
                 outcomes.append(_describe_result(tag, portal, rows))
             if tag[-1].isdigit():
-                counts.append(int(tag[-1]))
+                row_counts.append(int(tag[-1]))
             rows = []
     exchange.outcome = abbreviate("; ".join(filter(None, outcomes)), _OUTCOME_CHARS)
-    if counts:
-        exchange.is_empty = not any(counts)
-    all_rows = [response for response in responses if response.type == b"D"]
-    if len(all_rows) == 1 and (exchange.calls_function or not exchange.is_write):
-        exchange.is_negative = all(value in _FALSY_VALUES for value in _Fields(all_rows[0].body).values())
+    if row_counts:
+        exchange.is_empty = not any(row_counts)
+    _note_negative_result(exchange, responses)
+
+
+def _command_tag(completion: _Message, row_count: int) -> list[str]:
+    """Return the words with which the server reports a finished statement, such as ["UPDATE", "3"].
+
+    PortalSuspended has none, so it counts as a SELECT of the rows so far.
+    """
+    words = completion.body.rstrip(b"\0").decode().split()
+    return words or ["SELECT", str(row_count)]
+
+
+def _note_negative_result(exchange: Exchange, responses: list[_Message]) -> None:
+    """Note if a query or a function has returned one row of only false, 0 or NULL, as for a denied lock."""
+    rows = [response for response in responses if response.type == _Server.DATA_ROW]
+    is_query_or_function = exchange.calls_function or not exchange.is_write
+    if len(rows) == 1 and is_query_or_function:
+        exchange.is_negative = all(value in _FALSY_VALUES for value in _Fields(rows[0].body).values())
         if exchange.is_negative:
             exchange.result_form = "false, 0 or NULL"
 
 
 def _describe_result(tag: list[str], portal: _Portal, rows: list[_Message]) -> str:
-    """Return the first rows, or the number of changed ones. ``tag`` is like ["INSERT", "0", "1"]."""
-    shown = [_describe_row(portal, row) for row in rows[:_ROWS_MAX]]
+    """Return the number of changed rows and the first returned ones. ``tag`` is like ["INSERT", "0", "1"]."""
+    command = tag[0]
+    phrases = []
+    if command in _CHANGES:
+        changed_count = tag[-1]
+        phrases.append("1 row changed" if changed_count == "1" else f"{changed_count} rows changed")
+    phrases += [_describe_row(portal, row) for row in rows[:_ROWS_MAX]]
     if len(rows) > _ROWS_MAX:
-        shown.append(f"... {len(rows):,} rows in all")
-    if tag[0] in _CHANGES:
-        shown.insert(0, f"{tag[-1]} {'row' if tag[-1] == '1' else 'rows'} changed")
-    if shown or tag[0] in _PLAIN_TAGS:
-        return ", ".join(shown)
-    return "no row" if tag[0] in ("SELECT", "FETCH") else " ".join(tag)
+        phrases.append(f"... {len(rows):,} rows in all")
+    if phrases:
+        return ", ".join(phrases)
+    if command in _PLAIN_TAGS:
+        return ""
+    return "no row" if command in ("SELECT", "FETCH") else " ".join(tag)
 
 
 def _describe_row(portal: _Portal, row: _Message) -> str:
     columns = dict(enumerate(portal.statement.columns))
     items = []
     for index, value in enumerate(_Fields(row.body).values()):
-        name, type_oid = columns.get(index, ("", 0))
-        text = describe_value(value, type_oid, _is_binary(portal.formats, index))
+        name, type_oid = columns.get(index, ("", _UNKNOWN_TYPE))
+        text = describe_value(value, type_oid, is_binary=_is_binary(portal.formats, index))
         items.append(f"{name}={text}" if name.isidentifier() else text)
     return shorten_uuids(f"({join_some(items)})")
 

@@ -82,50 +82,68 @@ _INTERVAL: Final = 1186
 _NUMBER_FORMATS: Final = {20: "!q", 21: "!h", 23: "!i", 26: "!I", 700: "!f", 701: "!d"}
 _TIMESTAMPS: Final = (1114, 1184)
 _ARRAYS: Final = (1000, 1005, 1007, 1009, 1015, 1016, 1021, 1022, 1028, 1231, 2951)
+# The signs of a binary ``numeric``.
+_POSITIVE: Final = 0
+_NEGATIVE: Final = 0x4000
+_INFINITIES_BY_SIGN: Final = {0xD000: "'Infinity'", 0xF000: "'-Infinity'"}
 _EPOCH: Final = datetime(2000, 1, 1)
 
 
 def describe_statement(sql: str, parameters: list[str]) -> Exchange:
     """Return an exchange without positions. Its text has the ``parameters`` instead of $1, $2, ..."""
-    # Remove the comments. The pattern also matches literals, so that it keeps a "--" inside one.
-    sql = _LITERAL_OR_COMMENT.sub(lambda match: match[1] or " ", abbreviate(sql, _EXAMINED_CHARS))
-    sql = " ".join(sql.split()).rstrip("; ")
+    sql = _normalized(sql)
     # The statement is classified without the contents of its literals, which could look like keywords.
     words = re.sub(_LITERAL, "''", sql).upper()
-    locks = set(_LOCKED_TABLE.findall(words))
-    if _ROW_LOCK.search(words):
-        locks.update(_READ_TABLE.findall(words))
-    # An advisory lock has no table, so all of them count as locks in this one.
-    if "PG_ADVISORY_XACT_LOCK" in words:
-        locks.add("PG_LOCKS")
     is_write = _WRITE.search(words) is not None
     is_control = bool(_TRANSACTION_START.fullmatch(words) or _SAVEPOINT.fullmatch(words))
     ends_transaction = _TRANSACTION_END.fullmatch(words) is not None
     is_routine = not is_write and _ROUTINE.search(words) is not None
     calls_function = _FUNCTION_CALL.match(words) is not None
-    values = " ".join([sql, *parameters])
-    periods = _periods_in(values)
+    sql_and_parameters = " ".join([sql, *parameters])
+    periods = _periods_in(sql_and_parameters)
     if calls_function or "INTERVAL" in words:  # as in ``make_interval(secs => $1)``
-        periods += periods_among_numbers([values])
+        periods += periods_among_numbers([sql_and_parameters])
     return Exchange(
         call=_shorten_statement(sql, parameters),
         request=None,
         pattern=_without_values(sql),
         periods=periods,
-        times=times_in(values),
+        times=times_in(sql_and_parameters),
         is_write=is_write,
         is_empty=is_control or ends_transaction,
         calls_function=calls_function,
-        has_unknown_effect=not (is_control or ends_transaction or _is_plain(words)),
+        has_unknown_effect=not (is_control or ends_transaction or _only_accesses_rows(words)),
         is_control=is_control,
         is_routine=is_routine,
         can_wait=not is_control,
         ends_transaction=ends_transaction,
-        locks=frozenset(table.lower() for table in locks),
+        locks=_locked_tables(words),
     )
 
 
-def _is_plain(words: str) -> bool:
+def _normalized(sql: str) -> str:
+    """Return a statement on one line, without comments and final semicolons. Shorten a very long one."""
+
+    def keep_only_literal(match: re.Match[str]) -> str:
+        return match[1] or " "
+
+    # The pattern also matches literals, so that a "--" inside one does not count as a comment.
+    without_comments = _LITERAL_OR_COMMENT.sub(keep_only_literal, abbreviate(sql, _EXAMINED_CHARS))
+    return " ".join(without_comments.split()).rstrip("; ")
+
+
+def _locked_tables(words: str) -> frozenset[str]:
+    """Return the tables, in lower case, in which a statement in upper case takes lasting locks."""
+    tables = set(_LOCKED_TABLE.findall(words))
+    if _ROW_LOCK.search(words):  # such as SELECT ... FOR UPDATE
+        tables.update(_READ_TABLE.findall(words))
+    # An advisory lock has no table, so all of them count as locks in this one.
+    if "PG_ADVISORY_XACT_LOCK" in words:
+        tables.add("PG_LOCKS")
+    return frozenset(table.lower() for table in tables)
+
+
+def _only_accesses_rows(words: str) -> bool:
     """Return whether a statement only reads or writes rows. Any doubt gives False."""
     names = _CALLED_NAME.findall(words)
     return _PLAIN_STATEMENT.match(words) is not None and all(map(_HARMLESS_NAME.fullmatch, names))
@@ -151,24 +169,40 @@ def _periods_in(text: str) -> list[float]:
 
 
 def _shorten_statement(sql: str, parameters: list[str]) -> str:
-    """Insert the parameters, and remove what an ORM adds: quotes, a single table's name, and all columns."""
-    tables = set(re.findall(r'\b(?:FROM|JOIN|UPDATE|INTO) ("?\w+"?)', sql))
-    if len(tables) == 1:
-        sql = re.sub(rf"(?<=[ (]){tables.pop()}\.(?=[\w\"]+[ ,)]|[\w\"]+$)", "", sql)
-
-    def replace_token(match: re.Match[str]) -> str:
-        if match["parameter"] and 0 < int(match["parameter"]) <= len(parameters):
-            return parameters[int(match["parameter"]) - 1]
-        return match["name"] or match[0]
-
-    sql = shorten_uuids(_UUID_CAST.sub("", _TOKEN.sub(replace_token, sql)))
+    """Return a statement for people: with its parameters inserted, and without the noise that an ORM adds."""
+    sql = _without_single_table_prefix(sql)
+    sql = _with_parameters_and_unquoted_names(sql, parameters)
+    sql = shorten_uuids(_UUID_CAST.sub("", sql))
     columns = _COLUMN_LIST.match(sql)
     if columns is not None and len(columns[1]) > _COLUMN_LIST_CHARS:
         sql = f"SELECT ... FROM {sql[columns.end() :]}"
     return describe_bytes(sql.encode(), _SQL_CHARS)
 
 
-def describe_value(value: bytes | None, type_oid: int, is_binary: bool) -> str:
+def _without_single_table_prefix(sql: str) -> str:
+    """If a statement uses only one table, write its columns without that name: "id" for "jobs.id"."""
+    tables = set(re.findall(r'\b(?:FROM|JOIN|UPDATE|INTO) ("?\w+"?)', sql))
+    if len(tables) != 1:
+        return sql
+    [table] = tables
+    # Match the name and its dot only between a space or "(" and a whole column name.
+    return re.sub(rf"(?<=[ (]){table}\.(?=[\w\"]+[ ,)]|[\w\"]+$)", "", sql)
+
+
+def _with_parameters_and_unquoted_names(sql: str, parameters: list[str]) -> str:
+    """Replace $1, $2 and so on with the parameters, and remove the quotes around names, except in strings."""
+
+    def replace_token(match: re.Match[str]) -> str:
+        if match["name"]:
+            return match["name"]
+        if match["parameter"] and 1 <= int(match["parameter"]) <= len(parameters):
+            return parameters[int(match["parameter"]) - 1]
+        return match[0]  # a string, or a parameter without a value
+
+    return _TOKEN.sub(replace_token, sql)
+
+
+def describe_value(value: bytes | None, type_oid: int, *, is_binary: bool) -> str:
     """Return a short literal for a parameter or a column. None is NULL, and ``type_oid`` is 0 if unknown."""
     if value is None:
         return "NULL"
@@ -206,13 +240,19 @@ def _describe_binary(value: bytes, type_oid: int) -> str:
 
 
 def _describe_numeric(value: bytes) -> str:
-    """Decode digits in base 10,000, the first of which has the exponent ``weight``."""
-    count, weight, sign, scale = struct.unpack_from("!HhHH", value)
-    # 0 is positive and 0x4000 negative. The other signs stand for special values.
-    if sign not in (0, 0x4000):
-        return {0xD000: "'Infinity'", 0xF000: "'-Infinity'"}.get(sign, "'NaN'")
-    digits = "".join(f"{digit:04}" for digit in struct.unpack_from(f"!{count}H", value, 8))
-    number = Decimal(f"{'-' if sign else ''}0{digits}E{4 * (weight + 1 - count)}")
+    """Return the decimal text of a ``numeric`` in the binary format.
+
+    An 8-byte header is followed by digits in base 10,000. The first digit is multiplied by 10,000 to the
+    power of ``weight``, and ``scale`` is the number of decimal places to show.
+    """
+    digit_count, weight, sign, scale = struct.unpack_from("!HhHH", value)
+    if sign not in (_POSITIVE, _NEGATIVE):
+        return _INFINITIES_BY_SIGN.get(sign, "'NaN'")
+    digits = struct.unpack_from(f"!{digit_count}H", value, offset=8)
+    decimal_digits = "0" + "".join(f"{digit:04}" for digit in digits)  # the number 0 has no digits
+    last_digit_weight = weight + 1 - digit_count
+    minus = "-" if sign == _NEGATIVE else ""
+    number = Decimal(f"{minus}{decimal_digits}E{4 * last_digit_weight}")
     return abbreviate(f"{number:.{scale}f}", _VALUE_CHARS)
 
 
@@ -224,7 +264,9 @@ def _describe_array(value: bytes) -> str:
     while position < len(value):
         length = int.from_bytes(value[position : position + 4], signed=True)
         position += 4
-        element = None if length < 0 else value[position : position + length]
-        items.append(describe_value(element, element_type, True))
-        position += max(length, 0)
+        element = None  # a negative length means NULL, and no bytes follow
+        if length >= 0:
+            element = value[position : position + length]
+            position += length
+        items.append(describe_value(element, element_type, is_binary=True))
     return f"ARRAY[{join_some(items)}]"
