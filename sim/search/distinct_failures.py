@@ -43,10 +43,11 @@ class DistinctFailures:
         key = error_signature(result.error)
         if key in self.by_signature:
             self.by_signature[key].runs += 1
-        elif len(self.by_signature) < _FAILURES_MAX:
+            return False
+        has_room = len(self.by_signature) < _FAILURES_MAX
+        if has_room:
             self.by_signature[key] = DistinctFailure(result)
-            return True
-        return False
+        return has_room
 
 
 def error_signature(error: BaseException) -> Hashable:

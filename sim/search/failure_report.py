@@ -174,19 +174,17 @@ def format_source(story: Story) -> list[str]:
 
 def _lines_to_quote(story: Story) -> list[tuple[str, int]]:
     """Return the file and number of up to 60 source lines to quote, the most important first."""
-    shown = [line.events[0] for line in story.lines]
+    shown = [line.events[0] for line in story.lines]  # the event that supplies the text of each line
     preemptions = [event.line for event in shown if isinstance(event, PreemptionEvent)]
     errors = [event.error for event in shown if isinstance(event, ProgramLogEvent | ExitEvent)]
-    latest_calls = [error.line for error in errors if error is not None]
-    latest_calls += [
-        event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent | RpcEvent)
-    ]
+    raising_lines = [error.line for error in errors if error is not None]
+    latest_calls = [event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent | RpcEvent)]
     # The list is cut off below, so its order is the priority: the preempted lines with their surroundings,
-    # then the lines of the calls, and only then the surroundings of those.
+    # then the lines of the errors and calls, and only then the surroundings of those.
     candidates = [
         *_with_context(preemptions, context=_CONTEXT_LINES),
-        *_with_context(latest_calls, context=0),
-        *_with_context(latest_calls, context=_CONTEXT_LINES),
+        *_with_context(raising_lines + latest_calls, context=0),
+        *_with_context(raising_lines + latest_calls, context=_CONTEXT_LINES),
     ]
     without_duplicates = list(dict.fromkeys(candidates))
     return without_duplicates[:_SOURCE_LINES_MAX]
@@ -231,8 +229,11 @@ def with_test_end(
     events: Sequence[TimelineEvent], seconds: float, error: BaseException | None
 ) -> list[TimelineEvent]:
     """Return the events of a test, followed by its end after ``seconds``, with the values in its error."""
-    headline = "" if error is None else error_headline(only_leaf(error))
-    message = "" if error is None else str(only_leaf(error))[:_MESSAGE_CHARS]
+    headline = ""
+    message = ""
+    if error is not None:
+        headline = error_headline(only_leaf(error))
+        message = str(only_leaf(error))[:_MESSAGE_CHARS]
     end = TestEndEvent(
         at=seconds, violation=abbreviate(headline, _HEADLINE_CHARS), objects=values_in(message)
     )

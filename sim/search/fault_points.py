@@ -193,7 +193,13 @@ def _points_after_operations(result: SimulationResult, hosts: Collection[str]) -
         # A receive changes nothing that outlives the process, so it has no point.
         if io.host in hosts and io.event != "receive":
             counts[io.host, io.event] += 1
-            yield FaultPoint(io, counts[io.host, io.event], False, position, request_by_send.get(position))
+            yield FaultPoint(
+                io,
+                number=counts[io.host, io.event],
+                is_before=False,
+                position=position,
+                request=request_by_send.get(position),
+            )
 
 
 def _with_points_before(points: Iterable[FaultPoint]) -> list[FaultPoint]:
@@ -273,7 +279,8 @@ def split_one_per_line(points: Sequence[FaultPoint]) -> tuple[list[FaultPoint], 
     """
     # Later points overwrite earlier ones, so this keeps the last point of each line.
     last_by_line = {point.line_key: point for point in points}
-    # The last request of a line that runs a worker is an idle poll. Prefer its last change.
+    # Prefer the last point that changes something, if the line has one. For example, the last request of a
+    # line that runs a worker is only an idle poll.
     for point in points:
         if point.request is None or point.request.effect is Effect.CHANGE:
             last_by_line[point.line_key] = point

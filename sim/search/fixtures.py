@@ -76,7 +76,9 @@ class Fixtures:
             self._are_set_up = True
             self._set_up_again()
         values: dict[str, Any] = self._item.funcargs
-        if isinstance(values.get("subtests"), getattr(pytest, "Subtests", ())):  # since pytest 9
+        # pytest has this class since version 9. With an empty tuple, ``isinstance`` matches nothing.
+        subtests_class = getattr(pytest, "Subtests", ())
+        if isinstance(values.get("subtests"), subtests_class):
             return values | {"subtests": _Subtests()}
         return values
 
@@ -187,22 +189,26 @@ class Fixtures:
 
     @contextmanager
     def rejecting_lost_checks(self) -> Iterator[None]:
-        """Surround a forked run, which the teardown of a fixture with a wider scope cannot see.
+        """Reject a forked run, the body, if a fixture of a wider scope was meant to check its effects.
+
+        For example, a module-scoped fixture may assert in its teardown that a mock was never called. That
+        teardown happens in another process than the run, so the assertion would pass whatever the run does.
 
         Raises:
             TypeError: Such a teardown has an assertion, and the run has changed one of its variables.
         """
-        before = self._variables_of_shared_checks()
+        old_snapshots = self._snapshot_checked_variables()
         yield
-        for (fixture, variable), contents in self._variables_of_shared_checks().items():
-            if contents != before.get((fixture, variable), contents):
+        for key, snapshot in self._snapshot_checked_variables().items():
+            if key in old_snapshots and snapshot != old_snapshots[key]:
+                fixture, variable = key
                 raise TypeError(
                     f"the run has changed {variable}, which the teardown of the fixture {fixture} may check."
                     " That cannot work in a test with commands, servers or a set-up, whose runs happen in"
                     " other processes. Give the fixture the scope 'function'"
                 )
 
-    def _variables_of_shared_checks(self) -> dict[tuple[str, str], object]:
+    def _snapshot_checked_variables(self) -> dict[tuple[str, str], object]:
         """Return a snapshot of what the teardowns of wider scopes may check, by fixture and variable."""
         snapshots = {}
         for name, definition in self._item._request._fixture_defs.items():

@@ -521,7 +521,8 @@ class FaultPlacer:
         fault = replace(fault, duration=min(fault.duration, self._longest_fault_ms))
         kind = KINDS[fault.kind]
         # The step of a clock and the grace period of "terminate" are in ms too, but are not delays.
-        if kind.unit == "ms" and kind.family != "clock" and fault.kind != "terminate":
+        is_amount_a_delay = kind.unit == "ms" and kind.family != "clock" and fault.kind != "terminate"
+        if is_amount_a_delay:
             fault = replace(fault, amount=min(fault.amount, self._longest_fault_ms))
         return fault
 

@@ -108,11 +108,13 @@ class PointCoverage:
         counts = _hits_by_name(self._at_requests(is_repetition=False), order=REQUEST_FAULTS)
         if not counts:
             return f"{requests}: no fault was aimed at a request"
-        spared = f"; no network fault toward {', '.join(sorted(self._spared_peers))}"
-        return f"{requests}: {', '.join(counts)}{spared if self._spared_peers else ''}"
+        text = f"{requests}: {', '.join(counts)}"
+        if self._spared_peers:
+            text += f"; no network fault toward {', '.join(sorted(self._spared_peers))}"
+        return text
 
     def _describe_file_calls(self) -> str:
-        """Return at how many of the points before and after file calls any kind of crash has happened."""
+        """Return a line on how many points at file calls have had a crash of any kind. "" if none exist."""
         planned = set()
         crashed = set()
         for progress in self._single_crashes():
@@ -171,36 +173,37 @@ class PointCoverage:
         return f"only after wait_until_healed, so without faults: {' and '.join(phrases)}" if phrases else ""
 
     def details(self) -> list[str]:
-        """Return the lines for verbose output: each distinct request, and the crashes by kind.
-
-        A request's line names the faults that have not hit it. The last line lists the user's source lines
-        that write files, but at which no crash has happened.
-        """
-        lacking: dict[RequestKey, list[str]] = {}
-        for progress in self._at_requests(is_repetition=False):
-            request = progress.attempt.points[0].request
-            if request is not None and not progress.has_hit:
-                lacking.setdefault(request.key, []).append(progress.attempt.name)
-        lines = []
-        for key, text in self._requests.items():
-            remark = f"  [lacks: {', '.join(lacking[key])}]" if key in lacking else ""
-            lines.append(f"{text}{remark}")
-        for text in self._requests_after_healing.values():
-            lines.append(f"{text}  [only after wait_until_healed]")
-
+        """Return the lines for verbose output: the distinct requests, and the faults at other points."""
+        lines = self._list_requests()
         counts = _hits_by_name(self._at_other_points(), order=())
         if counts:
             lines.append(f"at writes, syncs and sends: {', '.join(counts)}")
-        crashes = self._single_crashes()
-        crashed_lines = _lines_of_file_calls(item.attempt.points[0] for item in crashes if item.has_hit)
-        all_lines = (
-            _lines_of_file_calls(item.attempt.points[0] for item in crashes) | self._lines_after_healing
-        )
-        if all_lines - crashed_lines:
-            lines.append(
-                f"lines that write without a crash: {', '.join(map(str, sorted(all_lines - crashed_lines)))}"
-            )
+        untested_lines = self._writing_lines_without_crash()
+        if untested_lines:
+            lines.append(f"lines that write without a crash: {', '.join(map(str, untested_lines))}")
         return lines
+
+    def _list_requests(self) -> list[str]:
+        """Return a line for each distinct request, which names the planned faults that have not hit it."""
+        missing_faults: dict[RequestKey, list[str]] = {}
+        for progress in self._at_requests(is_repetition=False):
+            request = progress.attempt.points[0].request
+            if request is not None and not progress.has_hit:
+                missing_faults.setdefault(request.key, []).append(progress.attempt.name)
+        lines = []
+        for key, text in self._requests.items():
+            remark = f"  [lacks: {', '.join(missing_faults[key])}]" if key in missing_faults else ""
+            lines.append(f"{text}{remark}")
+        for text in self._requests_after_healing.values():
+            lines.append(f"{text}  [only after wait_until_healed]")
+        return lines
+
+    def _writing_lines_without_crash(self) -> list[SourceLine]:
+        """Return the lines of the user's own code that write or sync files, but have had no crash."""
+        crashes = self._single_crashes()
+        planned_lines = _lines_of_file_calls(crash.attempt.points[0] for crash in crashes)
+        crashed_lines = _lines_of_file_calls(crash.attempt.points[0] for crash in crashes if crash.has_hit)
+        return sorted((planned_lines | self._lines_after_healing) - crashed_lines)
 
 
 def _hits_by_name(attempts: list[_Progress], order: Iterable[str]) -> list[str]:

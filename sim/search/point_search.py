@@ -2,15 +2,15 @@
 
 An *allowance* is a fraction of the budget.
 
-The points of the attempts come from ``fault_points``. A *sweep* makes the attempts of one kind
-of crash. *Required* attempts are made even beyond their allowance, and are then not charged to the budget.
+The points of the attempts come from ``fault_points``. A *sweep* makes the attempts of one kind of crash.
+*Required* attempts are made even beyond their allowance, and are then not charged to the budget.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain, cycle, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ..faults.catalog import Fault
 from ..faults.kind import CALL_FAULTS
@@ -62,6 +62,14 @@ _LAG_AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _RunAndCharge = Callable[[TestPlan, SearchBudget | None], SimulationResult]
 #: Makes random runs until ``budget.spent`` reaches the argument. Returns the first that fails, or None.
 _TryRandomRuns = Callable[[float], SimulationResult | None]
+
+
+class _BudgetSplit(NamedTuple):
+    """The fractions of the whole budget that the parts of one stage get at first."""
+
+    requests: float
+    files: float  # for crashes and failing file calls
+    random_runs: float
 
 
 class _Allowance:
@@ -140,8 +148,9 @@ class _Attempts:
     def _is_redundant(self, attempt: Attempt, plan: TestPlan) -> bool:
         """Return whether an earlier run of the plan can stand for this attempt.
 
-        The kill at a request may also have been that of its line, for example. But with files, a sweep needs
-        the run itself to find the points of the recovery, and only the outcome has been stored.
+        For example, the kill at a request may be the same plan as the kill at that request's source line.
+        But if the test uses files, a sweep needs the result of the run to find the points of the recovery.
+        Only the outcome has been stored, so the plan must then run again.
         """
         needs_recovery_points = self._baseline.uses_files and not attempt.is_at_request
         return plan in self._outcomes and not needs_recovery_points
@@ -167,39 +176,44 @@ class _Attempts:
 
     def _outcome_of(self, attempt: Attempt, result: SimulationResult) -> Outcome:
         """Return whether the attempt's faults have hit their points, and have lasted as long as planned."""
-        if not self._has_hit_points(attempt, result):
+        # The points were observed in an earlier run. A run with another seed can take another path, and so
+        # can a test that is not deterministic.
+        if not _have_faults_fired(attempt, result) or self._has_diverged_from_baseline(attempt, result):
             return Outcome.MISSED
         kind = attempt.faults[0].kind
         # A pause that is still going on when the test checks its assertions has not outlasted any lease.
-        if kind in PAUSES or is_partition(kind):
-            events = (event for event in result.timeline if isinstance(event, FaultEvent))
-            if any(event.fault == kind and event.end is None for event in events):
-                return Outcome.CUT_SHORT
+        if (kind in PAUSES or is_partition(kind)) and _outlasts_test(kind, result):
+            return Outcome.CUT_SHORT
         return Outcome.HIT
 
-    def _has_hit_points(self, attempt: Attempt, result: SimulationResult) -> bool:
-        """Return whether the faults have fired, and a fault at a request has done so at that request.
+    def _has_diverged_from_baseline(self, attempt: Attempt, result: SimulationResult) -> bool:
+        """Return whether a run has differed from the baseline where its fault was aimed at a request.
 
-        The points were observed in an earlier run. A run with another seed can take another path, and so can
-        a test that is not deterministic.
+        The fault may then have hit another request. Runs with other seeds, and faults at points without a
+        request, are not compared.
         """
-        kind = attempt.faults[0].kind
-        if kind not in result.fired:
+        point = attempt.points[0]
+        if point.request is None or result.plan.seed != self._baseline.plan.seed:
             return False
-        # With a second crash in the recovery, both faults have the same kind, so count them.
-        if sum(event.kind == "fault" for event in result.timeline) < len(attempt.points):
-            return False
-        first_point = attempt.points[0]
-        position = first_point.position if attempt.repeats_until is None else attempt.repeats_until
-        # A run is compared with the baseline only for a request, and only if it has the baseline's seed. The
-        # operation at ``position`` must then be the same in both.
-        if first_point.request is None or result.plan.seed != self._baseline.plan.seed:
-            return True
+        position = point.position if attempt.repeats_until is None else attempt.repeats_until
         if position >= len(result.activity):
-            return False
+            return True
         expected = self._baseline.activity[position]
         actual = result.activity[position]
-        return (actual.at, actual.host, actual.peer) == (expected.at, expected.host, expected.peer)
+        return (actual.at, actual.host, actual.peer) != (expected.at, expected.host, expected.peer)
+
+
+def _have_faults_fired(attempt: Attempt, result: SimulationResult) -> bool:
+    """Return whether the run has had the attempt's kind of fault, and a fault for each of its points."""
+    # With a second crash in the recovery, both faults have the same kind, so they must be counted.
+    fired_count = sum(event.kind == "fault" for event in result.timeline)
+    return attempt.faults[0].kind in result.fired and fired_count >= len(attempt.points)
+
+
+def _outlasts_test(kind: str, result: SimulationResult) -> bool:
+    """Return whether a fault of this kind was still in effect when the test ended."""
+    faults = (event for event in result.timeline if isinstance(event, FaultEvent))
+    return any(fault.fault == kind and fault.end is None for fault in faults)
 
 
 class PointSearch:
@@ -253,59 +267,93 @@ class PointSearch:
             try_random_runs: Makes the random runs that share ``budget``, for which the attempts leave a part
                 of it. None if they have a budget of their own.
         """
-        results = self._make_runs(stage, budget, stage_end - budget.spent, try_random_runs)
-        return next((result for result in results if result is not None and result.error is not None), None)
+        for result in self._make_runs(stage, budget, stage_end - budget.spent, try_random_runs):
+            if result.error is not None:
+                return result
+        return None
 
     def _make_runs(
         self, stage: Stage, budget: SearchBudget, left_in_stage: float, try_random_runs: _TryRandomRuns | None
-    ) -> Iterator[SimulationResult | None]:
-        """Make and yield the runs of a stage, one at a time. ``left_in_stage`` is a part of ``budget``.
+    ) -> Iterator[SimulationResult]:
+        """Make and yield the runs of a stage, one at a time, so that the caller can stop at a failure.
 
         The order is: a crash at each source line, the faults at requests, the other crashes, and the failing
-        file calls. A long list of requests is interrupted for some random runs, which yield their first
-        failure, or None if they all pass. The caller makes the remaining random runs.
+        file calls. The caller makes the random runs afterward.
+
+        Args:
+            left_in_stage: The fraction of ``budget`` that the stage may spend.
+            try_random_runs: See ``find_failure``.
         """
         attempts = _Attempts(stage, self._baseline, self._coverage)
         request_attempts = self._plan_request_attempts(stage)
         line_calls, other_calls = self._plan_failing_calls(stage)
         self._coverage.add_planned([*request_attempts, *line_calls, *other_calls])
-
-        request_fraction = left_in_stage * _REQUEST_SHARE if request_attempts else 0.0
-        file_fraction = (left_in_stage - request_fraction) * self._crash_share()
-        random_fraction = left_in_stage - request_fraction - file_fraction
+        split = self._split_budget(left_in_stage, has_requests=bool(request_attempts))
         sweeps = self._create_sweeps(attempts, budget)
-        _divide_among_sweeps(sweeps, file_fraction, has_failing_calls=bool(line_calls))
-        required = self._required_attempts()
 
         # One crash for each line of the user's own code is the quickest way to cover a program.
+        _divide_among_sweeps(sweeps, split.files, has_failing_calls=bool(line_calls))
         if sweeps:
-            yield from sweeps[0].crash_at_each_line(required)
+            yield from sweeps[0].crash_at_each_line(self._required_attempts())
 
-        request_allowance = _Allowance(self._run_and_charge, budget, request_fraction)
-        # The random runs have a budget of their own, so the requests get that part of this one.
+        request_allowance = _Allowance(self._run_and_charge, budget, split.requests)
         if try_random_runs is None:
-            request_allowance.fraction += random_fraction
-        first_attempts = request_attempts[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
-        later_attempts = request_attempts[_ATTEMPTS_BEFORE_RANDOM_RUNS:]
-        yield from attempts.run_all_allowed(first_attempts, request_allowance, required)
-        if later_attempts and try_random_runs is not None:
-            yield try_random_runs(budget.spent + random_fraction * _EARLY_RANDOM_SHARE)
-        yield from attempts.run_all_allowed(later_attempts, request_allowance, required - len(first_attempts))
+            # The random runs have a budget of their own, so the requests get their part of this one.
+            request_allowance.fraction += split.random_runs
+
+        def try_early_random_runs() -> SimulationResult | None:
+            if try_random_runs is None:
+                return None
+            return try_random_runs(budget.spent + split.random_runs * _EARLY_RANDOM_SHARE)
+
+        yield from self._aim_at_requests(attempts, request_attempts, request_allowance, try_early_random_runs)
 
         # The crashes get their share of what the requests have not used.
-        file_fraction += max(request_fraction - request_allowance.spent, 0.0) * self._crash_share()
+        unused_by_requests = max(split.requests - request_allowance.spent, 0.0)
+        file_fraction = split.files + unused_by_requests * self._crash_share()
         _divide_among_sweeps(sweeps, file_fraction, has_failing_calls=bool(line_calls))
-        for sweep in sweeps:
-            # The first sweep has done this above.
-            if sweep is not sweeps[0]:
-                yield from sweep.crash_at_each_line(required)
-            yield from sweep.crash_at_other_points()
+        yield from self._finish_sweeps(sweeps)
 
         # The failing calls get whatever the crashes have not used.
         call_fraction = file_fraction - sum(sweep.allowance.spent for sweep in sweeps)
         call_allowance = _Allowance(self._run_and_charge, budget, call_fraction)
-        required_calls = min(len(line_calls), required)
+        required_calls = min(len(line_calls), self._required_attempts())
         yield from attempts.run_all_allowed(line_calls + other_calls, call_allowance, required_calls)
+
+    def _split_budget(self, left_in_stage: float, *, has_requests: bool) -> _BudgetSplit:
+        """Divide a stage's fraction of the budget among the requests, the files and the random runs."""
+        requests = left_in_stage * _REQUEST_SHARE if has_requests else 0.0
+        files = (left_in_stage - requests) * self._crash_share()
+        return _BudgetSplit(requests, files, random_runs=left_in_stage - requests - files)
+
+    def _aim_at_requests(
+        self,
+        attempts: _Attempts,
+        planned: list[Attempt],
+        allowance: _Allowance,
+        try_early_random_runs: Callable[[], SimulationResult | None],
+    ) -> Iterator[SimulationResult]:
+        """Make and yield the runs with faults at requests. Interrupt a long list once for some random runs.
+
+        Args:
+            try_early_random_runs: Makes those random runs, and returns the first that fails, or None.
+        """
+        required = self._required_attempts()
+        first_attempts = planned[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
+        later_attempts = planned[_ATTEMPTS_BEFORE_RANDOM_RUNS:]
+        yield from attempts.run_all_allowed(first_attempts, allowance, required)
+        if later_attempts:
+            random_failure = try_early_random_runs()
+            if random_failure is not None:
+                yield random_failure
+        yield from attempts.run_all_allowed(later_attempts, allowance, required - len(first_attempts))
+
+    def _finish_sweeps(self, sweeps: list[_CrashSweep]) -> Iterator[SimulationResult]:
+        """Make and yield the remaining crashes. The first sweep has already crashed at each source line."""
+        for sweep in sweeps:
+            if sweep is not sweeps[0]:
+                yield from sweep.crash_at_each_line(self._required_attempts())
+            yield from sweep.crash_at_other_points()
 
     def _create_sweeps(self, attempts: _Attempts, budget: SearchBudget) -> list[_CrashSweep]:
         """Return a sweep for each kind of crash of a stage, each with an empty allowance."""
@@ -418,7 +466,8 @@ class _CrashSweep:
         # A kill loses no written data, so a few repeats suffice. They vary the order of ``listdir``, for
         # example.
         has_files = any(point.is_file_call for point in self._baseline_points)
-        return chain(one_pass, one_pass * _KILL_REPEATS if has_files else ())
+        repeats = _KILL_REPEATS if has_files else 0
+        return chain(one_pass, one_pass * repeats)
 
     def crash_at_each_line(self, required_max: int) -> Iterator[SimulationResult]:
         """Make one run with a crash for each source line that writes or sends, and yield the results.
@@ -430,24 +479,27 @@ class _CrashSweep:
         if self.allowance.has_left():
             for point in last_file_point_of_each_host(self._baseline_points):
                 yield self._attempts.run_lagged_crash(point, self._kind, self.allowance)
-        yield from self._run(islice(self._single_crashes, self._line_count), required=required_max)
+        yield from self._run_and_collect_recoveries(
+            islice(self._single_crashes, self._line_count), required=required_max
+        )
 
     def crash_at_other_points(self) -> Iterator[SimulationResult]:
         """Spend the rest of the allowance on the other points and on second crashes. Yield the results."""
         # Reserve some of the allowance for crashes during the recovery.
-        yield from self._run(self._single_crashes, share=_SINGLE_CRASH_SHARE)
+        yield from self._run_and_collect_recoveries(self._single_crashes, share=_SINGLE_CRASH_SHARE)
         # The runs so far have collected the points of their recoveries in ``_double_crashes``.
-        yield from self._run(map(self._double_crash, most_varied_first(self._double_crashes.values())))
+        point_pairs = most_varied_first(self._double_crashes.values())
+        yield from self._run_and_collect_recoveries(map(self._attempt_with_two_crashes, point_pairs))
         # If the second crashes leave some of the allowance, continue where the single ones have stopped.
-        yield from self._run(self._single_crashes)
+        yield from self._run_and_collect_recoveries(self._single_crashes)
         # Only the runs above have revealed the points at which a second crash is possible.
-        self._coverage.add_planned(map(self._double_crash, self._double_crashes.values()))
+        self._coverage.add_planned(map(self._attempt_with_two_crashes, self._double_crashes.values()))
 
-    def _double_crash(self, points: CrashSequence) -> Attempt:
+    def _attempt_with_two_crashes(self, points: CrashSequence) -> Attempt:
         faults = tuple(point.fault(self._kind) for point in points)
         return Attempt(f"{self._kind} during recovery", points, faults)
 
-    def _run(
+    def _run_and_collect_recoveries(
         self, attempts: Iterable[Attempt], *, share: float = 1.0, required: int = 0
     ) -> Iterator[SimulationResult]:
         """Make attempts, and remember where a second crash could interrupt the recovery from each."""

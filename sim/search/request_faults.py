@@ -85,6 +85,17 @@ class _Occurrence(NamedTuple):
     is_first: bool = False
 
 
+class _Priority(NamedTuple):
+    """The sort key of an attempt.
+
+    Among equal ranks, rare requests precede heartbeats, and late ones precede those of the program's start.
+    """
+
+    rank: int
+    is_frequent: bool
+    negated_time: float
+
+
 class _Wait(NamedTuple):
     """A period in which a host has no operation."""
 
@@ -127,17 +138,19 @@ def plan_request_faults(
         kinds: The allowed kinds of fault.
     """
     builder = _FaultBuilder(baseline, kinds, lengths)
-    ranked: list[tuple[tuple[int, bool, float], Attempt]] = []
+    ranked: list[tuple[_Priority, Attempt]] = []
     for group in groups:
         # Equal requests may differ in their effects. The lowest value is the most important one.
         effect = min(point.request.effect for point in group if point.request is not None)
         rank_by_fault = _RANK_AT_CHANGE if effect is Effect.CHANGE else _RANK_ELSEWHERE
         for occurrence, attempt in _attempts_in_group(builder, group, effect):
-            rank = _RANK_BY_EFFECT[effect] + rank_by_fault[attempt.name] + occurrence.rank
-            # Among equal ranks, rare requests precede heartbeats, and late ones the program's start.
-            order = (rank, len(group) > _RARE_OCCURRENCES_MAX, -occurrence.point.io.at)
-            ranked.append((order, attempt._replace(is_repetition=not occurrence.is_first)))
-    ranked.sort(key=lambda item: item[0])
+            priority = _Priority(
+                rank=_RANK_BY_EFFECT[effect] + rank_by_fault[attempt.name] + occurrence.rank,
+                is_frequent=len(group) > _RARE_OCCURRENCES_MAX,
+                negated_time=-occurrence.point.io.at,
+            )
+            ranked.append((priority, attempt._replace(is_repetition=not occurrence.is_first)))
+    ranked.sort(key=lambda priority_and_attempt: priority_and_attempt[0])
     return [attempt for _, attempt in ranked]
 
 
@@ -162,7 +175,15 @@ def _attempts_in_group(
 
 
 def _occurrences_to_try(points: Sequence[FaultPoint], effect: Effect) -> Iterator[_Occurrence]:
-    """Yield the first of the equal requests, a later one, and further ones that may differ from those."""
+    """Choose which of several equal requests get faults, and yield them with their ranks.
+
+    These are the first one, a later one, and further ones that may matter in another way. Of a routine
+    request, such as a handshake, only the first one is tried.
+
+    Args:
+        points: The points of the equal requests, in the order of time.
+        effect: The most important effect that any of them has.
+    """
     if not points:
         return
     first = points[0]
@@ -208,19 +229,21 @@ class _FaultBuilder:
         """Yield an attempt for each fault that applies to a request, and is allowed."""
         request = point.request
         assert request is not None
-        host = point.io.host
-        # One crash suffices, so take the mildest kind that is allowed. The last argument of each ``Attempt``
-        # is the operation up to which its run must repeat the baseline.
-        crash_kinds = ["kill-process"] if host in self._baseline.shared_hosts else []
-        crash_kind = self._first_allowed([*crash_kinds, "kill", "power-cut"])
+        crash_kind = self._mildest_crash_kind(point.io.host)
         if crash_kind is not None:
             name = _POWER_CUT if crash_kind == "power-cut" else _KILL
-            yield Attempt(name, (point,), (point.fault(crash_kind),), request.last_send)
+            yield _attempt(name, point, point.fault(crash_kind), repeats_until=request.last_send)
         if "pause" in self._kinds:
             yield from self._pauses(point, request)
         # No fault may affect the links of the test's own host, or of an exempt one.
         if point.io.peer in self._baseline.hosts:
             yield from self._network_faults(point, request)
+
+    def _mildest_crash_kind(self, host: str) -> str | None:
+        """Return the mildest allowed kind of crash for a host, or None. One crash per request suffices."""
+        if host in self._baseline.shared_hosts:  # it runs several programs, so one of them can die alone
+            return self._first_allowed(["kill-process", "kill", "power-cut"])
+        return self._first_allowed(["kill", "power-cut"])
 
     def _first_allowed(self, kinds: Sequence[str]) -> str | None:
         return next((kind for kind in kinds if kind in self._kinds), None)
@@ -228,19 +251,20 @@ class _FaultBuilder:
     def _pauses(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
         """Yield the attempts that pause the host before a request."""
         host = point.io.host
-        # The program has already decided to send the request, on grounds that the pause makes stale.
-        pause = replace(self._at_send("pause", request.first_send), targets=(host,), is_before=True)
+        # The program has already decided to send the request. After the pause, the reason for that may be
+        # stale, such as a lease that it held.
+        pause = replace(self._fault_at_send("pause", request.first_send), targets=(host,), is_before=True)
         long_pause = replace(pause, duration=self._lengths.long)
-        yield Attempt(_LONG_PAUSE, (point,), (long_pause,), request.first_send)
+        yield _attempt(_LONG_PAUSE, point, long_pause, repeats_until=request.first_send)
         if self._lengths.short < self._lengths.long:
             short_pause = replace(pause, duration=self._lengths.short)
-            yield Attempt(_SHORT_PAUSE, (point,), (short_pause,), request.first_send)
+            yield _attempt(_SHORT_PAUSE, point, short_pause, repeats_until=request.first_send)
 
     def pause_in_wait(self, point: FaultPoint) -> Attempt | None:
         """Return the attempt that pauses the host at the end of its last wait before a request, if any.
 
-        A program works or sleeps while it holds a lock. All that it does after this pause comes too late,
-        also what it does in memory or on disk before the request.
+        A program often works or sleeps while it holds a lock, which expires during this pause. Unlike a pause
+        at the request itself, this one also delays what the program does in memory or on disk before it.
         """
         wait = self._waits[point.position]
         if wait is None or "pause" not in self._kinds:
@@ -248,36 +272,42 @@ class _FaultBuilder:
         # The pause must begin before the program wakes up.
         at_ms = int(wait.ends_at * 1000) - 1
         fault = Fault(at=at_ms, kind="pause", duration=self._lengths.long, targets=(point.io.host,))
-        return Attempt(_PAUSE_IN_WAIT, (point,), (fault,), wait.previous_operation)
+        return _attempt(_PAUSE_IN_WAIT, point, fault, repeats_until=wait.previous_operation)
 
     def _network_faults(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
-        """Yield the attempts that lose or delay a request or its reply."""
+        """Yield the attempts that lose or delay a request or its reply, or cut off its sender."""
         if "drop-message" in self._kinds:
-            # No fault starts after ``wait_until_healed``, so a later reply cannot be lost.
-            if (
-                request.reply is not None
-                and self._activity[request.reply].at <= self._baseline.active_seconds
-            ):
-                yield Attempt(
-                    _LOST_REPLY, (point,), (self._at_send("drop-message", request.reply),), request.reply
-                )
-            loss = self._at_send("drop-message", request.last_send)
-            yield Attempt(_LOST, (point,), (loss,), request.last_send)
-            # The next message is a retry, a rollback or a new connection: the code that handles the error.
-            next_loss = replace(loss, count=loss.count + 1)
-            yield Attempt(_LOST_WITH_NEXT, (point,), (loss, next_loss), request.last_send)
+            yield from self._losses(point, request)
         if "delay-message" in self._kinds:
-            delay = replace(self._at_send("delay-message", request.last_send), amount=self._lengths.delay)
-            yield Attempt(_LATE, (point,), (delay,), request.last_send)
+            delay = replace(
+                self._fault_at_send("delay-message", request.last_send), amount=self._lengths.delay
+            )
+            yield _attempt(_LATE, point, delay, repeats_until=request.last_send)
         partition_kind = self._first_allowed(["isolate", "partition", "cut-link"])
         if partition_kind is not None:
-            partition = replace(self._at_send(partition_kind, request.last_send), duration=self._lengths.long)
+            partition = replace(
+                self._fault_at_send(partition_kind, request.last_send), duration=self._lengths.long
+            )
             # Only "cut-link" names both ends of a link. The other two kinds cut off the sender.
             if partition_kind != "cut-link":
                 partition = replace(partition, targets=(point.io.host,))
-            yield Attempt(_PARTITION, (point,), (partition,), request.last_send)
+            yield _attempt(_PARTITION, point, partition, repeats_until=request.last_send)
 
-    def _at_send(self, kind: str, index: int) -> Fault:
+    def _losses(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
+        """Yield the attempts that drop the reply, the request, or the request and the next message."""
+        reply = request.reply
+        # No fault starts after ``wait_until_healed``, so a later reply cannot be lost.
+        if reply is not None and self._activity[reply].at <= self._baseline.active_seconds:
+            yield _attempt(
+                _LOST_REPLY, point, self._fault_at_send("drop-message", reply), repeats_until=reply
+            )
+        loss = self._fault_at_send("drop-message", request.last_send)
+        yield _attempt(_LOST, point, loss, repeats_until=request.last_send)
+        # The next message is a retry, a rollback or a new connection, so its loss tests the error handling.
+        next_loss = replace(loss, count=loss.count + 1)
+        yield _attempt(_LOST_WITH_NEXT, point, loss, next_loss, repeats_until=request.last_send)
+
+    def _fault_at_send(self, kind: str, index: int) -> Fault:
         """Return a fault on the link of the send with this index, which that send triggers."""
         io = self._activity[index]
         return Fault(
@@ -289,3 +319,8 @@ class _FaultBuilder:
             peer=io.peer,
             count=self._numbers_on_link[index],
         )
+
+
+def _attempt(name: str, point: FaultPoint, *faults: Fault, repeats_until: int) -> Attempt:
+    """Return an attempt at a request, whose run must equal the baseline up to the given operation."""
+    return Attempt(name, (point,), faults, repeats_until=repeats_until)

@@ -264,12 +264,15 @@ def run_in_world(
         _reissue_warnings(caught_warnings)  # so that pytest shows them
         # A forgotten ``await`` fails a test that would otherwise pass.
         error = _missing_await_error(caught_warnings)
+    result = _result_from_world(world, config, plan)
+    if list_requests is not None and error is None:
+        result = replace(result, sent=list_requests())
+    if list_events is not None:
+        result = replace(result, timeline_with_calls=fold_repeated_calls(list_events()))
     return replace(
-        _result_from_world(world, config, plan),
+        result,
         error=error,
         is_rejected=is_rejected,
-        sent=SentRequests() if list_requests is None or error is not None else list_requests(),
-        timeline_with_calls=None if list_events is None else fold_repeated_calls(list_events()),
         notes=tuple(hypothesis_calls.notes),
         has_drawn=hypothesis_calls.has_drawn,
         scores=hypothesis_calls.scores,

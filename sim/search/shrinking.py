@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Collection, Hashable, Iterator
 from itertools import combinations
 from math import ceil, inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,8 +52,20 @@ _SHRINK_CPU_SECONDS: Final = 60.0
 _PREEMPTIONS_TO_VARY_MAX: Final = 8
 #: A fault that one of these replaces includes its effect, so the test need not allow them by name.
 _MILDEST_KINDS: Final = ("kill", "power-cut", "pause")
-#: A duration above the first value and up to the second is bisected in steps of the third. All are in ms.
-_BISECTIONS: Final = ((10_000, inf, 1000), (1000, 10_000, 100))
+
+
+class _Bisection(NamedTuple):
+    """A duration above ``low_ms`` and up to ``high_ms`` is bisected in steps of ``step_ms``."""
+
+    low_ms: int
+    high_ms: float
+    step_ms: int
+
+
+_BISECTIONS: Final = (
+    _Bisection(low_ms=10_000, high_ms=inf, step_ms=1000),
+    _Bisection(low_ms=1000, high_ms=10_000, step_ms=100),
+)
 
 
 def error_type(error: BaseException) -> type:
@@ -140,7 +152,7 @@ class _Shrinker:
         try:
             result = self._run(plan)
         except RunStopped:  # a variant may never end, and the failure that is known must not be lost
-            self._deadline = -inf
+            self._deadline = -inf  # run no further variant
             return False
         if result.error is None or self._error_key(result.error) != self._original_error_key:
             return False
@@ -215,13 +227,18 @@ class _Shrinker:
         def variants_of(plan: TestPlan) -> Iterator[TestPlan]:
             return simpler_kinds(plan, ObservedFaults(self.smallest.timeline), self.smallest.hosts, kinds)
 
-        before = self.smallest
+        previous_smallest = self.smallest
         self.adopt_variants_repeatedly(variants_of)
-        if self.smallest is not before:  # a fault that no longer counts operations may now be shorter
+        if (
+            self.smallest is not previous_smallest
+        ):  # a fault that no longer counts operations may now be shorter
             self._delta_debug(runs_max=_DELTA_DEBUG_RUNS)
 
     def bisect_durations(self) -> None:
-        """Shorten each long fault to nearly the least duration that fails, which points to a timeout."""
+        """Shorten each long fault to nearly the least duration that fails, which points to a timeout.
+
+        The coarse steps come first, so a fault that they shorten to a few seconds then gets the fine ones.
+        """
         for low_ms, high_ms, step_ms in _BISECTIONS:
             for fault in self.smallest.plan.schedule:
                 if not isinstance(fault, Preemption) and low_ms < fault.duration <= high_ms:

@@ -22,7 +22,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import monotonic
 from types import SimpleNamespace, TracebackType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import hypothesis
 import trio
@@ -232,8 +232,11 @@ def _parse_exempt_hosts(exempt: Iterable[str], members: int) -> frozenset[str]:
             "the host 'test' cannot be exempt; move the client to a host of its own with "
             "world.host('client').run(function), and exempt that"
         )
-    for name in (LEADER, *(f"n{number + 1}" for number in range(members))):
-        if members and name in hosts:
+    member_names = [f"n{number}" for number in range(1, members + 1)]
+    # Without a cluster, "leader" is an ordinary name for a host.
+    reserved_names = [LEADER, *member_names] if members else []
+    for name in reserved_names:
+        if name in hosts:
             raise ValueError(
                 f"the member {name!r} cannot be exempt; exempt only the hosts of programs and servers, "
                 'or exclude kinds of fault, as in faults="all,-crash"'
@@ -384,10 +387,7 @@ class DecoratedTest:
                 raise KeyboardInterrupt
             self._apply_time_limit(runner)
             try:
-                failed_set_up = runner.run_set_up()
-                if failed_set_up is not None:
-                    runner.show_output(failed_set_up)
-                    raise _set_up_error_with_report(failed_set_up)
+                _run_set_up(runner)
                 self._search_and_report(runner, settings, self._create_early_report(runner, arguments))
             except RunStopped as stopped:
                 # The time limit has interrupted a further example, after earlier runs have passed. The test
@@ -462,16 +462,28 @@ class DecoratedTest:
         try:
             failure = self._find_failure(runner, settings, summary, failures, early)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
-            # A long search may already have collected failures, which must not be lost.
-            self._note_collected_failures(failures, interruption)
-            early.report_interruption(interruption)
+            self._add_known_failures(interruption, failures, early)
             raise
         if failure is None:
             if not _is_called_by_given():
                 self._require_situations(summary)
             self._print_summary(summary)
             return
+        self._raise_with_report(runner, failure, summary, failures, early)
 
+    def _raise_with_report(
+        self,
+        runner: Runner,
+        failure: SimulationResult,
+        summary: Summary,
+        failures: DistinctFailures,
+        early: EarlyReport,
+    ) -> NoReturn:
+        """Raise the error of a failing run with the report in its notes, or ``StateLeaked`` from that error.
+
+        Args:
+            failures: All failures that a search with a time limit has collected.
+        """
         runner.progress.enter_phase("reporting")
         self.has_failed = True
         if self.replay_plan_text is None:
@@ -482,8 +494,7 @@ class DecoratedTest:
             # such as a global variable. In that case, report the leak, and chain the failure to it.
             leak = self._find_leaked_state(runner, failure, summary)
         except BaseException as interruption:  # both steps repeat the run
-            self._note_collected_failures(failures, interruption)
-            early.report_interruption(interruption)
+            self._add_known_failures(interruption, failures, early)
             raise
         self._note_collected_failures(failures, error)
         if summary.stopped_run is not None:
@@ -492,6 +503,13 @@ class DecoratedTest:
         if leak is not None:
             raise leak from error
         raise error
+
+    def _add_known_failures(
+        self, interruption: BaseException, failures: DistinctFailures, early: EarlyReport
+    ) -> None:
+        """Add the failures found so far to an error that prevents their report, so that they are not lost."""
+        self._note_collected_failures(failures, interruption)
+        early.report_interruption(interruption)
 
     def create_summary(self) -> Summary:
         """Return a summary without runs that knows which situations the test requires."""
@@ -836,6 +854,14 @@ def _require_known_exempt_hosts(config: WorldConfig, known_hosts: Collection[str
     for name in sorted(config.exempt_hosts):
         if name not in known_hosts:
             raise ValueError(f"exempt: {unknown_name_message('host', name, known_hosts)}")
+
+
+def _run_set_up(runner: Runner) -> None:
+    """Run the test's set-up function, if it has one. If that fails, raise its error with a report."""
+    failed_set_up = runner.run_set_up()
+    if failed_set_up is not None:
+        runner.show_output(failed_set_up)
+        raise _set_up_error_with_report(failed_set_up)
 
 
 def _set_up_error_with_report(result: SimulationResult) -> BaseException:

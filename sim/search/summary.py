@@ -98,7 +98,8 @@ class Summary:
         phrases = []
         for name, seconds in self._longest_seconds.items():
             if seconds:
-                phrases.append(f"longest {name} {round(seconds, 0 if seconds >= 10 else 3):g} s")
+                decimals = 0 if seconds >= 10 else 3
+                phrases.append(f"longest {name} {round(seconds, decimals):g} s")
         # A period that a request names may be a lease. If no fault has outlasted it, the search has not
         # tested its expiry, so name the shortest such period.
         longest = max(self._longest_seconds.values())
