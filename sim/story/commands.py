@@ -37,6 +37,8 @@ _ROWS_MAX: Final = 64  # of one command
 
 
 class _Change(NamedTuple):
+    """One write of a command, with the row's encoded value before and after it."""
+
     group: str
     key: bytes | None  # None: all rows of a table are deleted
     before: bytes | None  # None: there is no such row
@@ -45,6 +47,8 @@ class _Change(NamedTuple):
 
 @dataclass
 class _Command:
+    """A command that a leader has run, with its raw values. It is described only after the run."""
+
     at: float
     host: str
     name: str  # as in "hall.buy"
@@ -65,12 +69,15 @@ class Commands:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._commands: list[_Command] = []
-        self._unfinished: dict[EntryBuilder, list[_Command]] = {}  # those of each leader's next entry
+        self._commands_of_next_entry: dict[EntryBuilder, list[_Command]] = {}
 
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Record the commands that all members run while the body runs."""
-        with wrapped(EntryBuilder, "add_call", self._add), wrapped(EntryBuilder, "take", self._take):
+        with (
+            wrapped(EntryBuilder, "add_call", self._record_command),
+            wrapped(EntryBuilder, "take", self._record_position),
+        ):
             yield
 
     def events(self, applied: Container[Position | None]) -> Iterator[CommandEvent]:
@@ -78,7 +85,7 @@ class Commands:
         for command in self._commands:
             yield _event_of(command, is_applied=command.position in applied)
 
-    def _add(
+    def _record_command(
         self,
         original: Callable[..., Failure | None],
         builder: EntryBuilder,
@@ -90,15 +97,9 @@ class Commands:
     ) -> Failure | None:
         """Stand in for ``EntryBuilder.add_call``, and record the call with the old values of its rows."""
         # Read the old values and timers first, because ``original`` applies the writes.
-        changes = []
         writes = outcome.writes if isinstance(outcome, Outcome) else []
-        for group, key, value in writes[:_ROWS_MAX]:
-            rows = call.scope.rows.get(group)
-            before = None if rows is None or key is None else rows.get(key)
-            changes.append(_Change(group, key, before, value))
-        stored_timers: Container[bytes] = call.scope.rows.get(call.scope.definition.name + TIMERS) or ()
-        cancelled = (name for name, timer in call.timers.items() if timer is None)
-        absent_timers = [name for name in cancelled if short_key(name.encode()) not in stored_timers]
+        changes = [_change_of(call, group, key, value) for group, key, value in writes[:_ROWS_MAX]]
+        absent_timers = _cancelled_but_absent_timers(call)
         failure = original(builder, batch, call, outcome, *args, **kwargs)
         host = running_host()
         # An activation and a conversion of old values have no function.
@@ -111,20 +112,35 @@ class Commands:
                 timer=getattr(call, "timer", None),
                 elapsed=call.scope.time.elapsed,
                 changes=changes if failure is None else [],
-                further_writes=len(writes[_ROWS_MAX:]) if failure is None else 0,
+                further_writes=len(writes) - len(changes) if failure is None else 0,
                 absent_timers=absent_timers,
                 result=outcome.result if isinstance(outcome, Outcome) else b"",
                 failure=failure,
             )
             self._commands.append(command)
-            self._unfinished.setdefault(builder, []).append(command)
+            self._commands_of_next_entry.setdefault(builder, []).append(command)
         return failure
 
-    def _take(self, original: Callable[..., Writes], builder: EntryBuilder, *args: int) -> Writes:
+    def _record_position(self, original: Callable[..., Writes], builder: EntryBuilder, *args: int) -> Writes:
+        """Stand in for ``EntryBuilder.take``, and give the commands of the entry its position."""
         writes = original(builder, *args)
-        for command in self._unfinished.pop(builder, ()):
+        for command in self._commands_of_next_entry.pop(builder, ()):
             command.position = writes.position
         return writes
+
+
+def _change_of(call: Transaction, group: str, key: bytes | None, new_value: bytes | None) -> _Change:
+    """Return a write of a command together with the row's current value, which the write will replace."""
+    rows = call.scope.rows.get(group)
+    old_value = None if rows is None or key is None else rows.get(key)
+    return _Change(group, key, before=old_value, after=new_value)
+
+
+def _cancelled_but_absent_timers(call: Transaction) -> list[str]:
+    """Return the names of the timers that a command cancels although they are not stored."""
+    stored_timers: Container[bytes] = call.scope.rows.get(call.scope.definition.name + TIMERS) or ()
+    cancelled_names = (name for name, timer in call.timers.items() if timer is None)
+    return [name for name in cancelled_names if short_key(name.encode()) not in stored_timers]
 
 
 def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
@@ -133,32 +149,44 @@ def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
     objects = [ObjectId.machine(machine)]
     if command.timer is not None:
         objects.append(ObjectId.timer(machine, command.timer.name))
-    changes = []
-    for change in command.changes:
-        with suppress(ValueError, LookupError, msgspec.MsgspecError):  # a failing run may store anything
-            text, changed = _describe_change(change, command)
-            changes += [text] if text else []
-            objects += changed
-    changes += (
-        f"cancels timer {name}, which was not set before this command" for name in command.absent_timers
-    )
-    if command.failure is not None:
-        outcome = f"error: {abbreviate(command.failure.message, 2 * _VALUE_CHARS)}"
-    else:
-        outcome = "" if command.result in (b"", b"null") else _describe_json(command.result)
-    further = f"; and {command.further_writes:,} further writes" if command.further_writes else ""
+    changes_text, changed_objects = _describe_changes(command)
     return CommandEvent(
         at=command.at,
         host=command.host,
         method=command.name,
         arguments=_describe_arguments(command.arguments),
         timer="" if command.timer is None else command.timer.name,
-        outcome=outcome,
+        outcome=_describe_outcome(command),
         has_failed=command.failure is not None,
-        changes=join_first(changes, "; ") + further,
+        changes=changes_text,
         is_applied=is_applied,
-        objects=tuple(dict.fromkeys(objects)),
+        objects=tuple(dict.fromkeys(objects + changed_objects)),
     )
+
+
+def _describe_outcome(command: _Command) -> str:
+    """Return the error or the result of a command, or "" if it has returned None."""
+    if command.failure is not None:
+        return f"error: {abbreviate(command.failure.message, 2 * _VALUE_CHARS)}"
+    return "" if command.result in (b"", b"null") else _describe_json(command.result)
+
+
+def _describe_changes(command: _Command) -> tuple[str, list[ObjectId]]:
+    """Return a text for the rows, timers and events that a command has changed, and their objects."""
+    phrases = []
+    objects = []
+    for change in command.changes:
+        with suppress(ValueError, LookupError, msgspec.MsgspecError):  # a failing run may store anything
+            phrase, changed_objects = _describe_change(change, command)
+            if phrase:
+                phrases.append(phrase)
+            objects += changed_objects
+    for name in command.absent_timers:
+        phrases.append(f"cancels timer {name}, which was not set before this command")
+    text = join_first(phrases, "; ")
+    if command.further_writes:
+        text += f"; and {command.further_writes:,} further writes"
+    return text, objects
 
 
 def _describe_change(change: _Change, command: _Command) -> tuple[str, list[ObjectId]]:
@@ -171,9 +199,10 @@ def _describe_change(change: _Change, command: _Command) -> tuple[str, list[Obje
         new = "deleted" if after is None else describe_stored(after)
         row = ObjectId.row(group, key)
         return f"{row.name}: {old} -> {new}", [row]
-    stored = after or before
-    if group.endswith(TIMERS) and stored is not None:
-        timer = msgspec.msgpack.decode(stored, type=Timer)
+    # The remaining groups are bookkeeping, of which only the timers and the emitted events are shown.
+    encoded_timer = after or before  # of a cancelled timer, only the old value has the name
+    if group.endswith(TIMERS) and encoded_timer is not None:
+        timer = msgspec.msgpack.decode(encoded_timer, type=Timer)
         objects = [ObjectId.timer(group.removesuffix(TIMERS), timer.name)]
         if after is None:
             return f"cancels timer {timer.name}", objects

@@ -87,23 +87,23 @@ def read_entry(entry: Entry, reader: MessageReader) -> EntryContent:
 
 def _read_entry(entry: Entry, reader: MessageReader) -> EntryContent:
     """Decode the command, the proposer and the objects of an entry. Raise if its data is malformed."""
-    is_change = entry.kind == EntryKind.CONF_CHANGE
-    data = command_of(entry) if is_change else entry.data
-    if len(data) < HEADER.size:
-        if is_change:
+    is_conf_change = entry.kind == EntryKind.CONF_CHANGE
+    encoded_command = command_of(entry) if is_conf_change else entry.data
+    # Raft makes some entries itself, and those have no command.
+    if len(encoded_command) < HEADER.size:
+        if is_conf_change:
             return EntryContent("configuration change", objects=(ObjectId.component(Component.MEMBERSHIP),))
         return EntryContent("no-op")
-    kind, proposer_id, _sequence = HEADER.unpack_from(data)
-    payload = data[HEADER.size :]
-    objects: list[ObjectId] = []
-    if kind == Command.AS_USER:
+    kind, proposer_id, _sequence = HEADER.unpack_from(encoded_command)
+    payload = encoded_command[HEADER.size :]
+    if kind == Command.AS_USER:  # it only wraps another command with the caller's identity
         _identity, kind, payload = unwrap(payload)
+    arguments, objects = _read_payload(kind, payload, reader)
     if kind in _COMPONENTS:
-        objects.append(ObjectId.component(_COMPONENTS[kind]))
-    arguments, named = _read_payload(kind, payload, reader)
-    command = _AUTH_NAMES.get(kind) or Command(kind).name.lower().replace("_", " ")
+        objects = (ObjectId.component(_COMPONENTS[kind]), *objects)
+    command_name = _AUTH_NAMES.get(kind) or Command(kind).name.lower().replace("_", " ")
     proposer = reader.member(proposer_id) if proposer_id else ""
-    return EntryContent(command, arguments, proposer, (*objects, *named))
+    return EntryContent(command_name, arguments, proposer, objects)
 
 
 def _read_payload(kind: int, payload: bytes, reader: MessageReader) -> tuple[str, tuple[ObjectId, ...]]:
@@ -118,20 +118,31 @@ def _read_payload(kind: int, payload: bytes, reader: MessageReader) -> tuple[str
         return _read_machine_writes(payload)
     if kind == Command.V2_WRITE:
         write = msgspec.msgpack.decode(payload, type=Write)
-        options = [f"value {describe_value(write.value)}"] if write.value else []
-        if write.ttl is not None:
-            options.append(f"TTL {write.ttl}")
-        if write.refresh:
-            options.append("refresh")
-        return ", ".join([f"{write.method} {write.path}", *options]), (ObjectId.key(write.path),)
+        return _describe_v2_write(write), (ObjectId.key(write.path),)
     if kind == Command.V2_EXPIRE:
         paths = [path for path, _ in msgspec.msgpack.decode(payload, type=Expiry).nodes]
         return join_first(paths), tuple(map(ObjectId.key, paths[:_CHANGES_MAX]))
     return "", ()
 
 
+def _describe_v2_write(write: Write) -> str:
+    """Return the method and the path of a v2 write, followed by the options that it sets."""
+    parts = [f"{write.method} {write.path}"]
+    if write.value:
+        parts.append(f"value {describe_value(write.value)}")
+    if write.ttl is not None:
+        parts.append(f"TTL {write.ttl}")
+    if write.refresh:
+        parts.append("refresh")
+    return ", ".join(parts)
+
+
 def _read_machine_writes(payload: bytes) -> tuple[str, tuple[ObjectId, ...]]:
-    """Return the rows that an entry changes, and the entry from which the leader has computed them."""
+    """Return the text and the objects of an entry with the writes of state machines.
+
+    The text is like "3.8 after 3.7: counter.total = 5". It has the position of these writes, the position of
+    the writes from which the leader has computed them, and the changed rows.
+    """
     writes = decode_writes(payload)
     changes: list[str] = []
     objects: list[ObjectId] = []
@@ -139,7 +150,7 @@ def _read_machine_writes(payload: bytes) -> tuple[str, tuple[ObjectId, ...]]:
         # Such a group is bookkeeping that belongs to no single state machine.
         if group.startswith("*"):
             continue
-        machine, *_ = re.split("[./]", group)
+        machine, *_ = re.split("[./]", group)  # the name of a group begins with that of its state machine
         objects.append(ObjectId.machine(machine))
         if not is_user_data(group):  # a ``CommandEvent`` has the timers and the events
             continue
@@ -177,10 +188,10 @@ def describe_result(result: ApplyResult) -> tuple[str, tuple[ObjectId, ...]]:
         return f"rejected: {result.error.message}", ()
     if not result.events:
         return "", ()
-    changes = [
-        f"{'writes' if event.record.version else 'deletes'} {describe_key(event.record.key)}"
-        for event in result.events
-    ]
+    changes = []
+    for event in result.events:
+        verb = "deletes" if event.record.version == 0 else "writes"  # version 0 marks a deletion
+        changes.append(f"{verb} {describe_key(event.record.key)}")
     text = f"revision {result.revision} {join_first(changes)}"
     return text, (ObjectId.revision(result.revision), *_changed_objects(result))
 

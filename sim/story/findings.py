@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
 from ..objects import ObjectId
@@ -48,6 +48,7 @@ def findings_of(events: Sequence[TimelineEvent]) -> dict[str, list[Finding]]:
 
 
 def _actor(event: TimelineEvent) -> str:
+    """Return text such as "worker on w1", or only the host if the event names no thread."""
     thread = getattr(event, "thread", "")
     return f"{thread} on {event.host}" if thread else event.host
 
@@ -56,11 +57,23 @@ def _actor(event: TimelineEvent) -> str:
 
 
 def _errors(events: Sequence[TimelineEvent]) -> list[Finding]:
-    """Return each distinct exit, logged exception and logged error once, in the order of time.
+    """Return a finding for each distinct exit, logged exception and logged error, in the order of time.
 
     If there are more than ``_ERRORS_MAX``, exits have priority, and then logged exceptions.
     """
-    groups: dict[object, list[ExitEvent | ProgramLogEvent]] = defaultdict(list)
+    groups = _group_equal_errors(events)
+    by_priority = sorted(groups, key=lambda group: _error_priority(group[0]))
+    shown_groups = sorted(by_priority[:_ERRORS_MAX], key=lambda group: group[0].at)
+    findings = [_error_finding(group) for group in shown_groups]
+    omitted_count = len(groups) - len(shown_groups)
+    if omitted_count:
+        findings.append(Finding(f"and {omitted_count:,} more"))
+    return findings
+
+
+def _group_equal_errors(events: Sequence[TimelineEvent]) -> list[list[ExitEvent | ProgramLogEvent]]:
+    """Group the exits, logged exceptions and logged errors that differ only in their numbers and IDs."""
+    groups: dict[Hashable, list[ExitEvent | ProgramLogEvent]] = defaultdict(list)
     for event in events:
         if isinstance(event, ExitEvent):
             groups[event.host, without_numbers(f"{event.text} {event.last_output}")].append(event)
@@ -68,17 +81,18 @@ def _errors(events: Sequence[TimelineEvent]) -> list[Finding]:
             groups[without_numbers(event.error.headline), event.error.line].append(event)
         elif isinstance(event, ProgramLogEvent) and event.level >= logging.ERROR and not event.is_continued:
             groups[without_numbers(event.text)].append(event)
-    by_priority = sorted(
-        groups.values(), key=lambda group: (not isinstance(group[0], ExitEvent), not group[0].error)
-    )
-    shown = sorted(by_priority[:_ERRORS_MAX], key=lambda group: group[0].at)
-    findings = list(map(_error_finding, shown))
-    if len(groups) > len(shown):
-        findings.append(Finding(f"and {len(groups) - len(shown):,} more"))
-    return findings
+    return list(groups.values())
+
+
+def _error_priority(event: ExitEvent | ProgramLogEvent) -> int:
+    """Return a sort key that puts exits first, then logged exceptions, and then other logged errors."""
+    if isinstance(event, ExitEvent):
+        return 0
+    return 2 if event.error is None else 1
 
 
 def _error_finding(group: Sequence[ExitEvent | ProgramLogEvent]) -> Finding:
+    """Describe the first of several equal errors, and say how often and where they have occurred."""
     first = group[0]
     text = f"at {first.at:.3f} s  {_actor(first)}: {shorten(first.text)}"
     if len(group) > 1:
@@ -106,10 +120,10 @@ def pending_waits(events: Sequence[TimelineEvent]) -> list[RequestEvent]:
 
 
 def _pending_wait(event: RequestEvent) -> Finding:
-    return Finding(f"since {event.began:.3f} s  {_actor(event)}: {_call(event)}", event.advice)
+    return Finding(f"since {event.began:.3f} s  {_actor(event)}: {_call_text(event)}", event.advice)
 
 
-def _call(event: TimelineEvent) -> str:
+def _call_text(event: TimelineEvent) -> str:
     if isinstance(event, ProgramCallEvent) and event.location:
         return f"{event.call}  [{event.location}]"
     assert isinstance(event, ProgramCallEvent | CallEvent | RpcEvent)
@@ -117,86 +131,127 @@ def _call(event: TimelineEvent) -> str:
 
 
 class _Wait(NamedTuple):
-    first: TimelineEvent  # of the attempts of one thread, after which it has not got the lock
+    """The attempts of one thread to take a lock, after which it has not got the lock. Times are seconds."""
+
+    first_attempt: TimelineEvent
     since: float
     until: float
-    attempts: int = 0
+    finished_attempts: int = 0
+
+    @property
+    def seconds(self) -> float:
+        return self.until - self.since
 
 
 def _lock_waits(events: Sequence[TimelineEvent]) -> list[Finding]:
-    """Return the longest wait for each lock that a thread has never got afterward, with its holder."""
+    """Return a finding for each of the first few locks for which a thread has waited long and in vain."""
     uses_by_lock: dict[ObjectId, list[TimelineEvent]] = defaultdict(list)
     for event in events:
         if event.lock_use is not None:
             uses_by_lock[event.lock_use.lock].append(event)
     findings = []
-    for lock, lock_uses in uses_by_lock.items():
-        lock_uses.sort(key=lambda use: _end_of(use, events[-1].at))
-        waits = _waits_for(lock_uses, events[-1].at)
-        wait = max(waits, key=lambda wait: wait.until - wait.since, default=None)
-        if wait is None or wait.until - wait.since < _LOCK_WAIT_SECONDS:
-            continue
-        grant = _last_grant(lock_uses, wait.until, events[-1].at)
-        # A thread that waits for its own lock with a timeout only sleeps until another one wakes it.
-        is_sleep = (
-            type(grant) is ProgramCallEvent and _actor(grant) == _actor(wait.first) and wait.attempts > 1
-        )
-        if grant is not None and not is_sleep:
-            text = f"{wait.since:.3f} to {wait.until:.3f} s  {_actor(wait.first)}: {_call(wait.first)}"
-            findings.append(Finding(text, _describe_holder(lock, grant, wait, events)))
+    for lock, uses in uses_by_lock.items():
+        finding = _describe_longest_wait(lock, uses, events)
+        if finding is not None:
+            findings.append(finding)
     return findings[:_LOCKS_MAX]
 
 
-def _state(use: TimelineEvent) -> LockState:
+def _describe_longest_wait(
+    lock: ObjectId, uses: Sequence[TimelineEvent], events: Sequence[TimelineEvent]
+) -> Finding | None:
+    """Describe the longest unsuccessful wait for a lock, and its holder. None if no wait is worth reporting.
+
+    Args:
+        uses: The calls on that lock.
+        events: All events of the run. The last one is the end of the test.
+    """
+    test_end = events[-1].at
+    uses = sorted(uses, key=lambda use: _effect_time(use, test_end))
+    wait = max(_unsuccessful_waits(uses, test_end), key=lambda wait: wait.seconds, default=None)
+    if wait is None or wait.seconds < _LOCK_WAIT_SECONDS:
+        return None
+    grant = _last_grant(uses, wait.until, test_end)
+    if grant is None:
+        return None
+    # A thread that waits for its own lock with a timeout only sleeps until another one wakes it. The exact
+    # type excludes the subclass for requests, whose locks are in a server.
+    waiter = _actor(wait.first_attempt)
+    holds_lock_itself = type(grant) is ProgramCallEvent and _actor(grant) == waiter
+    if holds_lock_itself and wait.finished_attempts > 1:
+        return None
+    text = f"{wait.since:.3f} to {wait.until:.3f} s  {waiter}: {_call_text(wait.first_attempt)}"
+    return Finding(text, _describe_holder(lock, grant, wait, events))
+
+
+def _lock_state(use: TimelineEvent) -> LockState:
     assert use.lock_use is not None
     return use.lock_use.state
 
 
-def _end_of(use: TimelineEvent, test_end: float) -> float:
-    """Return when a call has returned, or when it has begun if another event has its end."""
+def _effect_time(use: TimelineEvent, test_end: float) -> float:
+    """Return when a call on a lock has returned, or ``test_end`` if it has not.
+
+    An event that marks only the start of a call gives the time of that start.
+    """
     if isinstance(use, CallEvent | RpcEvent):
         return test_end if use.end is None else use.end
     assert isinstance(use, ProgramCallEvent)
-    is_pending = _state(use) == LockState.AWAITED and not use.is_start
-    return test_end if is_pending else max(use.at, use.last_at)
+    is_pending = _lock_state(use) == LockState.AWAITED and not use.is_start
+    if is_pending:
+        return test_end
+    return max(use.at, use.last_at)  # ``last_at`` is 0 unless the event stands for several equal calls
 
 
-def _waits_for(uses: Sequence[TimelineEvent], test_end: float) -> Iterator[_Wait]:
-    """Return the wait of each actor that has tried to take a lock and has not got it since."""
-    waits: dict[str, _Wait] = {}  # by actor
+def _unsuccessful_waits(uses: Sequence[TimelineEvent], test_end: float) -> list[_Wait]:
+    """Return the wait of each thread that has tried to take a lock and has not got it since."""
+    wait_by_actor: dict[str, _Wait] = {}
     for use in uses:
         actor = _actor(use)
-        if _state(use) == LockState.TAKEN:
-            waits.pop(actor, None)
-        elif _state(use) != LockState.RELEASED:
-            # A thread that is blocked at the end of the run may never record the end of its call.
-            is_start = isinstance(use, ProgramCallEvent) and use.is_start
-            until = test_end if is_start else min(_end_of(use, test_end), test_end)
-            since = use.began if isinstance(use, ProgramCallEvent) else use.at
-            wait = waits.get(actor, _Wait(use, since, until))
-            attempts = wait.attempts + (0 if is_start else getattr(use, "count", 1))
-            waits[actor] = wait._replace(until=until, attempts=attempts)
-    return iter(waits.values())
+        state = _lock_state(use)
+        if state == LockState.TAKEN:
+            wait_by_actor.pop(actor, None)
+        elif state in (LockState.AWAITED, LockState.REFUSED):
+            wait_by_actor[actor] = _with_attempt(wait_by_actor.get(actor), use, test_end)
+    return list(wait_by_actor.values())
+
+
+def _with_attempt(wait: _Wait | None, attempt: TimelineEvent, test_end: float) -> _Wait:
+    """Return a thread's wait, extended by a call that has not got the lock. None starts a new wait."""
+    if wait is None:
+        began_at = attempt.began if isinstance(attempt, ProgramCallEvent) else attempt.at
+        wait = _Wait(attempt, since=began_at, until=began_at)
+    if isinstance(attempt, ProgramCallEvent) and attempt.is_start:
+        # A thread that is still blocked at the end of the run may never record the end of its call.
+        return wait._replace(until=test_end)
+    call_count = attempt.count if isinstance(attempt, ProgramCallEvent) else 1
+    ended_at = min(_effect_time(attempt, test_end), test_end)
+    return wait._replace(until=ended_at, finished_attempts=wait.finished_attempts + call_count)
 
 
 def _last_grant(uses: Sequence[TimelineEvent], until: float, test_end: float) -> TimelineEvent | None:
-    """Return the call that has last taken a lock before ``until``, or None if its thread has released it."""
-    taken = None
+    """Return the call that has last taken a lock before ``until``, or None if its thread has released it.
+
+    Args:
+        uses: The calls on that lock, in the order in which they have taken effect.
+    """
+    grant = None
     for use in uses:
-        if _end_of(use, test_end) >= until:
+        if _effect_time(use, test_end) >= until:
             break
-        if _state(use) == LockState.TAKEN:
-            taken = use
-        elif _state(use) == LockState.RELEASED and taken is not None and _actor(use) == _actor(taken):
-            taken = None
-    return taken
+        is_by_holder = grant is not None and _actor(use) == _actor(grant)
+        if _lock_state(use) == LockState.TAKEN:
+            grant = use
+        elif _lock_state(use) == LockState.RELEASED and is_by_holder:
+            grant = None
+    return grant
 
 
 def _describe_holder(
     lock: ObjectId, taken: TimelineEvent, wait: _Wait, events: Sequence[TimelineEvent]
 ) -> str:
     """Return which thread has last taken the lock, and any crash of its host before the wait ended."""
-    taken_at = _end_of(taken, wait.until)
+    taken_at = _effect_time(taken, test_end=wait.until)
     name = lock.name if lock.name.startswith("the ") else f"the {lock}"
     location = f" [{taken.location}]" if isinstance(taken, ProgramCallEvent) and taken.location else ""
     text = f"{_actor(taken)} was the last to take {name}, at {taken_at:.3f}{location}."

@@ -44,8 +44,6 @@ def pattern_of(event: TimelineEvent) -> tuple[str, str]:
             pattern = f"{event.stage} {event.command} {bool(event.result)}"
         case CommandEvent():
             pattern = f"{event.method} {bool(event.timer)} {event.has_failed} {event.is_applied}"
-        case CommandEvent():
-            pattern = f"{event.method} {event.has_failed} {event.is_applied}"
         case LogEvent():
             pattern = event.message
         case _:
@@ -54,40 +52,50 @@ def pattern_of(event: TimelineEvent) -> tuple[str, str]:
 
 
 def fold_events(events: Iterable[TimelineEvent]) -> list[Fold]:
-    """Return the folds of events that are in time order, ordered by their first events.
+    """Group events that are in time order into folds, and return those in the order of their first events.
 
-    A repetition joins an earlier event only if no entry, fault or crash lies between them, and no event of
-    the same host about the same objects that says something else.
+    An event joins a fold if another member has just done the same, or if it repeats an event of its own
+    host. A repetition joins only if no entry, fault, crash or suspect call lies in between, and no event of
+    the same type and host that says something else about the same objects.
     """
     folds: list[Fold] = []
-    folds_by_text: dict[str, Fold] = {}
-    repeatable_folds: dict[object, Fold] = {}
+    latest_fold_by_text: dict[str, Fold] = {}
+    # The folds that a repetition may still join, by the type, the host and the objects of their events.
+    open_folds: dict[object, Fold] = {}
     for event in events:
-        fold = folds_by_text.get(event.text) if isinstance(event, _ON_SEVERAL_MEMBERS) else None
-        if fold is not None and _is_on_another_member(event, fold):
-            fold.append(event)
+        fold_with_same_text = latest_fold_by_text.get(event.text)
+        if fold_with_same_text is not None and _is_on_another_member(event, fold_with_same_text):
+            fold_with_same_text.append(event)
             continue
-        if not isinstance(event, _REPEATABLE) or event.is_suspect:
-            repeatable_folds.clear()
-        source = (type(event), event.host, event.objects)
-        fold = repeatable_folds.get(source)
-        if fold is not None and _repeats(event, fold):
-            fold.append(event)
+        is_repeatable = isinstance(event, _REPEATABLE) and not event.is_suspect
+        if not is_repeatable:
+            open_folds.clear()
+        key = (type(event), event.host, event.objects)
+        if key in open_folds and _repeats(event, open_folds[key]):
+            open_folds[key].append(event)
             continue
-        fold = [event]
-        folds.append(fold)
-        folds_by_text[event.text] = fold
-        if isinstance(event, _REPEATABLE) and not event.is_suspect:
-            repeatable_folds[source] = fold
+        new_fold = [event]
+        folds.append(new_fold)
+        latest_fold_by_text[event.text] = new_fold
+        if is_repeatable:
+            open_folds[key] = new_fold
     return folds
 
 
 def _is_on_another_member(event: TimelineEvent, fold: Fold) -> bool:
+    """Return whether a further member does what the members of a fold have just done, once each."""
+    if not isinstance(event, _ON_SEVERAL_MEMBERS):
+        return False
     hosts = [earlier.host for earlier in fold]
-    is_repetition = len(set(hosts)) < len(hosts)
-    return not is_repetition and event.host not in hosts and event.at - fold[0].at <= _TOGETHER_SECONDS
+    has_repetitions = len(set(hosts)) < len(hosts)
+    is_simultaneous = event.at - fold[0].at <= _TOGETHER_SECONDS
+    return not has_repetitions and event.host not in hosts and is_simultaneous
 
 
 def _repeats(event: TimelineEvent, fold: Fold) -> bool:
-    same_server = getattr(event, "server", "") == getattr(fold[0], "server", "")
-    return same_server and all(other.host == event.host for other in fold[:2]) and event.text == fold[0].text
+    """Return whether an event equals those of a fold, which must all be of the event's own host."""
+    first = fold[0]
+    has_same_server = getattr(event, "server", "") == getattr(first, "server", "")
+    # A fold has either one host or a different one for each event, so two events show which it is.
+    has_same_host = all(other.host == event.host for other in fold[:2])
+    return has_same_server and has_same_host and event.text == first.text

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -28,6 +28,8 @@ _REVISION_FIELDS: Final = frozenset(("revision", "start_revision", "compact_revi
 _NAMED_PREFIXES: Final = frozenset(
     ("LockRequest", "CampaignRequest", "LeaderRequest", "LeaderKey")
 )  # fmt: skip
+#: The fields whose values are shown without the field's name.
+_SELF_EXPLANATORY_FIELDS: Final = ("key", "events", "kvs", "token")
 _RELATIONS: Final = ("=", ">", "<", "!=")  # by ``Compare.CompareResult``
 
 
@@ -42,7 +44,8 @@ def describe_value(value: bytes | str, limit: int = _VALUE_CHARS) -> str:
     text = value if isinstance(value, str) else value.decode("latin-1")
     if len(text) <= limit:
         return ascii(text)
-    return f"{text[: limit // 3]!a}...{text[-(limit // 3) :]!a} ({len(value):,} bytes)"
+    end_chars = limit // 3
+    return f"{text[:end_chars]!a}...{text[-end_chars:]!a} ({len(value):,} bytes)"
 
 
 def join_first(items: list[str], separator: str = ", ") -> str:
@@ -67,52 +70,56 @@ class MessageReader:
         """Return the fields that are set, without the header. The text of an empty message is ""."""
         match message.DESCRIPTOR.name:
             case "KeyValue":
-                return self._key_value(message)
+                return self._describe_key_value(message)
             case "Event":
                 if message.type == message.DELETE:
                     return f"delete {describe_key(message.kv.key)} (revision {message.kv.mod_revision})"
-                return f"put {self._key_value(message.kv)}"
+                return f"put {self._describe_key_value(message.kv)}"
             case "Compare":
-                return self._comparison(message)
+                return self._describe_comparison(message)
             case "TxnRequest":
-                return self._transaction(message)
+                return self._describe_txn_request(message)
             case "TxnResponse":
-                results = [text for text in map(self._operation, message.responses) if text]
-                branch = "succeeded" if message.succeeded else "took the else branch"
-                return f"{branch}: {join_first(results, '; ')}" if results else branch
+                return self._describe_txn_response(message)
             case "RangeResponse" if not message.count and not message.kvs:
                 return "no keys"
+            # If the response has all keys of its range, their count adds nothing.
             case "RangeResponse" if message.count == len(message.kvs) and not message.more:
-                return join_first([self._key_value(item) for item in message.kvs])
+                return join_first([self._describe_key_value(item) for item in message.kvs])
+            # Protobuf omits a field that is 0, but the reader needs to see this TTL.
             case "LeaseKeepAliveResponse" | "LeaseTimeToLiveResponse" if not message.TTL:
                 return f"lease {message.ID}, TTL 0"
-        return ", ".join(self._fields(message))
+        return ", ".join(self._describe_fields(message))
 
     def objects(self, message: Message) -> tuple[ObjectId, ...]:
         """Return the objects that a message and its parts name."""
         return tuple(dict.fromkeys(_objects_in(message)))[:_OBJECTS_MAX]
 
-    def shape(self, request: Any) -> str:
-        """Return the names of the fields that a request sets. Those of an unusual request are rare.
+    def field_names(self, request: Any) -> str:
+        """Return the names of the fields that a request sets, such as "create_request(key start_revision)".
 
-        Fields of nested messages are in parentheses. ``_INCIDENTAL_FIELDS`` are left out.
+        Requests with equal results count as similar, so the story can favor an unusual one. The fields of a
+        nested message are in parentheses, and ``_INCIDENTAL_FIELDS`` are left out.
         """
         if request.DESCRIPTOR.name == "TxnRequest":  # nearly every transaction would be unusual
             return ""
         names = []
         for field, value in request.ListFields():
-            inner = value[0] if field.is_repeated else value
-            names.append(f"{field.name}({self.shape(inner)})" if isinstance(inner, Message) else field.name)
-        return " ".join(name for name in names if name not in _INCIDENTAL_FIELDS)
+            first_value = value[0] if field.is_repeated else value
+            if isinstance(first_value, Message):
+                names.append(f"{field.name}({self.field_names(first_value)})")
+            elif field.name not in _INCIDENTAL_FIELDS:
+                names.append(field.name)
+        return " ".join(names)
 
-    def _fields(self, message: Any) -> Iterator[str]:
+    def _describe_fields(self, message: Any) -> Iterator[str]:
         """Yield a phrase for each field that is set and not hidden. Some need no name, such as a key."""
         for field, value in message.ListFields():
             if field.name in _HIDDEN_FIELDS:
                 continue
             items = list(value) if field.is_repeated else [value]
-            text = join_first([self._item(message, field, item) for item in items], "; ")
-            if field.name in ("key", "events", "kvs", "token"):
+            text = join_first([self._describe_field_value(message, field, item) for item in items], "; ")
+            if field.name in _SELF_EXPLANATORY_FIELDS:
                 yield text
             elif field.name == "ID" and _is_about_lease(message):
                 yield f"lease {text}"
@@ -123,9 +130,10 @@ class MessageReader:
             else:
                 yield f"{field.name} {text}"
 
-    def _item(self, message: Any, field: Any, value: Any) -> str:
+    def _describe_field_value(self, message: Any, field: Any, value: Any) -> str:
         """Return the text for one value of a field. A member's ID becomes its name."""
         if field.message_type is not None:
+            # Iterating over a map yields its keys, which are no messages.
             return self.describe(value) if isinstance(value, Message) else str(value)
         if field.enum_type is not None and value in field.enum_type.values_by_number:
             return str(field.enum_type.values_by_number[value].name)
@@ -134,34 +142,44 @@ class MessageReader:
                 return describe_key(value, getattr(message, "range_end", b""))
             return describe_key(value) if field.name in ("name", "keys") else describe_value(value)
         if isinstance(value, str):
-            is_plain = field.name == "token" or value.isprintable()
-            text = value if is_plain else ascii(value)
-            return text if field.name == "token" else abbreviate(text, _TEXT_CHARS)
+            if field.name == "token":  # keep it whole, so that ``Labels`` can replace it
+                return value
+            return abbreviate(value if value.isprintable() else ascii(value), _TEXT_CHARS)
         return self._member_names.get(value) or str(value)
 
-    def _key_value(self, item: Any) -> str:
+    def _describe_key_value(self, item: Any) -> str:
         lease = f", lease {item.lease}" if item.lease else ""
         # A response to ``keys_only`` lacks the value, which looks like an empty one.
         value = f" = {describe_value(item.value)}" if item.value else ""
         return f"{describe_key(item.key)}{value} (revision {item.mod_revision}{lease})"
 
-    def _comparison(self, compare: Any) -> str:
+    def _describe_comparison(self, compare: Any) -> str:
         target = compare.WhichOneof("target_union") or "version"
         operand = getattr(compare, target)
         text = describe_value(operand) if isinstance(operand, bytes) else operand
         relation = _RELATIONS[compare.result] if 0 <= compare.result < len(_RELATIONS) else "?"
         return f"{target}({describe_key(compare.key, compare.range_end)}) {relation} {text}"
 
-    def _transaction(self, request: Any) -> str:
+    def _describe_txn_request(self, request: Any) -> str:
+        """Return text such as "if version(a) = 0 then put a, value '1' else range a"."""
         parts = []
         if request.compare:
-            parts.append(f"if {join_first(list(map(self._comparison, request.compare)), ' and ')} then")
-        parts.append(join_first(list(map(self._operation, request.success)), "; ") or "nothing")
+            conditions = [self._describe_comparison(compare) for compare in request.compare]
+            parts.append(f"if {join_first(conditions, ' and ')} then")
+        parts.append(self._describe_branch(request.success) or "nothing")
         if request.failure:
-            parts.append(f"else {join_first(list(map(self._operation, request.failure)), '; ')}")
+            parts.append(f"else {self._describe_branch(request.failure)}")
         return " ".join(parts)
 
-    def _operation(self, operation: Any) -> str:
+    def _describe_branch(self, operations: Iterable[Any]) -> str:
+        return join_first([self._describe_operation(operation) for operation in operations], "; ")
+
+    def _describe_txn_response(self, response: Any) -> str:
+        results = [text for text in map(self._describe_operation, response.responses) if text]
+        branch = "succeeded" if response.succeeded else "took the else branch"
+        return f"{branch}: {join_first(results, '; ')}" if results else branch
+
+    def _describe_operation(self, operation: Any) -> str:
         """Return the text of a ``RequestOp`` or a ``ResponseOp``, each of which has at most one field."""
         for field, value in operation.ListFields():
             text = self.describe(value)
@@ -176,14 +194,18 @@ def _is_about_lease(message: Any) -> bool:
 
 
 def _objects_in(message: Any) -> Iterator[ObjectId]:
+    """Yield the objects that the fields of a message and of its nested messages name, without the header."""
     for field, value in message.ListFields():
         if field.name == "header":
             continue
-        for item in list(value)[:_OBJECTS_MAX] if field.is_repeated else [value]:
+        items = list(value)[:_OBJECTS_MAX] if field.is_repeated else [value]
+        for item in items:
             if isinstance(item, Message):
                 yield from _objects_in(item)
-            elif (named := _object_of(message, field.name, item)) is not None:
-                yield named
+                continue
+            named_object = _object_of(message, field.name, item)
+            if named_object is not None:
+                yield named_object
 
 
 def _object_of(message: Any, field: str, value: Any) -> ObjectId | None:

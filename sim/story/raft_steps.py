@@ -24,7 +24,8 @@ _SPAN_ENDS: Final = 32
 class RecordedStep(NamedTuple):
     """One step of a member.
 
-    For its start, ``event`` is None, and ``before`` is its last state before that; ``after`` if it has none.
+    The start of a member counts as a step whose ``event`` is None. At a restart, ``before`` is the last state
+    of the previous process. At the first start, it is the same object as ``after``.
     """
 
     at: float
@@ -42,27 +43,17 @@ def describe_step(step: RecordedStep, member: Callable[[int], str]) -> StepEvent
         member: Returns the name for a member's ID.
     """
     changes = _Changes(step, member)
-    if step.event is None:
-        changes.add_start()
-    elif isinstance(step.effects, Raised):
-        error = step.effects.error
-        for member_id in step.after.configuration.members:
-            error = error.replace(f"{member_id:x}", member(member_id))
-        changes.add("raises an error: {}", Component.REPLICATION, Importance.MILESTONE, error)
-    else:
-        changes.add_election()
-        changes.add_log()
-        changes.add_reads()
-        changes.add_snapshots_and_membership()
-        changes.add_messages()
+    changes.add_all()
     if not changes.texts:
         return None
     message = step.event.message if isinstance(step.event, raft.Receive) else step.event
     # A step that is not routine, such as a rejection, also concerns the entry of the consistency check.
-    if isinstance(message, raft.AppendRequest | raft.AppendReply) and changes.importance:
+    is_routine = changes.importance == Importance.ROUTINE
+    if isinstance(message, raft.AppendRequest | raft.AppendReply) and not is_routine:
         changes.objects.append(ObjectId.entry(message.prev_log_index))
     if isinstance(message, raft.HeartbeatRequest) and step.after.commit_index == step.before.commit_index:
-        message = replace(message, leader_commit=0)  # so that heartbeats with the same effect are folded
+        # The text omits a commit index of 0, so heartbeats with the same effect get equal lines.
+        message = replace(message, leader_commit=0)
     return StepEvent(
         at=step.at,
         host=step.host,
@@ -75,7 +66,7 @@ def describe_step(step: RecordedStep, member: Callable[[int], str]) -> StepEvent
 
 
 class _Changes:
-    """Collects the parts of one step's description."""
+    """Collects the phrases that describe one step, with their objects and their highest importance."""
 
     def __init__(self, step: RecordedStep, member: Callable[[int], str]) -> None:
         self.texts: list[str] = []
@@ -83,7 +74,7 @@ class _Changes:
         self.objects: list[ObjectId] = []
         self.importance = Importance.ROUTINE
         self._step = step
-        self._member = member
+        self._member_name = member
 
     def add(
         self,
@@ -92,6 +83,7 @@ class _Changes:
         importance: Importance = Importance.ROUTINE,
         *values: object,
     ) -> None:
+        """Add a phrase about a component of the step's member. ``template`` has a ``{}`` for each value."""
         self.texts.append(template.format(*values))
         self.patterns.append(template)
         self.objects.append(ObjectId.component(component, self._step.host))
@@ -103,13 +95,37 @@ class _Changes:
         indexes = range(first, last + 1)
         self.objects += map(ObjectId.entry, (*indexes[:_SPAN_ENDS], *indexes[-_SPAN_ENDS:]))
 
-    def add_start(self) -> None:
+    def add_all(self) -> None:
+        """Add everything of interest that the step has done."""
+        if self._step.event is None:
+            self._add_start()
+        elif isinstance(self._step.effects, Raised):
+            self._add_error(self._step.effects.error)
+        else:
+            self._add_new_role_or_leader()
+            self._add_rejections()
+            self._add_log_changes()
+            self._add_commit()
+            self._add_dropped_proposals()
+            self._add_reads()
+            self._add_snapshots()
+            self._add_membership()
+            self._add_messages()
+
+    def _add_error(self, error: str) -> None:
+        """Add the exception that the step has raised, with names in place of the members' IDs."""
+        for member_id in self._step.after.configuration.members:
+            error = error.replace(f"{member_id:x}", self._member_name(member_id))
+        self.add("raises an error: {}", Component.REPLICATION, Importance.MILESTONE, error)
+
+    def _add_start(self) -> None:
         """Add the term, the vote and the log with which a member starts, and its promise not to vote."""
         state = self._step.after
         is_restart = self._step.before is not state
         importance = Importance.MILESTONE if is_restart else Importance.ROUTINE
-        vote = self._member(state.voted_for) if state.voted_for else "nobody"
-        template = f"{'restarts' if is_restart else 'starts'} in term {{}} (voted for {{}})"
+        vote = self._member_name(state.voted_for) if state.voted_for else "nobody"
+        verb = "restarts" if is_restart else "starts"
+        template = verb + " in term {} (voted for {})"
         self.add(template, Component.ELECTION, importance, state.current_term, vote)
         template = "with its log up to entry {}, of which {} are committed and {} applied"
         indexes = (state.log.last_index, state.commit_index, state.applied_index)
@@ -119,99 +135,119 @@ class _Changes:
             milliseconds = state.lease_guard * state.config.tick_ms
             self.add("will not vote for {} ms", Component.READS, importance, milliseconds)
 
-    def add_election(self) -> None:
-        """Add a new role, term or leader, and each rule by which the step has rejected something."""
-        _, _, _, effects, before, after = self._step
-        if (before.role, before.current_term) != (after.role, after.current_term):
-            # A leader that yields to a higher term is followed by the line of its successor.
-            loses_quorum = before.role == raft.Role.LEADER and before.current_term == after.current_term
-            changes_leader = after.role == raft.Role.LEADER or loses_quorum
-            importance = Importance.MILESTONE if changes_leader else Importance.NOTABLE
-            template = f"becomes {_ROLES[after.role]} in term {{}}"
-            if before.role == raft.Role.LEADER:
-                template = f"steps down to {_ROLES[after.role]} in term {{}}"
+    def _add_new_role_or_leader(self) -> None:
+        """Add a new role or term of the member, or else the new leader that it follows."""
+        before = self._step.before
+        after = self._step.after
+        has_new_term = before.current_term != after.current_term
+        if has_new_term or before.role != after.role:
+            was_leader = before.role == raft.Role.LEADER
+            # A leader that yields to a higher term is no milestone, because its successor's election is one.
+            has_lost_quorum = was_leader and not has_new_term
+            is_milestone = after.role == raft.Role.LEADER or has_lost_quorum
+            importance = Importance.MILESTONE if is_milestone else Importance.NOTABLE
+            verb = "steps down to" if was_leader else "becomes"
+            template = f"{verb} {_ROLES[after.role]} in term {{}}"
             self.add(template, Component.ELECTION, importance, after.current_term)
         elif before.leader_id != after.leader_id:
-            leader = self._member(after.leader_id) if after.leader_id else "nobody"
+            leader = self._member_name(after.leader_id) if after.leader_id else "nobody"
             self.add("follows {}", Component.ELECTION, Importance.NOTABLE, leader)
-        for rejection in effects.rejections:
+
+    def _add_rejections(self) -> None:
+        """Add each rule, such as "append/old-ack", by which the step has rejected or ignored something."""
+        for rejection in self._step.effects.rejections:
             topic, _, _ = rejection.rule.partition("/")
             component = _COMPONENT_OF_RULES.get(topic, Component.REPLICATION)
-            is_routine = rejection.rule in _ROUTINE_RULES
-            importance = Importance.ROUTINE if is_routine else Importance.NOTABLE
+            importance = Importance.ROUTINE if rejection.rule in _ROUTINE_RULES else Importance.NOTABLE
             self.add(f"applies the rule {rejection.rule}", component, importance)
 
-    def add_log(self) -> None:
-        """Add the entries that the step deletes, appends, has on disk or commits, and dropped proposals."""
-        _, _, _, effects, before, after = self._step
-        first_new = effects.entries[0].index if effects.entries else after.log.last_index + 1
-        if first_new <= before.log.last_index:
-            self._add_entries("deletes {}", first_new, before.log.last_index, Importance.NOTABLE)
-        if effects.entries:
-            self._add_entries("appends {}", first_new, effects.entries[-1].index, Importance.ROUTINE)
+    def _add_log_changes(self) -> None:
+        """Add the entries that the step deletes or appends, and those that have reached the disk."""
+        before = self._step.before
+        after = self._step.after
+        new_entries = self._step.effects.entries
+        # Any old entry from this index on has been overwritten or truncated.
+        first_new_index = new_entries[0].index if new_entries else after.log.last_index + 1
+        if first_new_index <= before.log.last_index:
+            self._add_entries("deletes {}", first_new_index, before.log.last_index, Importance.NOTABLE)
+        if new_entries:
+            self._add_entries("appends {}", first_new_index, new_entries[-1].index, Importance.ROUTINE)
         if after.persisted_index > before.persisted_index and isinstance(self._step.event, raft.Persisted):
-            first = before.persisted_index + 1
-            self._add_entries("has {} on disk", first, after.persisted_index, Importance.ROUTINE)
-        if after.commit_index > before.commit_index:
-            self._add_entries("commits {}", before.commit_index + 1, after.commit_index, Importance.ROUTINE)
-            last = after.commit_index
-            is_in_log = after.log.base_index <= last <= after.log.last_index
-            # Point out the commit of an entry from another term, as in figure 8 of the Raft paper.
-            if is_in_log and after.log.term_at(last) != after.current_term:
-                template = "of term {} while in term {}"
-                terms = (after.log.term_at(last), after.current_term)
-                self.add(template, Component.REPLICATION, Importance.NOTABLE, *terms)
-        if effects.dropped:
-            self.add("drops {} proposals", Component.PROPOSALS, Importance.NOTABLE, len(effects.dropped))
+            first_persisted = before.persisted_index + 1
+            self._add_entries("has {} on disk", first_persisted, after.persisted_index, Importance.ROUTINE)
 
-    def add_reads(self) -> None:
-        _, _, event, effects, _, after = self._step
+    def _add_commit(self) -> None:
+        """Add the entries that the step commits."""
+        after = self._step.after
+        first_index = self._step.before.commit_index + 1
+        last_index = after.commit_index
+        if last_index < first_index:
+            return
+        self._add_entries("commits {}", first_index, last_index, Importance.ROUTINE)
+        # Point out the commit of an entry from another term, as in figure 8 of the Raft paper.
+        is_in_log = after.log.base_index <= last_index <= after.log.last_index
+        if is_in_log and after.log.term_at(last_index) != after.current_term:
+            terms = (after.log.term_at(last_index), after.current_term)
+            self.add("of term {} while in term {}", Component.REPLICATION, Importance.NOTABLE, *terms)
+
+    def _add_dropped_proposals(self) -> None:
+        dropped = self._step.effects.dropped
+        if dropped:
+            self.add("drops {} proposals", Component.PROPOSALS, Importance.NOTABLE, len(dropped))
+
+    def _add_reads(self) -> None:
+        """Add that the step allows a linearizable read, lets one wait for its read index, or drops one."""
+        effects = self._step.effects
         if effects.reads:
             template = "allows a read at entry {} (it has applied {})"
-            indexes = (effects.reads[-1].read_index, after.applied_index)
+            indexes = (effects.reads[-1].read_index, self._step.after.applied_index)
             self.add(template, Component.READS, Importance.ROUTINE, *indexes)
-        elif isinstance(event, raft.ReadIndex) and not effects.dropped_reads:
+        elif isinstance(self._step.event, raft.ReadIndex) and not effects.dropped_reads:
             self.add("waits for a read index", Component.READS)
         if effects.dropped_reads:
             self.add("drops a read", Component.READS, Importance.NOTABLE)
 
-    def add_snapshots_and_membership(self) -> None:
-        """Add a snapshot's installation, a compaction of the log, and a new or appended configuration."""
-        _, _, event, effects, before, after = self._step
-        if effects.install is not None:
+    def _add_snapshots(self) -> None:
+        """Add the start or the end of a snapshot's installation, or a truncation of the log's start."""
+        step = self._step
+        if step.effects.install is not None:
             template = "begins to install the snapshot of entry {}"
-            self.add(template, Component.SNAPSHOTS, Importance.NOTABLE, effects.install.index)
-        if isinstance(event, raft.SnapshotInstalled):
+            self.add(template, Component.SNAPSHOTS, Importance.NOTABLE, step.effects.install.index)
+        if isinstance(step.event, raft.SnapshotInstalled):
             template = "has installed the snapshot of entry {}"
-            self.add(template, Component.SNAPSHOTS, Importance.MILESTONE, event.index)
-        elif after.log.base_index > before.log.base_index:
+            self.add(template, Component.SNAPSHOTS, Importance.MILESTONE, step.event.index)
+        elif step.after.log.base_index > step.before.log.base_index:
             template = "discards its log up to entry {}"
-            self.add(template, Component.SNAPSHOTS, Importance.ROUTINE, after.log.base_index)
-        if after.configuration != before.configuration:
-            groups = {
-                "voters": after.configuration.voters,
-                "outgoing voters": after.configuration.outgoing,
-                "learners": after.configuration.learners,
+            self.add(template, Component.SNAPSHOTS, Importance.ROUTINE, step.after.log.base_index)
+
+    def _add_membership(self) -> None:
+        """Add a new configuration, and whether the appended entries include a configuration change."""
+        configuration = self._step.after.configuration
+        if configuration != self._step.before.configuration:
+            ids_by_role = {
+                "voters": configuration.voters,
+                "outgoing voters": configuration.outgoing,
+                "learners": configuration.learners,
             }
-            text = "; ".join(
-                f"{name} {' '.join(sorted(map(self._member, ids)))}" for name, ids in groups.items() if ids
-            )
-            self.add("now has {}", Component.MEMBERSHIP, Importance.NOTABLE, text)
-        if any(entry.kind == raft.EntryKind.CONF_CHANGE for entry in effects.entries):
+            phrases = []
+            for role, member_ids in ids_by_role.items():
+                if member_ids:
+                    names = sorted(map(self._member_name, member_ids))
+                    phrases.append(" ".join([role, *names]))
+            self.add("now has {}", Component.MEMBERSHIP, Importance.NOTABLE, "; ".join(phrases))
+        if any(entry.kind == raft.EntryKind.CONF_CHANGE for entry in self._step.effects.entries):
             self.add("including a configuration change", Component.MEMBERSHIP, Importance.NOTABLE)
 
-    def add_messages(self) -> None:
-        effects = self._step.effects
-        for messages, when in (
-            (effects.send, "immediately"),
-            (effects.send_after_persist, "after its fsync"),
-        ):
-            for message in messages:
-                self._add_message(message, when)
+    def _add_messages(self) -> None:
+        for message in self._step.effects.send:
+            self._add_message(message, waits_for_fsync=False)
+        for message in self._step.effects.send_after_persist:
+            self._add_message(message, waits_for_fsync=True)
 
-    def _add_message(self, message: raft.Message, when: str) -> None:
-        """Add a sent message, if it is of a kind that the story needs. ``when`` relates it to the fsync."""
-        receiver = self._member(message.to)
+    def _add_message(self, message: raft.Message, *, waits_for_fsync: bool) -> None:
+        """Add a message that the step sends, if it is of a kind that the story needs."""
+        when = "after its fsync" if waits_for_fsync else "immediately"
+        receiver = self._member_name(message.to)
         notable = Importance.NOTABLE
         match message:
             case raft.VoteReply(vote_granted=True, pre_vote=True):
@@ -221,7 +257,7 @@ class _Changes:
                 log = self._step.after.log
                 values = (receiver, message.term, log.last_index, log.term_at(log.last_index))
                 self.add(template, Component.ELECTION, notable, *values)
-            case raft.AppendReply(success=True) if self._step.effects.entries or when == "immediately":
+            case raft.AppendReply(success=True) if self._step.effects.entries or not waits_for_fsync:
                 template = f"acknowledges up to entry {{}} {when}"
                 self.add(template, Component.REPLICATION, Importance.ROUTINE, message.match_index)
                 self.objects.append(ObjectId.entry(message.match_index))
@@ -261,13 +297,13 @@ _ROUTINE_RULES: Final = frozenset(("message/late-reply", "append/old-ack", "read
 def _describe_input(event: raft.Message | raft.Event, member: Callable[[int], str]) -> str:
     """Return text such as "AppendEntries from n1 (term 2, after entry 7, commit 6)".
 
-    Return "" for a report of the driver, which the changes of the step imply.
+    Return "" for a report of the driver, such as a finished fsync, because the step's changes imply it.
     """
     match event:
         case raft.Tick():
             return "a tick"
         case raft.Persisted() | raft.Applied() | raft.SnapshotInstalled() | raft.SnapshotReady():
-            return ""  # the changes imply it
+            return ""
         case raft.Propose() | raft.ProposeConfChange() | raft.ReadIndex() | raft.TransferLeader():
             return "its own request"
         case raft.SnapshotSent() | raft.Unreachable() | raft.MemberDown():
@@ -275,7 +311,8 @@ def _describe_input(event: raft.Message | raft.Event, member: Callable[[int], st
         case raft.Receive():
             return _describe_input(event.message, member)
     name, details = _describe_message(event)
-    return f"{name} from {member(event.sender)} ({', '.join([f'term {event.term}', *details])})"
+    fields = ", ".join([f"term {event.term}", *details])
+    return f"{name} from {member(event.sender)} ({fields})"
 
 
 def _describe_message(message: raft.Message) -> tuple[str, list[str]]:
@@ -284,10 +321,12 @@ def _describe_message(message: raft.Message) -> tuple[str, list[str]]:
         case raft.VoteRequest():
             log = f"log ends at {message.last_log_index} of term {message.last_log_term}"
             name = "PreVote" if message.pre_vote else "RequestVote"
-            return name, [log, "forced"] if message.forced else [log]
+            details = [log, "forced"] if message.forced else [log]
+            return name, details
         case raft.VoteReply():
-            name = "pre-vote" if message.pre_vote else "vote"
-            return f"a {name}" if message.vote_granted else f"a rejected {name}", []
+            vote = "pre-vote" if message.pre_vote else "vote"
+            name = f"a {vote}" if message.vote_granted else f"a rejected {vote}"
+            return name, []
         case raft.AppendRequest():
             position = f"{len(message.entries)} new after entry {message.prev_log_index}"
             return "AppendEntries", [position, f"commit {message.leader_commit}"]
@@ -296,9 +335,11 @@ def _describe_message(message: raft.Message) -> tuple[str, list[str]]:
         case raft.AppendReply():
             return "a rejection", [f"after entry {message.prev_log_index}", f"hint {message.hint_index}"]
         case raft.HeartbeatRequest():
-            return "a heartbeat", [f"commit {message.leader_commit}"] if message.leader_commit else []
+            details = [f"commit {message.leader_commit}"] if message.leader_commit else []
+            return "a heartbeat", details
         case raft.HeartbeatReply():
-            return "a heartbeat response", [f"read round {message.context}"] if message.context else []
+            details = [f"read round {message.context}"] if message.context else []
+            return "a heartbeat response", details
         case raft.SnapshotRequest():
             return "InstallSnapshot", [f"entry {message.meta.index}"]
     return type(message).__name__, []

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import cache, partial
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -81,46 +82,30 @@ class ClusterRecorder:
         *,
         has_decisions: bool = True,
     ) -> None:
-        """Create the recorders of decisions, commands and traffic. None records before ``observing``."""
+        """Create the recorders of decisions, commands and traffic. They are idle until ``observing``."""
         self._clock = clock
         self._has_decisions = has_decisions
         self._now: Callable[[], float] = lambda: 0.0
         self._member_names: dict[int, str] = {}
-        self._states: dict[str, RaftState] = {}  # the latest of each host
+        self._latest_state_by_host: dict[str, RaftState] = {}
         self._steps: list[RecordedStep] = []
         self._applied: list[_AppliedEntry] = []
         self._log_lines: list[_LogLine] = []
         self._decisions = DecisionRecorder(MessageReader(self._member_names), client_name)
+        # ``observing`` replaces ``_now``, so these callbacks look it up at each call.
         self._commands = Commands(lambda: self._now())
         order = count()
-        self._traffic = Traffic(
-            lambda: Moment(0, next(order), self._now()), sender or (lambda: Author(client_name()))
-        )
+        current_sender = sender or (lambda: Author(client_name()))
+        self._traffic = Traffic(lambda: Moment(position=0, order=next(order), at=self._now()), current_sender)
         #: The state machine to which a member is applying entries. Checkers apply them to their own copies.
-        self._applying: Machine | None = None
+        self._applying_machine: Machine | None = None
 
     @contextmanager
     def observing(self, cluster: Cluster) -> Iterator[None]:
         """Record the cluster and its clients while the body runs."""
-        sim = cluster.sim
-        self._now = self._clock or (lambda: sim.now)
-        other_on_connect = sim.network.on_connect
-        other_step_recorder = sim.step_recorder
-
-        def on_connect(client: Endpoint, server: Endpoint) -> None:
-            # Record only the connections from clients to members. A removed member still has a node.
-            is_to_member = server.process.host.name in (*cluster.names, *cluster.nodes)
-            if is_to_member and client.process.host.name not in (*cluster.names, *cluster.nodes):
-                self._traffic.watch(client, server)
-            elif other_on_connect is not None:
-                other_on_connect(client, server)
-
-        def step_recorder(host: str) -> StepRecorder | None:
-            other = None if other_step_recorder is None else other_step_recorder(host)
-            return None if other is None else self._step_recorder(host, other)
-
-        sim.network.on_connect = on_connect
-        sim.step_recorder = step_recorder
+        self._now = self._clock or (lambda: cluster.sim.now)
+        self._hook_connections(cluster)
+        self._hook_raft_steps(cluster)
         with ExitStack() as stack:
             stack.enter_context(wrapped(Applier, "apply_chunk", self._apply_chunk))
             stack.enter_context(wrapped(Machine, "begin", self._begin_entry))
@@ -129,6 +114,35 @@ class ClusterRecorder:
                 stack.enter_context(self._decisions.observing(cluster))
             stack.enter_context(self._commands.observing())
             yield
+
+    def _hook_connections(self, cluster: Cluster) -> None:
+        """Record each new connection from a client to a member. Pass all others to the previous hook."""
+        network = cluster.sim.network
+        previous_hook = network.on_connect
+
+        def is_member(endpoint: Endpoint) -> bool:
+            host = endpoint.process.host.name
+            return host in cluster.names or host in cluster.nodes  # a removed member still has a node
+
+        def on_connect(client: Endpoint, server: Endpoint) -> None:
+            if is_member(server) and not is_member(client):
+                self._traffic.watch(client, server)
+            elif previous_hook is not None:
+                previous_hook(client, server)
+
+        network.on_connect = on_connect
+
+    def _hook_raft_steps(self, cluster: Cluster) -> None:
+        """Record the Raft steps of each process for which the simulation already has a step recorder."""
+        previous_factory = cluster.sim.step_recorder
+
+        def create_step_recorder(host: str) -> StepRecorder | None:
+            previous_recorder = None if previous_factory is None else previous_factory(host)
+            if previous_recorder is None:
+                return None
+            return self._step_recorder(host, previous_recorder)
+
+        cluster.sim.step_recorder = create_step_recorder
 
     def stop_traffic(self) -> None:
         """Record no more of any connection. The simulator closes them all when a test has ended."""
@@ -144,8 +158,9 @@ class ClusterRecorder:
             step_event = describe_step(step, reader.member)
             if step_event is not None:
                 events.append(step_event)
-        applied = {machine_position(item.entry) for item in self._applied if item.result.error is None}
-        events += self._commands.events(applied - {None})
+        # An entry without writes of state machines has the position None.
+        positions = {machine_position(item.entry) for item in self._applied if item.result.error is None}
+        events += self._commands.events(applied=positions - {None})
         events += self._entry_events(reader)
         events += self._decisions.events
         events += (self._log_event(line) for line in self._log_lines)
@@ -159,30 +174,35 @@ class ClusterRecorder:
         def record(event: Any, effects: object, state: object) -> None:
             assert isinstance(effects, Effects) and isinstance(state, RaftState)
             self._member_names[state.config.node_id] = host
-            before = self._states.get(host, state)
+            before = self._latest_state_by_host.get(host, state)
             self._steps.append(RecordedStep(self._now(), host, event, effects, before, state))
-            self._states[host] = state
+            self._latest_state_by_host[host] = state
             other(event, effects, state)
 
         return record
 
     def _apply_chunk(self, original: Callable[[Applier], int], applier: Applier) -> int:
-        self._applying = applier.machine
+        self._applying_machine = applier.machine
         try:
             return original(applier)
         finally:
-            self._applying = None
+            self._applying_machine = None
 
     def _begin_entry(self, original: Callable[..., Any], machine: Machine, entry: Entry) -> Any:
+        """Stand in for ``Machine.begin``, and record the entry once a member has finished applying it.
+
+        That method returns the result, or a generator that applies a large entry in several steps.
+        """
         outcome = original(machine, entry)
-        if machine is not self._applying:
+        if machine is not self._applying_machine:  # a checker's copy
             return outcome
         if isinstance(outcome, ApplyResult):
             return self._add_applied(entry, outcome)
         return self._finish_entry(entry, outcome)
 
     def _finish_entry(self, entry: Entry, steps: Steps[ApplyResult]) -> Steps[ApplyResult]:
-        return self._add_applied(entry, (yield from steps))
+        result = yield from steps
+        return self._add_applied(entry, result)
 
     def _add_applied(self, entry: Entry, result: ApplyResult) -> ApplyResult:
         host = running_host()
@@ -193,6 +213,7 @@ class ClusterRecorder:
     def _log(
         self, original: Callable[..., None], probe: SimProbe, level: str, message: str, /, **fields: object
     ) -> None:
+        """Stand in for ``SimProbe.log``, and record the line with the module that has logged it."""
         host = running_host()
         if host is not None:
             module = sys._getframe(2).f_globals.get("__name__", "")  # above this function and its wrapper
@@ -203,54 +224,42 @@ class ClusterRecorder:
 
     def _entry_events(self, reader: MessageReader) -> Iterator[EntryEvent]:
         """Yield where each entry was first appended, and where it was deleted, lost or applied."""
-        contents: dict[Entry, EntryContent] = {}
+        # Every member applies the same entries, so decode each only once.
+        content_of = cache(partial(read_entry, reader=reader))
+        yield from self._log_change_events(content_of)
+        yield from self._apply_events(content_of)
 
-        def event_of(at: float, host: str, stage: EntryStage, entry: Entry) -> EntryEvent:
-            """Return the event for one stage of an entry. Each entry is decoded only once."""
-            if entry not in contents:
-                contents[entry] = read_entry(entry, reader)
-            content = contents[entry]
-            return EntryEvent(
-                at=at,
-                host=host,
-                stage=stage,
-                index=entry.index,
-                term=entry.term,
-                command=content.command,
-                arguments=content.arguments,
-                proposer=content.proposer,
-                objects=(ObjectId.entry(entry.index), *content.objects),
-            )
-
+    def _log_change_events(self, content_of: Callable[[Entry], EntryContent]) -> Iterator[EntryEvent]:
+        """Yield an event for each entry that a leader has appended, or that a member's log has lost."""
         for step in self._steps:
             if isinstance(step.effects, Raised):
                 continue
             if step.after.role == Role.LEADER:
                 for entry in step.effects.entries:
-                    yield event_of(step.at, step.host, EntryStage.APPENDED, entry)
-            stage = EntryStage.LOST if step.event is None else EntryStage.DELETED
+                    yield _entry_event(step.at, step.host, EntryStage.APPENDED, entry, content_of(entry))
+            is_start = step.event is None
+            stage = EntryStage.LOST if is_start else EntryStage.DELETED
             for entry in _removed_entries(step.before, step.after):
-                yield event_of(step.at, step.host, stage, entry)
-        applied_before: set[tuple[str, int]] = set()
+                yield _entry_event(step.at, step.host, stage, entry, content_of(entry))
+
+    def _apply_events(self, content_of: Callable[[Entry], EntryContent]) -> Iterator[EntryEvent]:
+        """Yield an event with the result of each entry that a member has applied, also after a restart."""
+        applied_before: set[tuple[str, int]] = set()  # by host and index
         for at, host, entry, result in self._applied:
-            is_repeated = (host, entry.index) in applied_before
+            stage = EntryStage.REPLAYED if (host, entry.index) in applied_before else EntryStage.APPLIED
             applied_before.add((host, entry.index))
-            event = event_of(at, host, EntryStage.REPLAYED if is_repeated else EntryStage.APPLIED, entry)
-            event.result, changed = describe_result(result)
-            event.objects = tuple(dict.fromkeys((*event.objects, *changed)))
+            event = _entry_event(at, host, stage, entry, content_of(entry))
+            event.result, changed_objects = describe_result(result)
+            event.objects = tuple(dict.fromkeys((*event.objects, *changed_objects)))
             yield event
 
     def _log_event(self, line: _LogLine) -> LogEvent:
-        """Turn a log line into an event of the component that has logged it. Member IDs become names."""
+        """Turn a log line into an event of the component that has logged it."""
         objects = [ObjectId.component(component_of_module(line.module), line.host)]
         if "compact_revision" in line.fields:
             objects.append(ObjectId.component(Component.COMPACTION, line.host))
         if "machine" in line.fields:
             objects.append(ObjectId.machine(str(line.fields["machine"])))
-        names_by_id = {f"{member_id:x}": name for member_id, name in self._member_names.items()}
-        # The last line of a traceback has its error.
-        texts = {field: str(value).strip().rpartition("\n")[2] for field, value in line.fields.items()}
-        values = {field: names_by_id.get(text, text) for field, text in texts.items()}
         importance = _IMPORTANCE_OF_LEVELS.get(line.level, Importance.ROUTINE)
         if line.module == diagnostics.__name__:  # it warns of slow requests, whose own lines have their times
             importance = Importance.ROUTINE
@@ -259,17 +268,41 @@ class ClusterRecorder:
             host=line.host,
             level=line.level,
             message=line.message,
-            details=" ".join(f"{field}={value}" for field, value in values.items()),
+            details=self._describe_log_fields(line.fields),
             importance=importance,
             objects=tuple(objects),
         )
 
+    def _describe_log_fields(self, fields: Mapping[str, object]) -> str:
+        """Return the fields of a log line as ``name=value``. A member's ID becomes its name."""
+        names_by_hex_id = {f"{member_id:x}": name for member_id, name in self._member_names.items()}
+        phrases = []
+        for field, value in fields.items():
+            _, _, last_line = str(value).strip().rpartition("\n")  # that of a traceback has its error
+            phrases.append(f"{field}={names_by_hex_id.get(last_line, last_line)}")
+        return " ".join(phrases)
+
+
+def _entry_event(at: float, host: str, stage: EntryStage, entry: Entry, content: EntryContent) -> EntryEvent:
+    """Return the event for one stage of an entry on one member, without a result."""
+    return EntryEvent(
+        at=at,
+        host=host,
+        stage=stage,
+        index=entry.index,
+        term=entry.term,
+        command=content.command,
+        arguments=content.arguments,
+        proposer=content.proposer,
+        objects=(ObjectId.entry(entry.index), *content.objects),
+    )
+
 
 def _removed_entries(before: RaftState, after: RaftState) -> list[Entry]:
-    """Return the entries that a log has had, and that are neither in it nor in its snapshot any more."""
+    """Return the entries of ``before`` that are neither in the log nor in the snapshot of ``after``."""
     removed = []
-    first = max(before.log.base_index, after.log.base_index) + 1
-    for index in range(before.log.last_index, first - 1, -1):
+    first_index = max(before.log.base_index, after.log.base_index) + 1
+    for index in reversed(range(first_index, before.log.last_index + 1)):
         # Two logs with the same term at an index are equal up to it (Raft paper, section 5.3).
         if index <= after.log.last_index and after.log.term_at(index) == before.log.term_at(index):
             break

@@ -48,6 +48,7 @@ _UNIQUE_PART: Final = re.compile(r"(?<=/)(?!000)[0-9a-f]{8,}\b")
 _REPEATED_BYTE: Final = re.compile(r"(\\x[0-9a-f]{2})\1{3,}(?:[\\x0-9a-f]{0,3}\.\.\.)?")
 _SUBJECTS_MAX: Final = 4  # in a heading
 _ACTOR_CHARS_MAX: Final = 24  # a longer one does not widen the other lines
+_TIME_CHARS_MIN: Final = 7  # the width of the column of times
 _APART_SECONDS: Final = 0.005  # if the last member is later than the first by this, the line says so
 
 
@@ -84,8 +85,8 @@ class Labels:
 
     def apply(self, text: str) -> str:
         """Return a text with a label in place of each ID of the run's objects."""
-        text = _ID.sub(lambda match: self._of_object(match[0]), text)
-        return _UNIQUE_PART.sub(lambda match: self._label(match[0], "#"), text)
+        text = _ID.sub(lambda match: self._label_if_object(match[0]), text)
+        return _UNIQUE_PART.sub(lambda match: self._assign_label(match[0], "#"), text)
 
     def legend(self) -> str:
         """Return text such as "L1 = 7587884612, #1 = 448b9b80", or "" if no text has had a label."""
@@ -93,11 +94,11 @@ class Labels:
             f"{label} = {abbreviate(name, _ID_CHARS_MAX)}" for name, label in self.assigned.items()
         )
 
-    def _of_object(self, spelling: str) -> str:
+    def _label_if_object(self, spelling: str) -> str:
         item = self._objects.get(spelling)
-        return spelling if item is None else self._label(item.name, _PREFIXES[item.kind])
+        return spelling if item is None else self._assign_label(item.name, _PREFIXES[item.kind])
 
-    def _label(self, name: str, prefix: str) -> str:
+    def _assign_label(self, name: str, prefix: str) -> str:
         if name not in self.assigned:
             self._counts[prefix] += 1
             self.assigned[name] = f"{prefix}{self._counts[prefix]}"
@@ -121,47 +122,76 @@ class LineText(NamedTuple):
 
 
 def heading_of(story: Story, labels: Labels) -> str:
-    """Return text such as "The story of lease L1 and key a"."""
-    specific = [subject for subject in story.subjects if subject.kind != ObjectKind.CLIENT]
-    # Keys within a range are left out, unless the violation is about one of them.
-    ranges = [ObjectId.key(subject.name, subject.end) for subject in specific if subject.end]
-    specific[1:] = [item for item in specific[1:] if item.end or not any(map(item.overlaps, ranges))]
-    names = [labels.apply(str(subject)) for subject in (specific or story.subjects)[:_SUBJECTS_MAX]]
-    if len(specific) > _SUBJECTS_MAX:
-        names.append(f"{len(specific) - _SUBJECTS_MAX} more objects")
+    """Return text such as "The story of lease L1 and key a". It names clients only if it has nothing else."""
+    specific_subjects = _without_keys_in_ranges(
+        [subject for subject in story.subjects if subject.kind != ObjectKind.CLIENT]
+    )
+    named_subjects = (specific_subjects or story.subjects)[:_SUBJECTS_MAX]
+    names = [labels.apply(str(subject)) for subject in named_subjects]
+    if len(specific_subjects) > _SUBJECTS_MAX:
+        names.append(f"{len(specific_subjects) - _SUBJECTS_MAX} more objects")
     if len(names) > 1:
         return f"The story of {', '.join(names[:-1])} and {names[-1]}"
     return f"The story of {names[0] if names else 'the run'}"
 
 
-def line_text(line: StoryLine, labels: Labels) -> LineText:
-    """Return the columns of a line.
+def _without_keys_in_ranges(subjects: list[ObjectId]) -> list[ObjectId]:
+    """Leave out the keys that a range among the subjects covers. Keep the first subject, the main one."""
+    ranges = [ObjectId.key(subject.name, subject.end) for subject in subjects if subject.end]
+    kept = subjects[:1]
+    for subject in subjects[1:]:
+        is_range = bool(subject.end)
+        if is_range or not any(map(subject.overlaps, ranges)):
+            kept.append(subject)
+    return kept
 
-    A line with several events ends with the time of the last member, or with the number of repetitions.
-    """
+
+def line_text(line: StoryLine, labels: Labels) -> LineText:
+    """Return the columns of a line. The first of its events supplies the time and the text."""
     first = line.events[0]
-    last = line.events[-1]
-    hosts = sorted({event.host for event in line.events})
-    actor = " ".join(hosts)
+    return LineText(
+        at=first.at,
+        actor=_actor_of(line),
+        text=_labeled_text(first, labels) + _note_on_further_events(line, labels.clock),
+        is_marked=first.is_suspect or isinstance(first, ViolationEvent),
+        warning=first.warning if isinstance(first, RequestEvent) else "",
+    )
+
+
+def _actor_of(line: StoryLine) -> str:
+    """Return the hosts of a line, followed by the member that has served its call, or by its thread."""
+    first = line.events[0]
+    hosts = " ".join(sorted({event.host for event in line.events}))
     if isinstance(first, RpcEvent | CallEvent) and first.server:
         arrow = "<" if isinstance(first, RpcEvent) and first.is_pushed else ">"
-        actor = f"{actor} {arrow} {first.server}"
-    elif isinstance(first, ProgramCallEvent | NoteEvent):
-        actor = f"{actor} {first.thread}".rstrip()
-    if isinstance(first, ProgramCallEvent):
-        text = _program_text(first)
-    else:
-        text = _REPEATED_BYTE.sub(r"\1...", _text_of(first, labels.clock))
-        text = shorten(labels.apply(text))
-    if isinstance(first, RpcEvent) and first.line is not None:
-        text += f"  [{first.thread}, {basename(first.line.file)}:{first.line.number}]"
-    if len(hosts) > 1 and last.at - first.at >= _APART_SECONDS:
-        text += f" ({last.host} at {labels.clock.format(last.at)})"
-    elif len(hosts) < len(line.events):
-        text += f" ({len(line.events):,} times, the last at {labels.clock.format(last.at)})"
-    is_marked = first.is_suspect or isinstance(first, ViolationEvent)
-    warning = first.warning if isinstance(first, RequestEvent) else ""
-    return LineText(first.at, actor, text, is_marked, warning)
+        return f"{hosts} {arrow} {first.server}"
+    if isinstance(first, ProgramCallEvent | NoteEvent):
+        return f"{hosts} {first.thread}".rstrip()
+    return hosts
+
+
+def _labeled_text(event: TimelineEvent, labels: Labels) -> str:
+    """Return the shortened text of an event with labels for its IDs, and its source line if it has one."""
+    if isinstance(event, ProgramCallEvent):
+        return _program_text(event)
+    text = _REPEATED_BYTE.sub(r"\1...", _text_of(event, labels.clock))
+    text = shorten(labels.apply(text))
+    if isinstance(event, RpcEvent) and event.line is not None:
+        text += f"  [{event.thread}, {basename(event.line.file)}:{event.line.number}]"
+    return text
+
+
+def _note_on_further_events(line: StoryLine, clock: Clock) -> str:
+    """Return a suffix with the time of a late member or with the number of repetitions, or else ""."""
+    first = line.events[0]
+    last = line.events[-1]
+    host_count = len({event.host for event in line.events})
+    if host_count > 1 and last.at - first.at >= _APART_SECONDS:
+        return f" ({last.host} at {clock.format(last.at)})"
+    has_repetitions = len(line.events) > host_count
+    if has_repetitions:
+        return f" ({len(line.events):,} times, the last at {clock.format(last.at)})"
+    return ""
 
 
 def _program_text(event: ProgramCallEvent) -> str:
@@ -175,35 +205,39 @@ def _text_of(event: TimelineEvent, clock: Clock) -> str:
     if isinstance(event, CallEvent) and not event.outcome and event.end is not None and event.end != event.at:
         return f"{event.label}, until {clock.format(event.end)}"
     if isinstance(event, FaultEvent) and event.end != event.at:
-        return event.text + (", from now on" if event.end is None else f", until {event.end:.3f}")
+        if event.end is None:
+            return f"{event.text}, from now on"
+        return f"{event.text}, until {event.end:.3f}"
     if isinstance(event, ProgramLogEvent) and event.error is not None:
         return event.text if event.error.headline in event.text else f"{event.text} ({event.error.headline})"
     if isinstance(event, ExitEvent) and event.last_output:
         return f"{event.text}, after it printed: {event.last_output}"
     if isinstance(event, RpcEvent) and event.token:
         return event.text.replace(event.call, f"{event.call} [{event.token}]", 1)
-    return " ".join(event.text.split("\n"))
+    return event.text.replace("\n", " ")
 
 
 def format_story(story: Story, labels: Labels) -> list[str]:
-    """Return the heading and the lines of a story, and then the faults that it has no room for."""
-    lines = [f"{heading_of(story, labels)}, {labels.clock.heading}:"]
+    """Return the heading, the lines and the legend of a story, and the faults that it has no room for."""
+    clock = labels.clock
+    rows = [f"{heading_of(story, labels)}, {clock.heading}:"]
     texts = [line_text(line, labels) for line in story.lines]
-    width = max((len(text.actor) for text in texts if len(text.actor) <= _ACTOR_CHARS_MAX), default=0)
-    time_width = max([7, *(len(labels.clock.format(text.at)) for text in texts)])
-    for line, (at, actor, text, is_marked, warning) in zip(story.lines, texts, strict=True):
+    actor_width = max((len(text.actor) for text in texts if len(text.actor) <= _ACTOR_CHARS_MAX), default=0)
+    time_width = max([_TIME_CHARS_MIN, *(len(clock.format(text.at)) for text in texts)])
+    for line, text in zip(story.lines, texts, strict=True):
+        mark = ">" if text.is_marked else " "
         omitted = f"+{line.omitted_before}" if line.omitted_before else ""
-        time = labels.clock.format(at)
-        columns = f"{'>' if is_marked else ' '}{omitted:>4} {time:>{time_width}}  {actor:<{width}}  "
-        lines.append(columns + text)
-        if warning:
-            lines.append(f"{'!':{len(columns)}}^ {warning}")
+        prefix = f"{mark}{omitted:>4} {clock.format(text.at):>{time_width}}  {text.actor:<{actor_width}}  "
+        rows.append(prefix + text.text)
+        if text.warning:
+            rows.append("!".ljust(len(prefix)) + f"^ {text.warning}")
         event = line.events[0]
         if isinstance(event, ViolationEvent) and event.expected:
-            lines.append(f"{'':{len(columns)}}expected: {labels.apply(event.expected)}")
-            lines.append(f"{'':{len(columns)}}seen:     {labels.apply(event.seen)}")
-    lines += (f"  {sentence}" for sentence in legend_of(story, labels))
-    return [*lines, *format_other_faults(story.other_faults, labels.clock)]
+            indent = " " * len(prefix)
+            rows.append(f"{indent}expected: {labels.apply(event.expected)}")
+            rows.append(f"{indent}seen:     {labels.apply(event.seen)}")
+    rows += [f"  {sentence}" for sentence in legend_of(story, labels)]
+    return [*rows, *format_other_faults(story.other_faults, clock)]
 
 
 def legend_of(story: Story, labels: Labels) -> list[str]:

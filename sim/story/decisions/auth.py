@@ -29,12 +29,16 @@ def _seconds_left(log: DecisionLog, provider: SimpleProvider | JwtTokens, token:
     if isinstance(provider, JwtTokens):
         try:
             _header, claims, _signature = token.split(".")
-            return float(json.loads(urlsafe_b64decode(claims + "=="))["exp"]) - log.clock.wall()
+            claims_json = urlsafe_b64decode(claims + "==")  # a JWT omits the padding
+            return float(json.loads(claims_json)["exp"]) - log.clock.wall()
         except (ValueError, LookupError, TypeError):  # a client has made it up
             return None
     secret, index = split_token(token) or ("", 0)
     entry = provider._tokens._tokens.get((digest_of(secret), index))
-    return None if entry is None else entry[1] - log.clock.monotonic()
+    if entry is None:
+        return None
+    _user_name, expires_at = entry
+    return expires_at - log.clock.monotonic()
 
 
 @_AUTH.describes(SimpleProvider, "issue")
@@ -60,21 +64,19 @@ def _token_table(log: DecisionLog, provider: SimpleProvider, used_token: str | N
     tokens = provider._tokens
     before = dict(tokens._tokens)
     yield
+    is_sweep = used_token is None  # only ``look_up`` passes a token
     now = log.clock.monotonic()
     for key, (name, expires_at) in (before | tokens._tokens).items():
         digest, index = key
         token = log.run.memory.get(("token", digest))
         objects = [ObjectId.user(name)] if token is None else [token, ObjectId.user(name)]
+        is_expired = expires_at <= now
         if key not in tokens._tokens:
-            pattern = "forgets {} of user {}, which " + (
-                "expired {}" if expires_at <= now else "was to expire {}"
-            )
+            expiry = "expired {}" if is_expired else "was to expire {}"
+            pattern = "forgets {} of user {}, which " + expiry
         elif key not in before:
             pattern = "stores {} of user {}, which expires {}"
-        # Only ``look_up`` passes a token, so None means a sweep.
-        elif expires_at <= now and used_token is None:
-            if not log.has_changed(("expired token", key), expires_at):
-                continue
+        elif is_expired and is_sweep and log.has_changed(("expired token", key), expires_at):
             pattern = "keeps {} of user {}, which expired {}"
         else:
             continue
@@ -99,33 +101,42 @@ def _use(log: DecisionLog, provider: SimpleProvider | JwtTokens, token: str) -> 
     last_use = log.memory.get(("token use", token))
     log.memory["token use", token] = now
     is_repeated = last_use is not None and now - last_use < _SAME_USE_SECONDS
-    if not log.has_changed(("token result", token), (user, is_expired)) and is_repeated:
-        return
-    objects = [ObjectId.token(token)]
-    pattern = "rejects {}{}"
+    has_new_result = log.has_changed(("token result", token), (user, is_expired))
+    if has_new_result or not is_repeated:
+        idle_seconds = None if last_use is None else now - last_use
+        _add_token_use(log, ObjectId.token(token), user, seconds_left, idle_seconds)
+
+
+def _add_token_use(
+    log: DecisionLog,
+    token: ObjectId,
+    user: Identity | None,
+    seconds_left: float | None,
+    idle_seconds: float | None,
+) -> None:
+    """Add the line on one use of a token.
+
+    Args:
+        user: The identity that the member has derived from the token, or None if it has rejected it.
+        seconds_left: Until the token expires; negative afterward. None if the member has no record of it.
+        idle_seconds: Since its previous use on this member. None if this is the first.
+    """
+    is_accepted = user is not None
+    pattern = "accepts {}{}, {}" if is_accepted else "rejects {}{}, {}"
+    objects = [token]
     identity = ""
     if user is not None:
         objects.append(ObjectId.user(user.name))
-        pattern = "accepts {}{}"
         identity = f" as user {user.name} of auth revision {user.revision}"
-    pattern += ", {}"
-    if is_expired:
-        pattern += "; it expired {}"
-    elif seconds_left is not None:
-        pattern += "; it was to expire {}"
-    idle = "its first use here" if last_use is None else f"{now - last_use:.3f} s after its last use here"
-    is_accepted = user is not None
+    idle = "its first use here" if idle_seconds is None else f"{idle_seconds:.3f} s after its last use here"
+    if seconds_left is None:
+        log.add(pattern, token, identity, idle, about=objects)
+        return
+    is_expired = seconds_left <= 0
+    pattern += "; it expired {}" if is_expired else "; it was to expire {}"
     # It is notable if the member accepts an expired token, or rejects one that has time left.
-    importance = notable_if(seconds_left is not None and is_expired == is_accepted)
-    log.add(
-        pattern,
-        objects[0],
-        identity,
-        idle,
-        relative_time(seconds_left or 0),
-        about=objects,
-        importance=importance,
-    )
+    importance = notable_if(is_expired == is_accepted)
+    log.add(pattern, token, identity, idle, relative_time(seconds_left), about=objects, importance=importance)
 
 
 @_AUTH.describes(AuthStore, "permits")
@@ -138,12 +149,14 @@ def _permission(
         return
     outcome = yield
     roles = auth.users[name].roles if name in auth.users else ()
-    keys = ObjectId.key(key, b"" if range_end == key + b"\0" else range_end)
+    is_single_key = range_end == key + b"\0"
+    keys = ObjectId.key(key, b"" if is_single_key else range_end)
     is_root = outcome.value and "root" in roles
     if not is_root and log.has_changed(("permission", name, keys, kind), (outcome.value, auth.revision)):
+        verb = "allows" if outcome.value else "forbids"
+        access = "read" if kind == READ else "write"
         log.add(
-            f"{'allows' if outcome.value else 'forbids'} user {{}} (roles: {{}}) to "
-            f"{'read' if kind == READ else 'write'} {{}}, at auth revision {{}}",
+            verb + " user {} (roles: {}) to " + access + " {}, at auth revision {}",
             name,
             listed(roles),
             keys,
@@ -157,7 +170,8 @@ def _check(log: DecisionLog, authenticator: Authenticator, user: Identity, check
     """Describe a new result of the check that a request requires of its user, while auth is enabled."""
     outcome = yield
     auth = authenticator.auth
-    name = getattr(getattr(check, "func", check), "__name__", "check")
+    function = getattr(check, "func", check)  # the check may be a ``partial``
+    name = getattr(function, "__name__", "check")
     if auth.enabled and log.has_changed(("check", user, name), (outcome.error, auth.revision)):
         verb = "fails" if outcome.error else "passes"
         log.add(
@@ -166,6 +180,6 @@ def _check(log: DecisionLog, authenticator: Authenticator, user: Identity, check
             user.revision,
             name,
             auth.revision,
-            outcome.error and f": {outcome.error}",
+            f": {outcome.error}" if outcome.error else "",
             about=[ObjectId.user(user.name)],
         )

@@ -139,7 +139,8 @@ def _watch_of(log: DecisionLog, watch: Watch) -> ObjectId:
 @_CLIENT.describes(Watch, "_create")
 def _watch_resumption(log: DecisionLog, watch: Watch) -> None:
     """Describe the revision from which a watch resumes. Its first creation gets no line."""
-    if watch.reconnects or hasattr(watch, "_connection"):
+    was_created_before = watch.reconnects or hasattr(watch, "_connection")
+    if was_created_before:
         log.add(
             "resumes {} from revision {}; it had seen revision {}, and delivers from revision {}",
             _watch_of(log, watch),
@@ -160,16 +161,18 @@ def _watch_interruption(log: DecisionLog, watch: Watch) -> None:
 
 @_CLIENT.describes(Watch, "_read")
 def _watch_response(log: DecisionLog, watch: Watch, response: Any) -> Description:
-    """Describe a watch response of which the client delivers other events, or that moves it without any."""
+    """Describe a watch response that the client does not simply pass on.
+
+    That is the case if it delivers other events than it has received, or if a response without events moves
+    the watch's next revision.
+    """
     earlier_revision = watch.next_revision
     received = [event.kv.mod_revision for event in (*watch._fragments, *response.events)]
     outcome = yield
     delivered = [] if outcome.value is None else [event.kv.mod_revision for event in outcome.value.events]
-    # A plain response is delivered as it is. An empty one is plain if it leaves a known revision unchanged.
-    is_plain = delivered == received and (
-        received or not earlier_revision or watch.next_revision == earlier_revision
-    )
-    if not is_plain and not response.fragment:
+    has_moved = bool(earlier_revision) and watch.next_revision != earlier_revision  # 0 means unknown
+    is_unusual = delivered != received or (has_moved and not received)
+    if is_unusual and not response.fragment:  # the client waits for the rest of a fragment
         log.add(
             "{} receives the revisions {} and delivers {}; its next revision goes from {} to {}",
             _watch_of(log, watch),
@@ -196,7 +199,8 @@ def _view_wait(log: DecisionLog, view: Observer[Any], revision: int, connection:
 # -- leases, locks and elections ------------------------------------------------------------------
 
 
-def _trust(log: DecisionLog, alive: KeepAlive) -> str:
+def _end_of_trust(log: DecisionLog, alive: KeepAlive) -> str:
+    """Return until when the client assumes that its lease is alive, such as "in 2.000 s"."""
     return relative_time(alive.alive_until - log.clock.monotonic())
 
 
@@ -210,24 +214,32 @@ def _renewal(log: DecisionLog, alive: KeepAlive, *_: object) -> Description:
         result = "cannot renew" if alive.alive_until == before else "has renewed"
         pattern = f"{result} lease {{}} in {{}} s; its trust in the lease ends {{}}"
         seconds = log.clock.monotonic() - began
-        log.add(pattern, alive.lease_id, seconds, _trust(log, alive), about=[ObjectId.lease(alive.lease_id)])
+        log.add(
+            pattern,
+            alive.lease_id,
+            seconds,
+            _end_of_trust(log, alive),
+            about=[ObjectId.lease(alive.lease_id)],
+        )
 
 
 @_CLIENT.describes(KeepAlive, "_mark_lost")
 def _lease_loss(log: DecisionLog, alive: KeepAlive) -> None:
     if not alive.lost.is_set():
         pattern = "considers lease {} lost; its trust in the lease ends {}"
-        log.add(pattern, alive.lease_id, _trust(log, alive), about=_held_by(log, alive.lease_id))
+        log.add(
+            pattern, alive.lease_id, _end_of_trust(log, alive), about=_lease_and_its_lock(log, alive.lease_id)
+        )
 
 
 @_CLIENT.describes(KeepAlive, "__aexit__")
 def _lease_release(log: DecisionLog, alive: KeepAlive, *_: object) -> None:
-    objects = _held_by(log, alive.lease_id)
+    objects = _lease_and_its_lock(log, alive.lease_id)
     pattern = "leaves the block that holds {}; its trust in the lease ends {}"
-    log.add(pattern, listed(objects), _trust(log, alive), about=objects)
+    log.add(pattern, listed(objects), _end_of_trust(log, alive), about=objects)
 
 
-def _held_by(log: DecisionLog, lease_id: int) -> list[ObjectId]:
+def _lease_and_its_lock(log: DecisionLog, lease_id: int) -> list[ObjectId]:
     """Return a lease, and the key of the lock that it holds."""
     return [ObjectId.lease(lease_id), *log.memory.get(("lock", lease_id), ())]
 
@@ -243,14 +255,14 @@ def _lock_wait(log: DecisionLog, queue: WaitQueue, held: LockHandle) -> Descript
 
 @_CLIENT.describes(WaitQueue, "_wait")
 def _acquisition(log: DecisionLog, queue: WaitQueue, held: LockHandle, wait: float | None) -> Description:
-    """Describe the end of a wait for a lock. If it is acquired, remember its key for ``_held_by``."""
+    """Describe the end of a wait for a lock. If it is acquired, remember its key for later lines."""
     outcome = yield
     key = ObjectId.key(held.key)
     objects = [key, ObjectId.lease(held.lease.id)]
     if outcome.value:
         log.memory["lock", held.lease.id] = [key]
         pattern = "acquires the lock or leadership with {} of revision {}; its trust in the lease ends {}"
-        log.add(pattern, key, held.revision, _trust(log, held.lease._alive), about=objects)
+        log.add(pattern, key, held.revision, _end_of_trust(log, held.lease._alive), about=objects)
     else:
         log.add("stops waiting with {}: {}", key, outcome.error or "its time is up", about=objects)
 
@@ -275,9 +287,10 @@ def _batch_handover(log: DecisionLog, batch: _Batch) -> Description:
     """Describe whether the remaining calls of a batch enforce its deadline after the first caller leaves."""
     yield
     if not batch.has_ended and batch.calls:
+        enforcers = "none" if batch.is_first_caller_waiting else "each"
         log.add(
             "the first caller leaves a batch whose deadline is {}; {} calls stay, and "
-            f"{'none' if batch.is_first_caller_waiting else 'each'} of them enforces the deadline",
+            f"{enforcers} of them enforces the deadline",
             relative_time(batch.deadline - log.clock.monotonic()),
             sum(map(len, batch.calls.values())),
             about=_batch_objects(batch),
@@ -315,9 +328,11 @@ def _command_retry(
     if unknown_outcome is not None:
         log.add("retries {} after an unknown outcome: {}", call, unknown_outcome, about=objects)
     outcome = yield
-    # The second part of the result is the error of an attempt within this call, or None.
-    if unknown_outcome is None and not outcome.error and outcome.value[1] is not None:
-        log.add("has retried {} after an unknown outcome: {}", call, outcome.value[1], about=objects)
+    if unknown_outcome is None and not outcome.error:
+        # The method may also have retried by itself. It then returns the error of that attempt.
+        _response, attempt_error = outcome.value
+        if attempt_error is not None:
+            log.add("has retried {} after an unknown outcome: {}", call, attempt_error, about=objects)
 
 
 @_CLIENT.describes(CommandSender, "_is_final")
@@ -326,10 +341,12 @@ def _session_loss(
 ) -> Description:
     """Describe whether the client repeats a command or gives up, after a failure that is not final."""
     outcome = yield
-    if not outcome.value:
+    is_final = outcome.value  # None if the method has raised
+    if not is_final:
+        verb = "gives up" if outcome.error else "repeats"
+        certainty = "known" if unknown_outcome is None else "unknown"
         log.add(
-            f"{'gives up' if outcome.error else 'repeats'} a command of session {{}} whose outcome was "
-            f"{'known' if unknown_outcome is None else 'unknown'}: {{}}",
+            verb + " a command of session {} whose outcome was " + certainty + ": {}",
             session_id,
             failure.message,
             about=[ObjectId.session(session_id)],
@@ -354,10 +371,8 @@ def _subscription(log: DecisionLog, subscription: Subscription[Any]) -> Descript
         log.add(pattern, machine, position, outcome.error, about=[machine])
     elif not outcome.error and position is not None and subscription._fetched:
         first_fetched, _event = subscription._fetched[0]
+        skips_events = first_fetched != position + 1
         # Of several fetches in a row that skip events, only the first gets a line.
-        if (
-            log.has_changed(("skips events", subscription), first_fetched != position + 1, False)
-            and first_fetched != position + 1
-        ):
+        if log.has_become_true(("skips events", subscription), skips_events):
             pattern = "the subscription to {} was at event {}, and will next deliver event {}"
             log.add(pattern, machine, position, first_fetched, about=[machine])

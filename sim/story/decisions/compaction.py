@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
+from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
 from tercet.net.background.compactor import Compactor, _Samples
 from tercet.net.server.services.watch_retention import WatchRetention
@@ -71,17 +73,25 @@ def _purge(log: DecisionLog, store: Store, limit: int) -> Description:
             listed(f"{describe_key(record.key)}@{record.mod_revision}" for record in dropped),
             about=[ObjectId.revision(record.mod_revision) for record in dropped],
         )
-    # A record may be dropped if a kept one up to the compacted revision replaces it, or if it precedes that
-    # revision and the key's deletion is dropped too. Version 0 marks a deletion.
-    deleted_keys = {record.key for record in dropped if not record.version}
+    _add_unreplaced_records(log, store, dropped)
+
+
+def _add_unreplaced_records(log: DecisionLog, store: Store, dropped: Sequence[Record]) -> None:
+    """Add a line for each record that a purge has dropped although a reader may still need it.
+
+    A record may be dropped if a kept one up to the compacted revision replaces it, or if it precedes that
+    revision and the key's deletion is dropped too.
+    """
+    deleted_keys = {record.key for record in dropped if not record.version}  # version 0 marks a deletion
     for record in dropped:
         kept = store._histories.get(record.key, ())
         is_replaced = any(record.mod_revision <= other.mod_revision <= store.compacted for other in kept)
         is_deleted_earlier = record.key in deleted_keys and record.mod_revision < store.compacted
         if not is_replaced and not is_deleted_earlier:
             key = ObjectId.key(record.key)
+            content = "value" if record.version else "deletion"
             log.add(
-                f"the purge drops the {'value' if record.version else 'deletion'} of {{}} at revision {{}}, "
+                f"the purge drops the {content} of {{}} at revision {{}}, "
                 "which no record up to the compacted revision {} replaces",
                 key,
                 record.mod_revision,
@@ -103,14 +113,16 @@ def _retention(log: DecisionLog, retention: WatchRetention, *_: object) -> Descr
         for watcher in stream.busy_watchers():
             oldest = watcher.oldest_unsent
             if oldest is not None and oldest < store.compacted:
+                is_lost = oldest < kept_from
+                verb = "loses" if is_lost else "keeps"
+                waiting = "waits" if stream.waits_for_client else "does not wait"
                 log.add(
                     "retains the history from revision {} (compacted {}); {} "
-                    f"{'loses' if oldest < kept_from else 'keeps'} its unsent revision {{}}, and its stream "
-                    f"{'waits' if stream.waits_for_client else 'does not wait'} for the client",
+                    f"{verb} its unsent revision {{}}, and its stream {waiting} for the client",
                     kept_from,
                     store.compacted,
                     watch_of(log, watcher),
                     oldest,
                     about=[watch_of(log, watcher)],
-                    importance=notable_if(oldest < kept_from),
+                    importance=notable_if(is_lost),
                 )

@@ -134,11 +134,18 @@ class DecisionLog:
         host = self.run.cluster.sim.network.names.owner_of(address.rpartition(":")[0])
         return "" if host is None else host.name
 
-    def has_changed(self, key: Hashable, value: object, initial: object = None) -> bool:
-        """Return whether ``value`` differs from that of this process's previous call with this key."""
+    def has_changed(self, key: Hashable, value: object, *, initial: object = None) -> bool:
+        """Remember ``value``, and return whether it differs from this process's previous one for this key.
+
+        The first value for a key is compared with ``initial``.
+        """
         previous = self.memory.get(key, initial)
         self.memory[key] = value
         return bool(previous != value)
+
+    def has_become_true(self, key: Hashable, condition: bool) -> bool:
+        """Remember a condition, and return whether it holds now but did not in the previous such call."""
+        return self.has_changed(key, condition, initial=False) and condition
 
     def add(
         self,
@@ -148,7 +155,15 @@ class DecisionLog:
         importance: Importance = Importance.ROUTINE,
         component: Component | None = None,
     ) -> None:
-        """Add an event whose text is ``pattern`` with a value for each ``{}``. A float has three decimals."""
+        """Add an event whose text is ``pattern`` with a value for each ``{}``. A float has three decimals.
+
+        Events with equal patterns count as repetitions. So a word that distinguishes kinds of decision
+        belongs in the pattern, and not among the values. Surplus values are ignored.
+
+        Args:
+            about: The objects that the event touches.
+            component: None means the describer's own.
+        """
         component = component or self._component
         objects = list(dict.fromkeys(about))[:_OBJECTS_MAX]
         if component == Component.CLIENT:

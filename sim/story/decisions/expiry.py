@@ -19,6 +19,7 @@ __all__ = ["AREAS"]
 _LEASES: Final = Area(Component.LEASES)
 _V2: Final = Area(Component.V2)
 AREAS: Final = (_LEASES, _V2)
+_EXPIRING: Final = -inf  # the deadline of a lease or key whose expiry has been proposed
 _LATE_SECONDS: Final = 0.1  # a shorter delay gets no line
 
 
@@ -31,10 +32,10 @@ def _component_of(name: int | str) -> Component:
     return Component.LEASES if isinstance(name, int) else Component.V2
 
 
-def _due(log: DecisionLog, end: float | None) -> str:
+def _describe_deadline(log: DecisionLog, end: float | None) -> str:
     if end is None:
         return "without a deadline"
-    return "already expiring" if end == -inf else f"due {relative_time(end - log.clock.monotonic())}"
+    return "already expiring" if end == _EXPIRING else f"due {relative_time(end - log.clock.monotonic())}"
 
 
 def _lease_terms(log: DecisionLog, lease_id: int) -> str:
@@ -50,20 +51,22 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
     before = deadlines._ends.get(name)
     yield
     after = deadlines._ends.get(name)
-    # A deadline of -inf means that the expiry has been proposed.
-    if after in (before, -inf) or (before, after) == (-inf, None):  # the proposal of the expiry has a line
+    # The proposal of an expiry has a line of its own, so neither its start nor its completion needs one.
+    is_part_of_expiry = after == _EXPIRING or (before == _EXPIRING and after is None)
+    if after == before or is_part_of_expiry:
         return
     item = _object_of(name)
     subject = f"{item} ({_lease_terms(log, name)})" if isinstance(name, int) else item
     if after is None:
         pattern = "forgets {}, which was {}"
-        values = [_due(log, before)]
+        values = [_describe_deadline(log, before)]
     elif before is None:
         pattern = "{} is {}"
-        values = [_due(log, after)]
+        values = [_describe_deadline(log, after)]
     else:
-        pattern = f"{'extends' if after > before else 'shortens'} the life of {{}}: it is {{}}, and was {{}}"
-        values = [_due(log, after), _due(log, before)]
+        verb = "extends" if after > before else "shortens"
+        pattern = verb + " the life of {}: it is {}, and was {}"
+        values = [_describe_deadline(log, after), _describe_deadline(log, before)]
     log.add(pattern, subject, *values, about=[item], component=_component_of(name))
 
 
@@ -71,15 +74,11 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
 def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
     """Describe when the expirer starts or stops tracking, and when it continues for a past leadership."""
     earlier_term = expirer._tracked_term
-    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._node.term else None
+    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._node.term else {}
     yield
     node = expirer._node
     if expirer._tracked_term != earlier_term:
-        kept = [
-            name
-            for name, end in expirer._deadlines._ends.items()
-            if (earlier_deadlines or {}).get(name) == end
-        ]
+        kept = [name for name, end in expirer._deadlines._ends.items() if earlier_deadlines.get(name) == end]
         verb = "starts" if expirer._tracked_term else "stops"
         log.add(
             f"{verb} as {{}}, at applied index {{}} of commit index {{}}, "
@@ -92,7 +91,7 @@ def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
             about=map(ObjectId.lease, kept),
         )
     is_stale = bool(expirer._tracked_term) and (not node.is_leader or expirer._tracked_term != node.term)
-    if log.has_changed(("stale expirer",), is_stale, False) and is_stale:
+    if log.has_become_true(("stale expirer",), is_stale):
         pattern = "continues for term {} as {}"
         log.add(pattern, expirer._tracked_term, log.role(), importance=Importance.NOTABLE)
 
@@ -124,11 +123,18 @@ def _sweep(log: DecisionLog, expirer: LeaseExpirer) -> Description:
             about=left_overdue,
             importance=Importance.NOTABLE,
         )
-    lessor = expirer._node.machine.lessor
-    untracked = [ObjectId.lease(lease.id) for lease in lessor if lease.id not in ends]
+    _add_untracked_leases(log, expirer)
+
+
+def _add_untracked_leases(log: DecisionLog, expirer: LeaseExpirer) -> None:
+    """Add a line on the leases without a deadline, which would never expire, whenever those have changed."""
     # A new leader gives its leases their deadlines a page at a time, so some may lack one until it has
     # finished.
-    if not expirer._untracked and log.has_changed(("untracked leases",), untracked, []) and untracked:
+    if expirer._untracked:
+        return
+    lessor = expirer._node.machine.lessor
+    untracked = [ObjectId.lease(lease.id) for lease in lessor if lease.id not in expirer._deadlines._ends]
+    if log.has_changed(("untracked leases",), untracked, initial=[]) and untracked:
         pattern = "the sweep has no deadline for {}"
         log.add(pattern, listed(untracked), about=untracked, importance=Importance.NOTABLE)
 
@@ -140,14 +146,15 @@ def _expiry(log: DecisionLog, expirer: LeaseExpirer, lease_id: int) -> None:
     pattern = "as {}, proposes to expire lease {} ({}), {}"
     if any(lease_id in lease_ids for lease_ids, _ in expirer._renewing.values()):
         pattern += ", while a renewal waits"
+    is_due = end is not None and end <= log.clock.monotonic()
     log.add(
         pattern,
         log.role(),
         lease_id,
         _lease_terms(log, lease_id),
-        _due(log, end),
+        _describe_deadline(log, end),
         about=[ObjectId.lease(lease_id)],
-        importance=notable_if(end is None or end > log.clock.monotonic() or not expirer._node.is_leader),
+        importance=notable_if(not is_due or not expirer._node.is_leader),
     )
 
 
@@ -161,17 +168,18 @@ def _renewal(
     after = expirer._deadlines.get(lease_id)
     waited_seconds = log.clock.monotonic() - arrived
     # The method returns the TTL, 0 if the lease does not exist, or None if it cannot acknowledge the renewal.
-    if not outcome.value or after == before or waited_seconds > _LATE_SECONDS:
-        if outcome.value is None:
+    ttl = outcome.value
+    if not ttl or after == before or waited_seconds > _LATE_SECONDS:
+        if ttl is None:
             verb = "defers"
         else:
-            verb = "grants" if outcome.value else "rejects"
+            verb = "grants" if ttl else "rejects"
         log.add(
             f"{verb} the renewal of lease {{}} ({{}}) that arrived {{}} s ago; the lease is {{}}",
             lease_id,
             _lease_terms(log, lease_id),
             waited_seconds,
-            _due(log, after),
+            _describe_deadline(log, after),
             about=[ObjectId.lease(lease_id)],
         )
 
@@ -184,7 +192,7 @@ def _checkpoints(log: DecisionLog, expirer: LeaseExpirer, checkpoints: list[Any]
             checkpoint.remaining_TTL,
             checkpoint.ID,
             _lease_terms(log, checkpoint.ID),
-            _due(log, expirer._deadlines.get(checkpoint.ID)),
+            _describe_deadline(log, expirer._deadlines.get(checkpoint.ID)),
             about=[ObjectId.lease(checkpoint.ID)],
         )
 
@@ -203,7 +211,9 @@ def _v2_update(log: DecisionLog, expiry: V2Expiry, events: Sequence[Any], old: b
         if not old and expiry._deadlines.get(path) == end:
             key = ObjectId.key(path)
             ttl = f"TTL {ttls[path]}" if ttls[path] else "no TTL"
-            log.add("leaves {} {}, after a write with {}", key, _due(log, end), ttl, about=[key])
+            log.add(
+                "leaves {} {}, after a write with {}", key, _describe_deadline(log, end), ttl, about=[key]
+            )
 
 
 @_V2.describes(V2Expiry, "_expire_overdue")
@@ -217,12 +227,16 @@ def _v2_sweep(log: DecisionLog, expiry: V2Expiry) -> Description:
         if path not in proposed_before:
             key = ObjectId.key(path)
             log.add(
-                "as {}, proposes to expire {}, {}", log.role(), key, _due(log, ends.get(path)), about=[key]
+                "as {}, proposes to expire {}, {}",
+                log.role(),
+                key,
+                _describe_deadline(log, ends.get(path)),
+                about=[key],
             )
     paths = expiry._node.machine.v2.tree.expirations
     left_overdue = [
         ObjectId.key(path) for path in paths if ends.get(path, now) <= now and path not in expiry._expiring
     ]
-    if log.has_changed(("v2 keys left",), left_overdue, []) and left_overdue:
+    if log.has_changed(("v2 keys left",), left_overdue, initial=[]) and left_overdue:
         pattern = "the sweep leaves keys that are overdue or have no deadline: {}"
         log.add(pattern, listed(left_overdue), about=left_overdue, importance=Importance.NOTABLE)

@@ -22,28 +22,30 @@ AREAS: Final = (_ALARMS, _PEERS)
 @_ALARMS.describes(CorruptionCheck, "_report", "_stop_if_corrupt")
 def _comparisons(log: DecisionLog, check: CorruptionCheck, comparisons: Iterable[_Comparison]) -> None:
     """Describe each hash on which members differ, and in one line all on which they agree."""
-    if not isinstance(comparisons, Sequence):  # the method needs the items of an iterator itself
+    if not isinstance(comparisons, Sequence):  # reading an iterator would take its items from the method
         return
     equal_components: list[str] = []
     for comparison in comparisons:
-        members_by_hash: dict[int, list[str]] = {}
-        for member_id, value in comparison.hashes.items():
-            members_by_hash.setdefault(value, []).append(log.member(member_id))
-        sides = " / ".join(" ".join(sorted(names)) for names in members_by_hash.values())
-        if len(members_by_hash) > 1:
+        sides = _members_grouped_by_hash(log, comparison)
+        if len(set(comparison.hashes.values())) > 1:
             pattern = "the corruption check has different hashes of {} at {}: {}"
             log.add(pattern, comparison.component, comparison.position, sides, importance=Importance.NOTABLE)
         else:
             equal_components.append(comparison.component)
-            members = sides
+            agreeing_members = sides
     if equal_components:
         pattern = "the corruption check has equal hashes of {} at {} from {}"
-        log.add(
-            pattern,
-            equal_components[0] if len(equal_components) == 1 else f"{len(equal_components)} parts in memory",
-            comparisons[-1].position,
-            members,
-        )
+        count = len(equal_components)
+        parts = equal_components[0] if count == 1 else f"{count} parts in memory"
+        log.add(pattern, parts, comparisons[-1].position, agreeing_members)
+
+
+def _members_grouped_by_hash(log: DecisionLog, comparison: _Comparison) -> str:
+    """Return text such as "n1 n2 / n3", in which the members of each group have the same hash."""
+    members_by_hash: dict[int, list[str]] = {}
+    for member_id, value in comparison.hashes.items():
+        members_by_hash.setdefault(value, []).append(log.member(member_id))
+    return " / ".join(" ".join(sorted(names)) for names in members_by_hash.values())
 
 
 @_ALARMS.describes(CorruptionCheck, "_raise_alarm")
@@ -61,10 +63,12 @@ def _own_report(log: DecisionLog, monitor: HealthMonitor) -> Description:
         return
     facts = [flag for flag in ("is_disk_stalled", "is_behind", "is_commit_stalled") if getattr(report, flag)]
     for field in ("peers", "silent", "lagging"):
-        if members := getattr(report, field):
+        members = getattr(report, field)
+        if members:
             facts.append(f"{field} {' '.join(sorted(map(log.member, members)))}")
     facts += report.alarms
-    text = ", ".join([f"leader {log.member(report.leader) if report.leader else 'none'}", *facts])
+    leader = log.member(report.leader) if report.leader else "none"
+    text = ", ".join([f"leader {leader}", *facts])
     if log.has_changed(("health report",), text):
         log.add("reports its health: {}", text)
 

@@ -32,7 +32,24 @@ _DIFFERENCES_MAX: Final = 20  # lines for one comparison
 _State: TypeAlias = dict[tuple[str, object], object]
 
 
+class _KeyVersion(NamedTuple):
+    """One record in the history of a key, without its value."""
+
+    mod_revision: int
+    create_revision: int
+    version: int  # 0 for a deletion
+    lease: int
+
+    def __str__(self) -> str:
+        if self.version == 0:
+            return f"the deletion at revision {self.mod_revision}"
+        details = f"created {self.create_revision}, version {self.version}, lease {self.lease}"
+        return f"revision {self.mod_revision} ({details})"
+
+
 class _Saved(NamedTuple):
+    """The state that a member had in memory when it committed its backend."""
+
     host: str
     state: _State
 
@@ -44,9 +61,9 @@ def _state_of(machine: Machine) -> _State | None:
     groups = machine.custom.groups
     if len(records) + len(machine.v2.tree.nodes) + sum(map(len, groups.values())) >= _ITEMS_MAX:
         return None
-    histories: dict[bytes, list[tuple[int, int, int, int]]] = {}
+    histories: dict[bytes, list[_KeyVersion]] = {}
     for record in records:
-        version = (record.mod_revision, record.create_revision, record.version, record.lease)
+        version = _KeyVersion(record.mod_revision, record.create_revision, record.version, record.lease)
         histories.setdefault(record.key, []).append(version)
     state: _State = {("key", key): history for key, history in histories.items()}
     for lease in machine.lessor:
@@ -55,8 +72,14 @@ def _state_of(machine: Machine) -> _State | None:
     state |= {("role", name): role for name, role in machine.auth.roles.items()}
     state |= {("v2 key", path): node for path, node in machine.v2.tree.nodes.items()}
     state |= {("row", (name, key)): row for name, group in groups.items() for key, row in group.items()}
-    state["the revision", Component.STORAGE] = store.revision
-    state["the compacted revision", Component.COMPACTION] = store.compacted
+    return state | _summary_values(machine)
+
+
+def _summary_values(machine: Machine) -> _State:
+    """Return the parts of the state that belong to no single object, by their text and their component."""
+    state: _State = {}
+    state["the revision", Component.STORAGE] = machine.store.revision
+    state["the compacted revision", Component.COMPACTION] = machine.store.compacted
     state["the auth revision", Component.AUTH] = machine.auth.revision
     state["auth", Component.AUTH] = "on" if machine.auth.enabled else "off"
     state["the alarms", Component.ALARMS] = listed(sorted(alarm.name for alarm in machine.alarms))
@@ -88,20 +111,14 @@ def _object_of(kind: str, name: Any) -> ObjectId:
 
 
 def _describe(kind: str, value: Any, other: Any) -> str:
-    """Return the text of one side of a difference."""
+    """Return the text for an object's ``value``, which differs from ``other``. None means it is absent."""
     if value is None:
         return "absent"
     match kind:
         case "key":
-            # List only the records that the other side lacks.
-            own = [version for version in value if version not in (other or ())]
-            texts = (
-                f"revision {revision} (created {created}, version {version}, lease {lease})"
-                if version
-                else f"the deletion at revision {revision}"
-                for revision, created, version, lease in own
-            )
-            return f"{len(value)} records" + (f", with {listed(texts)}" if own else "")
+            lacked_by_other = [version for version in value if version not in (other or ())]
+            text = f"{len(value)} records"
+            return f"{text}, with {listed(lacked_by_other)}" if lacked_by_other else text
         case "lease":
             ttl, checkpoint, keys = value
             return f"TTL {ttl}, checkpoint {checkpoint}, keys {listed(map(describe_key, sorted(keys)))}"
@@ -113,7 +130,7 @@ def _describe(kind: str, value: Any, other: Any) -> str:
     return str(value)
 
 
-def _compare(log: DecisionLog, verb: str, index: int, state: _State) -> None:
+def _add_differences(log: DecisionLog, verb: str, index: int, state: _State) -> None:
     """Add a line for each object that differs from the first state that was saved at this index.
 
     ``verb`` is "loads" or "saves". A process reports each object only once, and at most ``_DIFFERENCES_MAX``
@@ -123,8 +140,9 @@ def _compare(log: DecisionLog, verb: str, index: int, state: _State) -> None:
     if saved is None or saved.state == state:
         return
     reported = log.memory.setdefault(("differences",), set())
-    keys = (key for key in saved.state | state if saved.state.get(key) != state.get(key))
-    for kind, name in islice((key for key in keys if key not in reported), _DIFFERENCES_MAX):
+    differing_keys = [key for key in saved.state | state if saved.state.get(key) != state.get(key)]
+    unreported_keys = [key for key in differing_keys if key not in reported]
+    for kind, name in unreported_keys[:_DIFFERENCES_MAX]:
         reported.add((kind, name))
         own = state.get((kind, name))
         other = saved.state.get((kind, name))
@@ -157,7 +175,7 @@ def _describe_load(log: DecisionLog, source: str, machine: Machine) -> None:
     )
     state = _state_of(machine)
     if state is not None:
-        _compare(log, "loads", machine.applied_index, state)
+        _add_differences(log, "loads", machine.applied_index, state)
 
 
 @_STORAGE.describes(Committer, "_commit")
@@ -167,7 +185,7 @@ def _saving(log: DecisionLog, committer: Committer, node: Node) -> None:
     if state is None:
         return
     index = node.machine.applied_index
-    _compare(log, "saves", index, state)
+    _add_differences(log, "saves", index, state)
     states: dict[int, _Saved] = log.run.memory.setdefault(("states",), {})
     states.setdefault(index, _Saved(log.host, state))
     if len(states) > _STATES_MAX:

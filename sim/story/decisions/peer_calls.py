@@ -23,19 +23,26 @@ _PEERS: Final = Area(Component.PEERS)
 AREAS: Final = (_PEERS,)
 #: The receiver of a call that succeeds sooner has no line, because that of the sender says the same.
 _SLOW_SECONDS: Final = 0.02
-_MESSAGES: Final[dict[str, tuple[Any, Any]]] = {
-    "lease/renew": (rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse),
-    "lease/time-to-live": (rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse),
+#: The protobuf messages of the calls that use them, by method.
+_REQUEST_TYPES: Final[dict[str, Any]] = {
+    "lease/renew": rpc.LeaseKeepAliveRequest,
+    "lease/time-to-live": rpc.LeaseTimeToLiveRequest,
+}
+_RESPONSE_TYPES: Final[dict[str, Any]] = {
+    "lease/renew": rpc.LeaseKeepAliveResponse,
+    "lease/time-to-live": rpc.LeaseTimeToLiveResponse,
 }
 
 
 def describe_calls(groups: Iterable[Calls]) -> str:
     """Return text such as "Bank.pay (call 3 of session 17)"."""
-    return listed(
-        f"{calls.machine}.{calls.method}"
-        + (f" (call {listed(calls.sequences)} of session {calls.session})" if calls.session else "")
-        for calls in groups
-    )
+    texts = []
+    for calls in groups:
+        text = f"{calls.machine}.{calls.method}"
+        if calls.session:
+            text += f" (call {listed(calls.sequences)} of session {calls.session})"
+        texts.append(text)
+    return listed(texts)
 
 
 def objects_of_calls(groups: Iterable[Calls]) -> Iterator[ObjectId]:
@@ -46,8 +53,8 @@ def objects_of_calls(groups: Iterable[Calls]) -> Iterator[ObjectId]:
 
 def _read_request(log: DecisionLog, method: str, payload: bytes) -> tuple[str, tuple[ObjectId, ...]]:
     """Return the text and the objects of a call."""
-    if method in _MESSAGES:
-        request = _MESSAGES[method][0].FromString(payload)
+    if method in _REQUEST_TYPES:
+        request = _REQUEST_TYPES[method].FromString(payload)
         return f"{method} {log.run.reader.describe(request)}", log.run.reader.objects(request)
     if method == "lease/renew-batch":
         leases = tuple(map(ObjectId.lease, msgspec.msgpack.decode(payload)))
@@ -65,8 +72,8 @@ def _describe_outcome(log: DecisionLog, method: str, outcome: Outcome) -> str:
     """Return the error of a forwarded call or its decoded response; "ok" for an unknown ``method``."""
     if outcome.error:
         return f"error: {outcome.error}"
-    if method in _MESSAGES:
-        return log.run.reader.describe(_MESSAGES[method][1].FromString(outcome.value))
+    if method in _RESPONSE_TYPES:
+        return log.run.reader.describe(_RESPONSE_TYPES[method].FromString(outcome.value))
     if method == "lease/renew-batch":
         ttls = msgspec.msgpack.decode(outcome.value)
         return listed("renew it singly" if ttl is None else f"TTL {ttl}" for ttl in ttls)
@@ -110,7 +117,8 @@ def _receiver(log: DecisionLog, calls: PeerCalls, method: str, payload: bytes) -
     outcome = yield
     seconds = log.run.now() - began
     if outcome.error or seconds >= _SLOW_SECONDS or not calls._node.is_leader:
-        pattern = f"as {{}}, {'fails' if outcome.error else 'serves'} {{}} after {{}} s -> {{}}"
+        verb = "fails" if outcome.error else "serves"
+        pattern = "as {}, " + verb + " {} after {} s -> {}"
         log.add(pattern, log.role(), text, seconds, _describe_outcome(log, method, outcome), about=objects)
 
 
@@ -119,9 +127,12 @@ def _sending(log: DecisionLog, peers: Peers, messages: list[Message]) -> Descrip
     """Describe when a member becomes unable to send to a peer, and when it can again."""
     receivers = dict.fromkeys(message.to for message in messages)
     outcome = yield
-    for receiver in () if outcome.error else receivers:
-        unsent = [type(message).__name__ for message in outcome.value if message.to == receiver]
-        if not log.has_changed(("unsent", receiver), bool(unsent), False):
+    if outcome.error:
+        return
+    all_unsent = outcome.value
+    for receiver in receivers:
+        unsent = [type(message).__name__ for message in all_unsent if message.to == receiver]
+        if not log.has_changed(("unsent", receiver), bool(unsent), initial=False):
             continue
         if not unsent:
             log.add("can send to {} again", log.member(receiver))

@@ -52,31 +52,31 @@ class DecisionRecorder:
         run = RunRecord(cluster, self._reader, lambda: cluster.sim.now, self._client_name, self.events, {})
         with ExitStack() as stack:
             for describer in DESCRIBERS:
-                wrapper = partial(self._call, run, describer)
+                wrapper = partial(self._call_with_describer, run, describer)
                 stack.enter_context(wrapped(describer.owner, describer.method, wrapper))
             yield
 
-    def _call(
+    def _call_with_describer(
         self, run: RunRecord, describer: Describer, method: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Call ``method`` inside its describer. A coroutine or generator has its outcome only at its end."""
-        description = self._begin(run, describer, args, kwargs)
+        description = self._start_describer(run, describer, args, kwargs)
         if description is None:
             return method(*args, **kwargs)
-        end = partial(self._end, describer, description)
+        report = partial(self._resume_describer, describer, description)
         try:
             value = method(*args, **kwargs)
         except BaseException as error:
-            end(_outcome_of(error))
+            report(_outcome_of(error))
             raise
         if iscoroutine(value):
-            return _await(value, end)
+            return _await_and_report(value, report)
         if isgenerator(value):
-            return _run_steps(value, end)
-        end(Outcome(value))
+            return _run_steps_and_report(value, report)
+        report(Outcome(value))
         return value
 
-    def _begin(
+    def _start_describer(
         self, run: RunRecord, describer: Describer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Description | None:
         """Run a describer up to its ``yield``. Return None if it has ended instead."""
@@ -88,42 +88,48 @@ class DecisionRecorder:
             if description is not None:
                 next(description)
         except Exception as error:
-            self._note_end(describer, error)
+            self._record_unless_finished(describer, error)
             return None
         return description
 
-    def _end(self, describer: Describer, description: Description, outcome: Outcome) -> None:
+    def _resume_describer(self, describer: Describer, description: Description, outcome: Outcome) -> None:
+        """Run the rest of a describer, with the outcome of its method."""
         if running_host() is None:  # the process was killed within the method
             return
         try:
             description.send(outcome)
         except Exception as error:
-            self._note_end(describer, error)
+            self._record_unless_finished(describer, error)
 
-    def _note_end(self, describer: Describer, error: Exception) -> None:
+    def _record_unless_finished(self, describer: Describer, error: Exception) -> None:
+        """Record the error of a describer. ``StopIteration`` only means that it has returned."""
         if not isinstance(error, StopIteration):
             self.errors.append(f"{describer.owner.__name__}.{describer.method}: {error!r}")
 
 
-async def _await(coroutine: Coroutine[Any, Any, Any], end: Callable[[Outcome], None]) -> Any:
+async def _await_and_report(coroutine: Coroutine[Any, Any, Any], report: Callable[[Outcome], None]) -> Any:
+    """Await the coroutine of an observed method, and pass its result or its error to ``report``."""
     try:
         value = await coroutine
     except GeneratorExit:  # the garbage collector can raise it in any process
         raise
     except BaseException as error:
-        end(_outcome_of(error))
+        report(_outcome_of(error))
         raise
-    end(Outcome(value))
+    report(Outcome(value))
     return value
 
 
-def _run_steps(steps: Generator[Any, Any, Any], end: Callable[[Outcome], None]) -> Generator[Any, Any, Any]:
+def _run_steps_and_report(
+    steps: Generator[Any, Any, Any], report: Callable[[Outcome], None]
+) -> Generator[Any, Any, Any]:
+    """Run the generator of an observed method, and pass its result or its error to ``report``."""
     try:
         value = yield from steps
     except Exception as error:
-        end(_outcome_of(error))
+        report(_outcome_of(error))
         raise
-    end(Outcome(value))
+    report(Outcome(value))
     return value
 
 

@@ -63,12 +63,16 @@ def _read_confirmation(log: DecisionLog, reads: ReadIndexQueue, states: Sequence
     starts = [log.memory.get(("round", state.context)) for state in states]
     requested_at = max((start for start in starts if start is not None), default=None)
     after = _read_indexes(reads)
-    if after == before and None in after.values() and requested_at is not None:
+    has_unconfirmed_reads = None in after.values()
+    if after == before and has_unconfirmed_reads and requested_at is not None:
         pattern = "gives the read index {}, which it requested at {}, to none of {} waiting reads"
         log.add(pattern, states[-1].read_index, requested_at, len(after))
     for reader, index in after.items():
         arrived_at = log.memory["read", reader]
-        if index != before.get(reader) and (requested_at is None or requested_at < arrived_at):
+        has_new_index = index != before.get(reader)
+        # Such an index may lack a write that was acknowledged before the read arrived.
+        was_requested_too_early = requested_at is None or requested_at < arrived_at
+        if has_new_index and was_requested_too_early:
             log.add(
                 "a read that arrived at {} gets the read index {}, which was requested {}",
                 arrived_at,
@@ -85,10 +89,11 @@ def _read_release(log: DecisionLog, reads: ReadIndexQueue, applied_index: int) -
     if not before or log.node is None:
         return
     applied = log.node.machine.applied_index
-    position = len(log.run.events)
+    earlier_event_count = len(log.run.events)
     yield
-    results = log.run.events[position:]  # the method has also run the reads, whose lines belong after its own
-    del log.run.events[position:]
+    # The method has also run the reads. Their events belong after the release, so take them out for now.
+    events_of_reads = log.run.events[earlier_event_count:]
+    del log.run.events[earlier_event_count:]
     waiting = _read_indexes(reads)
     released = {reader: index for reader, index in before.items() if reader not in waiting}
     for index in dict.fromkeys(released.values()):
@@ -101,7 +106,7 @@ def _read_release(log: DecisionLog, reads: ReadIndexQueue, applied_index: int) -
             applied,
             importance=notable_if(is_early),
         )
-    log.run.events += results
+    log.run.events += events_of_reads
 
 
 @_READS.describes(ReadIndexQueue, "sweep", "drop", "leader_changed")
@@ -145,7 +150,7 @@ def _read(log: DecisionLog, machine: Machine, request: Any) -> None:
 # -- proposals ------------------------------------------------------------------------------------
 
 
-def _commands(log: DecisionLog, proposals: Iterable[bytes]) -> tuple[str, list[ObjectId]]:
+def _describe_commands(log: DecisionLog, proposals: Iterable[bytes]) -> tuple[str, list[ObjectId]]:
     """Return the text and the objects of encoded commands."""
     entries = (Entry(index=0, term=0, kind=EntryKind.NORMAL, data=data) for data in proposals)
     contents = [read_entry(entry, log.run.reader) for entry in entries]
@@ -169,7 +174,7 @@ def _proposal(
     if node._pending._last_sequence >= sequence:
         log.memory["proposal", sequence] = data
         return
-    text, objects = _commands(log, [data])
+    text, objects = _describe_commands(log, [data])
     log.add(
         "rejects {} ({} bytes) at applied index {} of commit index {}; in flight: {}",
         text,
@@ -189,7 +194,7 @@ def _failure(log: DecisionLog, pending: PendingProposals, sequences: object, err
     failed = [sequence for sequence in before if sequence not in pending]
     if failed and error != STOPPED:
         known = (log.memory.pop(("proposal", sequence), None) for sequence in failed)
-        text, objects = _commands(log, filter(None, known))
+        text, objects = _describe_commands(log, filter(None, known))
         pattern = "gives up {} proposals ({}): {}; still in flight: {}"
         log.add(pattern, len(failed), text, error.message, _in_flight(pending), about=objects)
 
@@ -199,7 +204,7 @@ def _accounting(log: DecisionLog, pending: PendingProposals, *_: object) -> Desc
     """Describe each change of the difference between the counted and the real bytes in flight."""
     yield
     size = sum(proposal[2] for proposal in pending._proposals.values())
-    if log.has_changed(("miscounted bytes",), pending.total_bytes - size, 0):
+    if log.has_changed(("miscounted bytes",), pending.total_bytes - size, initial=0):
         log.add("in flight: {}; they have {} bytes", _in_flight(pending), size, importance=Importance.NOTABLE)
 
 
@@ -209,16 +214,18 @@ def _requeue(log: DecisionLog, queue: ProposalQueue, *_: object) -> Description:
     yield
     added = [data for data in (*queue.entries, *queue._forwarded.proposals) if data not in earlier]
     if added:
-        text, objects = _commands(log, added)
+        text, objects = _describe_commands(log, added)
         log.add("as {}, will propose again: {}", log.role(), text, about=objects)
 
 
 @_PROPOSALS.describes(Backlog, "update")
 def _backlog(log: DecisionLog, backlog: Backlog, *_: object, **options: object) -> Description:
+    """Describe when the backlog becomes full, and when it has room again."""
     yield
-    if log.has_changed(("backlog",), backlog.has_room, True):
+    if log.has_changed(("backlog",), backlog.has_room, initial=True):
+        room = "room again" if backlog.has_room else "no room"
         log.add(
-            f"the backlog has {'room again' if backlog.has_room else 'no room'}: {{}} bytes after index {{}}",
+            f"the backlog has {room}: {{}} bytes after index {{}}",
             backlog.size_bytes,
             backlog._saved_index,
             importance=Importance.NOTABLE,
@@ -261,12 +268,15 @@ def _deduplication(log: DecisionLog, sessions: Sessions, user_name: str, calls: 
     It is notable if a call runs again although this leader has recorded its result.
     """
     outcome = yield
-    for position, sequence in enumerate(() if outcome.error else calls.sequences):
+    if outcome.error:
+        return
+    stored_by_position = outcome.value  # the result or the failure of each call that must not run again
+    for position, sequence in enumerate(calls.sequences):
         seen_by = log.run.memory.get(("sequence", calls.session, sequence))
         log.run.memory["sequence", calls.session, sequence] = f"{log.host} at {log.run.now():.3f}"
         # A second evaluation is correct if the first was postponed, or was lost with its entry.
         was_recorded = ("result", sessions, calls.session, sequence) in log.memory
-        stored = outcome.value.get(position)
+        stored = stored_by_position.get(position)
         if stored is None and seen_by is None:
             continue
         if stored is None:

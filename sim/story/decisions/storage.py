@@ -75,8 +75,9 @@ def _wal_recovery(log: DecisionLog, storage: Storage) -> Description:
 
 @_STORAGE.describes(Storage, "release")
 def _wal_release(log: DecisionLog, storage: Storage, index: int) -> None:
-    ends = [segment.highest_index for segment in storage._segments[:-1] if segment.highest_index <= index]
-    if ends and index:
+    """Describe a release that can delete a WAL segment. It is notable if the backend lacks those entries."""
+    older_segments = storage._segments[:-1]  # the last one is still being written
+    if index and any(segment.highest_index <= index for segment in older_segments):
         saved = log.memory.get(("saved index",), "unchanged since the start")
         pattern = "begins to release the WAL up to index {}; the backend's applied index is {}"
         log.add(pattern, index, saved, importance=notable_if(isinstance(saved, int) and saved < index))
@@ -152,10 +153,13 @@ def _admission(log: DecisionLog, quota: Quota, cost: int, on_rejected: object) -
         return
     size, used = quota._database_size()
     disk_room = quota._file_room()
-    is_full = 0 <= quota.limit < used + cost or disk_room < cost
-    if log.has_changed(("quota",), (outcome.value, is_full), (False, False)):
+    exceeds_quota = 0 <= quota.limit < used + cost  # a negative limit disables the quota
+    is_full = exceeds_quota or disk_room < cost
+    is_rejected = outcome.value
+    if log.has_changed(("quota",), (is_rejected, is_full), initial=(False, False)):
+        verb = "rejects" if is_rejected else "admits"
         log.add(
-            f"the quota {'rejects' if outcome.value else 'admits'} a write of {{}} bytes: the backend uses "
+            f"the quota {verb} a write of {{}} bytes: the backend uses "
             "{} of {} bytes, {} more are admitted, the quota is {}, and the disk has room for {}",
             cost,
             used,

@@ -49,15 +49,10 @@ def _creation(log: DecisionLog, stream: _Stream, request: Any, reason: str) -> D
     for watcher in stream._watchers.values():
         if watcher not in earlier:
             log.memory["watch", id(watcher)] = watch
-            log.add(
-                "registers {} from revision {}, at revision {} (compacted {})"
-                + ("; it must catch up" if watcher.lagging else ""),
-                watch,
-                watcher.next_revision,
-                store.revision,
-                store.compacted,
-                about=[watch],
-            )
+            pattern = "registers {} from revision {}, at revision {} (compacted {})"
+            if watcher.lagging:
+                pattern += "; it must catch up"
+            log.add(pattern, watch, watcher.next_revision, store.revision, store.compacted, about=[watch])
 
 
 @_WATCHES.describes(WatchHub, "_publish")
@@ -105,10 +100,9 @@ def _after_snapshot(log: DecisionLog, hub: WatchHub, last_revision: int) -> Desc
     yield
     for watcher, revision in before.items():
         watch = watch_of(log, watcher)
+        action = "catches up" if watcher.lagging else "waits for new events"
         log.add(
-            "after a snapshot from revision {} to {}, {} "
-            f"{'catches up' if watcher.lagging else 'waits for new events'} from revision {{}} "
-            "(before: {})",
+            "after a snapshot from revision {} to {}, {} " + action + " from revision {} (before: {})",
             last_revision,
             hub.store().revision,
             watch,
@@ -128,9 +122,10 @@ def _history(log: DecisionLog, watcher: Watcher, store: Store, *_: int) -> Descr
         return
     events, _revision = outcome.value
     watch = watch_of(log, watcher)
+    progress = "is still behind" if watcher.lagging else "has caught up"
     log.add(
         "{} reads the history from revision {} (compacted {}, intact from {}), gets the revisions {}, and "
-        f"{'is still behind' if watcher.lagging else 'has caught up'} with the next revision {{}}",
+        f"{progress} with the next revision {{}}",
         watch,
         first,
         store.compacted,
@@ -191,9 +186,11 @@ def _removal(log: DecisionLog, stream: _Stream, watch_id: int) -> Description:
         return
     watch = watch_of(log, watcher)
     store = stream._hub.store()
+    pattern = "cancels {} at revision {} (compacted {}, intact from {}); its oldest unsent revision: {}"
+    if watcher in stream._hub._watchers:
+        pattern += "; the watcher stays registered"
     log.add(
-        "cancels {} at revision {} (compacted {}, intact from {}); its oldest unsent revision: {}"
-        + ("; the watcher stays registered" if watcher in stream._hub._watchers else ""),
+        pattern,
         watch,
         store.revision,
         store.compacted,
@@ -205,6 +202,7 @@ def _removal(log: DecisionLog, stream: _Stream, watch_id: int) -> Description:
 
 @_WATCHES.describes(_Stream, "serve")
 def _stream_end(log: DecisionLog, stream: _Stream) -> Description:
+    """Describe the watchers that the hub still has after their stream has ended."""
     yield
     watchers = stream._watchers.values()
     kept = [watcher for watcher in watchers if watcher in stream._hub._watchers]
