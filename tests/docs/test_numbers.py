@@ -388,7 +388,7 @@ def simulated_tests_phrases() -> list[str]:
 def campaigns_phrases() -> list[str]:
     return [
         f"up to {concrete.RUNS_MAX} plans",
-        f"or {concrete._RUNS_FOR_A_CLIENT} plans after",
+        f"or {concrete._RUNS_AFTER_INTERNAL_FAILURE} plans after",
         f"every {pending_work._TICKS_PER_AUDIT} ticks",
         f"advance within {seconds(pending_work._DEADLINE_SECONDS)}",
         f"a read and a write within {seconds(run._HEAL_SECONDS)}",
