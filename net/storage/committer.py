@@ -288,6 +288,8 @@ class Committer:
     async def commit(self) -> None:
         """Commit pending changes. Do nothing if there are none or the WAL is behind the applied state.
 
+        It also does nothing while a snapshot is being installed, which replaces those changes.
+
         A cancelled commit loses the changes that it has taken, so the member must stop then. A task that a
         client can cancel waits for ``run`` to commit instead. After a failed commit, later ones raise its
         error.
@@ -303,7 +305,9 @@ class Committer:
                 raise self._failure
             index = node.machine.applied_index
             # The meta row takes its configuration from the core, which must have applied the same entries.
-            is_core_in_step = node.state.applied_index == index
+            # While it installs a snapshot, it has that snapshot's configuration already. After a crash, the
+            # member would combine it with the old backend, and count a quorum among the wrong voters.
+            is_core_in_step = node.state.applied_index == index and node.state.installing is None
             is_in_wal = node.state.persisted_index >= index
             if self._needs_commit(node.machine) and is_core_in_step and is_in_wal:
                 try:

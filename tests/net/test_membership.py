@@ -507,6 +507,46 @@ def test_member_catches_up_after_crash_during_snapshot_install(
 
 
 @pytest.mark.costly
+def test_crash_during_snapshot_install_keeps_the_configuration_of_the_old_backend(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = SimCompute.run
+
+    async def load_slowly(self: SimCompute, function: Callable[[], Any]) -> Any:
+        if isinstance(function, partial) and function.func is load_machine:
+            await trio.sleep(5)
+        return await run(self, function)
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        away = next(name for name in cluster.names if name != leader)
+        async with cluster.client("c1", (url(leader),)) as client:
+            await sim.sleep(2)
+            await write(client, [], 3)
+            sim.kill(away)  # before its backend has these entries
+            await write(client, [], 100)
+            await add(client, "n4", learner=True)
+            await write(client, [], 100)
+            await sim.sleep(1)
+        monkeypatch.setattr(SimCompute, "run", load_slowly)
+        monkeypatch.setattr("tercet.net.storage.committer.COMMIT_SECONDS", 2)  # due during the installation
+        sim.restart(away)
+        await sim.sleep(3)
+        assert cluster.states[away].installing is not None
+        assert cluster.states[away].configuration.learners
+
+        sim.kill(away)
+        cut(sim, away, [name for name in cluster.names if name != away])
+        sim.restart(away)
+        await sim.sleep(1)
+        assert cluster.states[away].applied_index < 100
+        assert cluster.states[away].configuration.learners == ()
+        monkeypatch.undo()
+
+    in_cluster(test, **SMALL, **LOOSE)
+
+
+@pytest.mark.costly
 def test_new_member_gets_snapshot_after_log_truncation() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:

@@ -55,7 +55,7 @@ class FakeNode:
         log = SimpleNamespace(base_index=0, term_at=lambda index: TERM)
         return SimpleNamespace(
             persisted_index=self.persisted, applied_index=self.machine.applied_index,
-            configuration=configuration_of((0xA1,)), log=log, leadership=self.leadership,
+            configuration=configuration_of((0xA1,)), log=log, leadership=self.leadership, installing=None,
         )  # fmt: skip
 
     def post_event(self, event: Event) -> None:
