@@ -1,4 +1,5 @@
 from celery import shared_task
+from celery.exceptions import Reject
 from celery.signals import task_failure
 from django.conf import settings
 from django.db import InterfaceError, InternalError, OperationalError, transaction
@@ -18,4 +19,7 @@ def create_invoice(order_id):
 
 @task_failure.connect
 def record_failure(exception, **_):
-    FailedTask.objects.create(error=repr(exception))
+    # Celery rejects a task if it cannot send the retry to Redis, as in a partition from both servers. The
+    # customer then repeats the order, as after any other lost task.
+    if not isinstance(exception, Reject):
+        FailedTask.objects.create(error=repr(exception))
