@@ -13,7 +13,7 @@ from abc import ABCMeta
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Context, getcontext
-from inspect import getattr_static
+from inspect import formatannotation, getattr_static
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from .class_checks import members_of
@@ -309,7 +309,8 @@ def _empty_container(cls: type, field: str, annotation: Any) -> Any:
     # The annotation may be a string that cannot be evaluated yet, so its text is matched.
     match = _CONTAINER_ANNOTATION.match(str(annotation))
     if match is None:
-        raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {annotation} = ...")
+        type_text = annotation if isinstance(annotation, str) else formatannotation(annotation)
+        raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {type_text} = ...")
     container_name = match[1]
     return _CONTAINER_FACTORIES[container_name]()
 

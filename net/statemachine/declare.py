@@ -45,6 +45,8 @@ Result = TypeVar("Result", covariant=True)
 _CALL_OPTIONS = ("held", "idempotency_key", "serializable")
 #: The attribute in which ``convert`` lists the classes and versions of a function.
 _CONVERSIONS_ATTRIBUTE: Final = "__tercet_converts__"
+#: A default that lets ``@command()`` get an error that says what to do.
+_NO_FUNCTION: Final[Any] = None
 
 
 class Method(Generic[P, R]):
@@ -52,7 +54,7 @@ class Method(Generic[P, R]):
 
     is_query: ClassVar[bool]
 
-    def __init__(self, function: Callable[Concatenate[Any, P], R]) -> None:
+    def __init__(self, function: Callable[Concatenate[Any, P], R] = _NO_FUNCTION) -> None:
         """Check the decorated function, and prepare to call it without a cluster."""
         _check_decorated_function(function, decorator=type(self).__name__)
         self.function = function
@@ -100,7 +102,7 @@ class Method(Generic[P, R]):
 def _check_decorated_function(function: Any, decorator: str) -> None:
     """Raise ``TypeError`` unless ``function`` can be a command or a query, as ``decorator`` declares."""
     if not callable(function):
-        raise TypeError(f"write @{decorator} without arguments above a method")
+        raise TypeError(f"write @{decorator} without parentheses above a method")
     if iscoroutinefunction(function) or isasyncgenfunction(function) or isgeneratorfunction(function):
         raise TypeError(
             f"{function.__qualname__}: a {decorator} cannot be async or yield, because it must not block "

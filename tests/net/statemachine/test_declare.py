@@ -64,6 +64,14 @@ def a_field_without_a_value() -> None:
         value: int
 
 
+def a_field_with_an_evaluated_annotation() -> None:
+    type("Bare", (StateMachine,), {"__annotations__": {"value": int}})
+
+
+def a_decorator_with_parentheses() -> None:
+    command()
+
+
 def a_shared_dict() -> None:
     class Shared(StateMachine):
         jobs = {}  # noqa: RUF012
@@ -135,6 +143,8 @@ def the_name_of_a_class() -> None:
 @pytest.mark.parametrize(("write", "output"), [
     (an_async_query, "Slow.read: a query cannot be async or yield.* write a plain def"),
     (a_field_without_a_value, "Bare.value needs an initial value: value: int = ..."),
+    (a_field_with_an_evaluated_annotation, "Bare.value needs an initial value: value: int = ..."),
+    (a_decorator_with_parentheses, "write @command without parentheses above a method"),
     (a_shared_dict, r"Shared.jobs is a mutable class variable.* jobs: dict\[...\]"),
     (a_name_with_a_space, "'my jobs' is not a valid state machine name"),
     (a_version_of_zero, "Odd: version must be a positive integer, got 0"),
