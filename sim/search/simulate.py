@@ -343,6 +343,8 @@ class DecoratedTest:
         self.session: PytestSession | None = None
         #: The command that runs this test in a new interpreter.
         self.pytest_command: list[str] | None = None
+        #: The argument that selects this test in the directory in which the user has started pytest.
+        self.pytest_argument: str | None = None
 
         # These describe the test's use of Hypothesis, which is known only after all its decorators have run.
         #: The argument of ``@hypothesis.seed``, or None.
@@ -618,8 +620,8 @@ class DecoratedTest:
 
     def _test_id(self) -> str:
         """Return the ID by which pytest selects this test."""
-        if self.summary is not None:  # the plugin has configured the test, including its name
-            return self.name
+        if self.pytest_argument is not None:
+            return self.pytest_argument
         current_test = os.environ.get("PYTEST_CURRENT_TEST", "TEST")  # such as "test_a.py::test_b (call)"
         test_id, _, _phase = current_test.rpartition(" ")
         return test_id

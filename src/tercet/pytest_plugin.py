@@ -282,6 +282,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     simulation.artifact_directory = None if cache is None else cache.mkdir("tercet")
     simulation.render_page = _render_page
     simulation.pytest_command = _command_for(item, simulation.name)
+    simulation.pytest_argument = _argument_for(item, simulation.name)
     simulation.session = _session_for(item, simulation.pytest_command)
 
 
@@ -313,6 +314,13 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
         descriptor, _, directory = address.partition(":")
         return session._replace(connection=Connection(int(descriptor)), directory=Path(directory, "servers"))
     return session
+
+
+def _argument_for(item: pytest.Item, name: str) -> str:
+    """Return the test's ID with a path from the user's directory, which may differ from pytest's root."""
+    path = os.path.relpath(item.path, item.config.invocation_params.dir)
+    _, _, name_in_file = name.partition("::")
+    return f"{path}::{name_in_file}"
 
 
 def _command_for(item: pytest.Item, name: str) -> list[str]:

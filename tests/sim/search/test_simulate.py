@@ -26,6 +26,8 @@ from tercet.sim.search.shrinking import shrink
 from tercet.sim.search.simulate import register_with_hypothesis
 from tercet.sim.search.summary import Summary
 
+from tests.support.user_pytest import run_pytest
+
 
 @settings(max_examples=5)
 @tercet.simulate(members=3, clients=2)
@@ -174,6 +176,21 @@ def test_replay_command_quotes_the_test_for_the_shell(monkeypatch: pytest.Monkey
         test()
     (command,) = re.findall(r"pytest .*", caught.value.__notes__[-1])
     assert shlex.split(command)[1] == "test_a.py::test_b[it's $5]"
+
+
+@pytest.mark.costly
+def test_replay_command_works_in_a_directory_below_the_root_of_pytest(tmp_path: Path) -> None:
+    (tmp_path / "pytest.ini").touch()
+    directory = tmp_path / "tests"
+    directory.mkdir()
+    (directory / "test_a.py").write_text(
+        "import tercet\n"
+        "@tercet.simulate(faults='none', seeds=1)\n"
+        "async def test_b(world):\n"
+        "    raise ValueError('wrong')\n"
+    )
+    command = re.findall(r"pytest .* --tercet-replay .*", run_pytest(directory))[0]
+    assert "1 failed" in run_pytest(directory, *shlex.split(command)[1:])
 
 
 def test_timeline_names_an_error_inside_an_exception_group() -> None:
