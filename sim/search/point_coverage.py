@@ -136,7 +136,7 @@ class PointCoverage:
         at_other_points = self._at_other_points()
         groups = {
             "faults at distinct requests": self._at_requests(is_repetition=False),
-            "faults at their repetitions": self._at_requests(is_repetition=True),
+            "faults at repeated requests": self._at_requests(is_repetition=True),
             "crashes at each send, write and sync": self._single_crashes(),
             "second crashes": [progress for progress in at_other_points if len(progress.attempt.points) > 1],
             "failed file calls": [
@@ -148,7 +148,7 @@ class PointCoverage:
             not_made_count = sum(progress.outcome is Outcome.NOT_MADE for progress in group)
             if not_made_count:
                 phrases.append(f"{not_made_count:,} of {len(group):,} {name}")
-        return f"left for lack of time: {', '.join(phrases)}" if phrases else ""
+        return f"left for a longer search: {', '.join(phrases)}" if phrases else ""
 
     def _describe_misses(self) -> list[str]:
         """Return lines on the faults at requests that have not had their whole effect."""

@@ -106,7 +106,7 @@ def test_short_search_crashes_at_every_line(
 
     test()
     assert interrupted == set("abcde")
-    assert re.search(r"left for lack of time: \d+ of 2\d\d crashes", capsys.readouterr().err)
+    assert re.search(r"left for a longer search: \d+ of 2\d\d crashes", capsys.readouterr().err)
 
 
 def test_line_is_crashed_at_before_healing_and_later_lines_are_counted_apart(

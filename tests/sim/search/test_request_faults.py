@@ -134,7 +134,7 @@ def test_summary_of_a_short_search_counts_only_the_faults_that_have_happened(
     assert fates == {"reply lost"}
     assert "2 distinct requests: lost reply 2 of 2, lost 0 of 2, lost with the next 0 of 2" in summary
     assert (
-        "left for lack of time: 4 of 6 faults at distinct requests, 3 of 3 faults at their repetitions"
+        "left for a longer search: 4 of 6 faults at distinct requests, 3 of 3 faults at repeated requests"
         in summary
     )
     assert "pause" not in summary

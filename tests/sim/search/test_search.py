@@ -146,7 +146,7 @@ def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> Non
     assert re.fullmatch(
         r"\S+ passed: 91 runs; faults that fired: kill, power-cut\n"
         r"  crashed at 10 of 10 points before and after writes and syncs\n"
-        r"  left for lack of time: \d+ of 200 second crashes\n",
+        r"  left for a longer search: \d+ of 200 second crashes\n",
         capsys.readouterr().err,
     )
 
