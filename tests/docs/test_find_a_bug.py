@@ -20,6 +20,7 @@ from tests.support.user_pytest import run_pytest
 pytestmark = pytest.mark.costly
 
 GUIDE = (ROOT / "docs" / "find-a-bug.md").read_text()
+DEFAULT_EXAMPLES = 100
 
 
 def run_step(directory: Path, patches: int, examples: int) -> str:
@@ -70,7 +71,9 @@ def test_primary_without_fencing_is_found(tmp_path: Path) -> None:
     assert re.search("Fails with [12] injected fault", output)
 
 
-@pytest.mark.parametrize(("patches", "examples"), [(3, 3), nightly(1, 30), nightly(3, 30)])
+@pytest.mark.parametrize(
+    ("patches", "examples"), [(3, 3), nightly(1, DEFAULT_EXAMPLES), nightly(3, DEFAULT_EXAMPLES)]
+)
 def test_fixed_store_passes(patches: int, examples: int, tmp_path: Path) -> None:
     output = run_step(tmp_path, patches, examples)
     assert "1 passed" in output, output

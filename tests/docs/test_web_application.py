@@ -67,7 +67,7 @@ def test_replay_prints_the_report_of_the_guide(directory: Path) -> None:
 @needs_postgresql
 @pytest.mark.parametrize("arguments", [nightly(()), ("--tercet-replay", PLAN)], ids=["search", "replay"])
 def test_fixed_shop_passes(directory: Path, arguments: tuple[str, ...]) -> None:
-    output = run_step(directory, 1, 12, *arguments)
+    output = run_step(directory, 1, DEFAULT_EXAMPLES, *arguments)
     assert "1 passed" in output, output
 
 

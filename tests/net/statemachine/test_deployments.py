@@ -77,19 +77,37 @@ async def test_deployment_under_faults_loses_and_repeats_no_command(world: terce
             await trio.sleep(0.1)
 
 
-@pytest.mark.costly
-def test_guide_tests_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+def load_guide(text: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    """Execute the Python blocks of the guide as one module."""
+    blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     module = ModuleType("guide")
     monkeypatch.setitem(sys.modules, "guide", module)
-    source = "\n".join(one for one in blocks if "from counter import" not in one)
-    exec(
-        compile(source.replace("[Counter])", "[Counter], seeds=2)"), "guide", "exec", dont_inherit=True),
-        vars(module),
-    )
-    module.test_no_vote_is_lost()
-    module.test_upgrade_keeps_the_votes()
-    module.test_price_becomes_cents()
+    source = "\n".join(block for block in blocks if "from counter import" not in block)
+    exec(compile(source, "guide", "exec", dont_inherit=True), vars(module))
+    return module
+
+
+@pytest.mark.costly
+def test_guide_tests_pass_as_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+    guide = load_guide(GUIDE.read_text(), monkeypatch)
+    guide.test_no_vote_is_lost()
+    guide.test_upgrade_keeps_the_votes()
+    guide.test_price_becomes_cents()
+
+
+@pytest.mark.costly
+def test_guide_test_fails_without_the_idempotency_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = GUIDE.read_text().replace(", idempotency_key=socket.gethostname()", "")
+    with pytest.raises(AssertionError) as caught:
+        load_guide(text, monkeypatch).test_no_vote_is_lost()
+    assert re.search(r"Fails with 1 injected fault:\n.* kill c", caught.value.__notes__[-1])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["test_no_vote_is_lost", "test_upgrade_keeps_the_votes"])
+def test_guide_test_passes_the_default_search(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = re.sub(r", seeds=\d+", "", GUIDE.read_text())
+    getattr(load_guide(text, monkeypatch), name)()
 
 
 def restart(world: tercet.SimulatedWorld, name: str, *machines: type[tercet.StateMachine]) -> None:
