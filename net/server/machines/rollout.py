@@ -230,7 +230,7 @@ class Rollout:
             if known:
                 text = f"available: {', '.join(known)}"
             else:
-                text = f"there are none: start the members {remedy}"
+                text = f"there are none: start the members {remedy}, or with machines=[CLASS] in Python"
             return RpcRejected(Status.NOT_FOUND, f"unknown state machine {machine[:100]!r}; {text}")
         if problem := self.problem(machine, user):
             text = f"cannot be activated: {problem}"

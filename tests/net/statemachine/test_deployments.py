@@ -77,6 +77,13 @@ async def test_deployment_under_faults_loses_and_repeats_no_command(world: terce
             await trio.sleep(0.1)
 
 
+@tercet.simulate(members=1, faults="none", seeds=1)
+async def test_call_to_members_without_classes_names_the_argument(world: tercet.SimulatedWorld) -> None:
+    async with tercet.connect() as db:
+        with pytest.raises(tercet.Rejected, match=r"there are none: .* machines=\[CLASS\]"):
+            await db.call(Votes.count)
+
+
 def load_guide(text: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     """Execute the Python blocks of the guide as one module."""
     blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
