@@ -50,7 +50,7 @@ MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 #: Called after every step of every member with (host, event, effects, new state). A start has the event None.
 StepListener = Callable[[str, object, object, RaftState], None]
 
-#: Probability of strict_reconfig_check, which rejects membership changes in a cluster's first 5 s or while it
+#: Probability of strict_reconfig_check, which rejects membership changes in a cluster's first 4 s or while it
 #: is unhealthy.
 _STRICT_RATE = 0.2
 _LEASE_READ_RATE = 0.5  # probability of lease-based reads, which tolerate all simulated clock faults

@@ -62,7 +62,7 @@ def test_healthy_cluster_logs_no_warning() -> None:
         async with env.connect() as db:
             leader_id = next(member.id for member in await db.members() if member.name == leader)
             assert [warnings(env, name) for name in (leader, *followers)] == [[], [], []]
-            await env.sim.sleep(3)  # a removal needs connections that have lasted for 5 s
+            await env.sim.sleep(3)  # a removal needs connections that have lasted for 4 s
             with suppress(TercetError):
                 await db.remove_member(leader_id)
         env.cluster.leave(leader)

@@ -23,6 +23,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.flags.flag_values import check_url
 from tercet.net.node.future import wait_applied
+from tercet.net.peers.transport import BACKOFF_MAX
 
 from ...common.address import read_url
 from ...common.tasks import in_background
@@ -35,8 +36,9 @@ from .leader_forwarding import LeaderCalls
 
 __all__ = ["ClusterService"]
 
-#: Seconds for which a member must have been connected to count as healthy.
-HEALTHY_SECONDS: Final = 5.0  # Fixed: as in etcd. It is the age of a connection, not a timeout.
+#: Seconds for which a member must have been connected to count as healthy. etcd requires 5, and connects as
+#: soon as a peer starts. A redial may come a backoff later, and a script that waits for 5 s must succeed.
+HEALTHY_SECONDS: Final = 5.0 - BACKOFF_MAX  # Fixed: it is the age of a connection, not a timeout.
 #: Fraction of the leader's log that a learner needs for promotion.
 READY_FRACTION: Final = 0.9
 

@@ -14,6 +14,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 
+from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.server.service_harness import FakeCall, ServiceHarness
 from tests.support.simulated_host import run_in_world
 
@@ -124,10 +125,10 @@ def test_add_and_remove_return_the_member_list_without_a_revision() -> None:
     with_harness(test)
 
 
-def test_add_requires_a_quorum_connected_for_five_seconds() -> None:
+def test_add_requires_a_quorum_connected_for_four_seconds() -> None:
     async def test(harness: ServiceHarness) -> None:
         now = harness.world.clock.monotonic()
-        for connected in ({}, {N2: now - 4}, {N2: now - 4, N3: now - 4}):
+        for connected in ({}, {N2: now - 3.5}, {N2: now - 3.5, N3: now - 3.5}):
             harness.member.connected = connected
             for request in (add(), add(learner=True)):
                 assert await status(harness, "MemberAdd", request) == UNHEALTHY
@@ -258,3 +259,25 @@ def test_move_leader_requires_the_leader_and_a_voting_target() -> None:
 
 def test_member_command_numbers_are_stable() -> None:
     assert [int(command) for command in MemberCommand] == [10, 45, 46, 47, 48]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("downtime_seconds", [3.0, 3.25, 4.6, 5.3])
+def test_change_is_accepted_5_seconds_after_a_member_has_become_ready(downtime_seconds: float) -> None:
+    """Scripts for etcd wait that long, as its TestRuntimeReconfigRollingUpgrade does."""
+
+    async def test(env: ClusterEnv) -> None:
+        await env.sim.sleep(1)
+        restarted, follower = sorted({"n1", "n2", "n3"} - {env.cluster.leader()})
+        env.sim.kill(restarted)
+        await env.sim.sleep(downtime_seconds)
+        env.cluster.start_one(restarted)
+        async with env.cluster.client("app", (env.cluster.client_url(restarted),)) as client:
+            await client.get(b"key")
+        await env.sim.sleep(5)
+        # The follower may have redialed later than the leader. This change needs all three voters.
+        async with env.cluster.client("app", (env.cluster.client_url(follower),)) as client:
+            with trio.fail_after(0.1):  # unlike etcdctl, this client retries a rejected change
+                await client.add_member(["http://n4:2380"], learner=True)
+
+    with_cluster(test, members=3, options={"strict_reconfig_check": True})
