@@ -27,6 +27,10 @@ _TITLES = {
 #: The default number of replays. One takes milliseconds in the explored world, and seconds in the simulator.
 _EXPLORED_REPLAYS = 100
 _SIMULATED_REPLAYS = 2
+#: The default CPU minutes of a search. The rarest bugs of the Raft core need about 10,000 seeds, or 2 minutes
+#: on a busy host. In the simulator, some of them are never found, and use up their time.
+_EXPLORED_MINUTES = 5.0
+_SIMULATED_MINUTES = 2.0
 
 
 def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
@@ -45,7 +49,8 @@ def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]
 @click.option("--mutation", "chosen", multiple=True, metavar="NAME", callback=_resolve_names,
               help="Test only this bug; '?' lists them. May be repeated.")  # fmt: skip
 @click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
-@click.option("--minutes", type=click.FloatRange(min=0.0), default=2.0, show_default=True,
+@click.option("--minutes", type=click.FloatRange(min=0.0),
+              show_default=f"{_EXPLORED_MINUTES:g} explored, {_SIMULATED_MINUTES:g} simulated",
               help="CPU time limit of the search for each bug in each world.")  # fmt: skip
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
               help="How many bugs to test at the same time.")  # fmt: skip
@@ -62,7 +67,7 @@ def zoo(
     world: str,
     chosen: tuple[str, ...],
     seed: int,
-    minutes: float,
+    minutes: float | None,
     jobs: int,
     starts: int,
     replays: int | None,
@@ -84,7 +89,7 @@ def zoo(
         search = partial(
             search_model,
             first_seed=seed,
-            cpu_seconds=minutes * 60,
+            cpu_seconds=60 * (_EXPLORED_MINUTES if minutes is None else minutes),
             replays=replays or _EXPLORED_REPLAYS,
             exhaustive=exhaustive,
             starts=starts,
@@ -96,7 +101,7 @@ def zoo(
             search_simulator,
             first_seed=seed,
             seeds=100_000,
-            cpu_seconds=minutes * 60,
+            cpu_seconds=60 * (_SIMULATED_MINUTES if minutes is None else minutes),
             replays=replays or _SIMULATED_REPLAYS,
         )
         simulated = _print_results("simulated", parallel_map(search, names, jobs), as_json)
