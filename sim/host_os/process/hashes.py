@@ -121,10 +121,10 @@ class NumberingInit:
     from which SQLAlchemy and ``inspect.getfullargspec`` would conclude that the class has no named parameter.
     """
 
-    __wrapped__: Callable[..., None]
-
     def __init__(self, initialize: Callable[..., None]) -> None:
         update_wrapper(self, initialize)
+        # Declared here, because annotations in the class would hide those of the method from Python 3.14 on.
+        self.__wrapped__: Callable[..., None]
 
     def __call__(self, instance: object, /, *args: Any, **options: Any) -> None:
         if is_guarded_thread():  # the caller is inside a simulation
