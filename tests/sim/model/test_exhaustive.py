@@ -27,9 +27,7 @@ from tercet.sim.model.exhaustive.scope import Scope
 from tercet.sim.model.exhaustive.search import Digests, Search
 from tercet.sim.model.exhaustive.symmetry import rename
 
-from tests.support.plugins.tiers import nightly
-
-pytestmark = pytest.mark.costly
+from tests.support.plugins.tiers import costly_except, nightly
 
 LARGE = (
     "ack-whole-log",
@@ -62,6 +60,7 @@ def test_core_is_valid_in_every_interleaving(scope: Scope) -> None:
     assert finding.verdict == "valid", finding
 
 
+@pytest.mark.costly
 def test_search_is_deterministic() -> None:
     scope = Scope(terms=1, entries=1, crashes=1)
     findings = [Search(scope).run() for _ in range(2)]
@@ -156,7 +155,7 @@ def test_every_core_mutation_has_a_scope_or_a_reason() -> None:
             assert (mutation.scope is None) == bool(mutation.outside), mutation.name
 
 
-@pytest.mark.parametrize("name", WITH_SCOPE)
+@pytest.mark.parametrize("name", costly_except(WITH_SCOPE, ["ack-before-fsync"]))
 def test_planted_bug_in_small_scope_is_found_and_replays(name: str) -> None:
     scope = MUTATIONS[name].scope
     assert scope is not None
@@ -178,6 +177,7 @@ def test_double_vote_counterexample_is_minimal() -> None:
     assert len(finding.labels) == 6
 
 
+@pytest.mark.costly
 def test_search_reports_unknown_at_a_limit() -> None:
     finding = Search(Scope(), max_states=5_000).run()
     assert finding.verdict == "unknown" and finding.reason.startswith("states")
@@ -254,6 +254,7 @@ def test_counterexample_trace_verifies_only_with_the_bug(tmp_path: Path) -> None
         assert verify(read_trace(path.read_bytes()).records).verdict == "valid"
 
 
+@pytest.mark.costly
 def test_progress_is_printed_as_lines_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -263,6 +264,7 @@ def test_progress_is_printed_as_lines_without_a_terminal(
     assert [line.split()[0][:-4] for line in lines] == ["1", "2", "3"]  # in units of 10,000
 
 
+@pytest.mark.costly
 def test_command_exit_codes() -> None:
     small = ["--exhaustive", "--terms", "1", "--entries", "0"]
     done = CliRunner().invoke(command, small)

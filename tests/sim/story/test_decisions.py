@@ -27,8 +27,6 @@ from tercet.sim.story.messages import MessageReader
 from tercet.sim.timeline import DecisionEvent, Importance, RpcEvent
 from tercet.sim.world.world import SimWorld
 
-pytestmark = pytest.mark.costly
-
 
 def record(test: Callable[[SimWorld, Cluster], Awaitable[None]], **options: Any) -> DecisionRecorder:
     """Run a test, and ignore what the checkers report."""

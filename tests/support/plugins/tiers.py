@@ -41,9 +41,17 @@ def nightly(*values: Any) -> Any:
 
 def nightly_except(values: Iterable[Any], sample: Collection[Any]) -> list[Any]:
     """Return the cases of a test with one parameter. Continuous integration runs only those in ``sample``."""
-    values = list(values)
+    return _mark_except(pytest.mark.nightly, list(values), sample)
+
+
+def costly_except(values: Iterable[Any], sample: Collection[Any]) -> list[Any]:
+    """Return the cases of a test with one parameter. ``make test`` runs only those in ``sample``."""
+    return _mark_except(pytest.mark.costly, list(values), sample)
+
+
+def _mark_except(mark: pytest.MarkDecorator, values: list[Any], sample: Collection[Any]) -> list[Any]:
     assert all(value in values for value in sample), f"{sample} is not a sample of {values}"
-    return [value if value in sample else nightly(value) for value in values]
+    return [value if value in sample else pytest.param(value, marks=mark) for value in values]
 
 
 class Tiers:

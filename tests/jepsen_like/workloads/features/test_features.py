@@ -60,8 +60,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.objects import ObjectKind
 
 from tests.support.plugins.seeds import Scan
-
-pytestmark = pytest.mark.costly
+from tests.support.plugins.tiers import costly_except
 
 #: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
@@ -223,6 +222,7 @@ def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2(
     assert counts[-1] == "version 1 counted 0 calls, but its count was -1 at the upgrade"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("place", ["command", "timer", "upgrade", "item"])
 def test_user_code_that_keeps_ending_its_member_is_reported(
     place: str, monkeypatch: pytest.MonkeyPatch
@@ -236,6 +236,7 @@ def test_user_code_that_keeps_ending_its_member_is_reported(
     assert ("driver", "bounded attempts") in [one.cause() for one in outcome.violations]
 
 
+@pytest.mark.costly
 def test_watch_that_forgets_its_start_before_its_first_event_is_found(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -249,6 +250,7 @@ def test_watch_that_forgets_its_start_before_its_first_event_is_found(
     assert any(outcome.checker == "watch" for outcome, _ in map(run_plan, plans))
 
 
+@pytest.mark.costly
 def test_member_that_loops_forever_ends_the_run_with_its_stack(monkeypatch: pytest.MonkeyPatch) -> None:
     def spin(*_: object) -> None:
         while True:
@@ -286,7 +288,22 @@ def test_every_feature_has_a_planted_bug() -> None:
     assert sorted([*BUGS, *elsewhere]) == sorted(workload_names(features=True))
 
 
-@pytest.mark.parametrize("feature", sorted(BUGS))
+#: `make test` runs these, because none of its other tests runs their code.
+BASIC_SAMPLE = (
+    "client-leases",
+    "large-range",
+    "machine-calls",
+    "machine-client",
+    "machines",
+    "permissions",
+    "queues",
+    "stale-read",
+    "tokens",
+    "transactions",
+)
+
+
+@pytest.mark.parametrize("feature", costly_except(sorted(BUGS), BASIC_SAMPLE))
 def test_feature_workload_finds_its_planted_bug(
     feature: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -421,6 +438,7 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(
     assert "still existed" in outcome.reason
 
 
+@pytest.mark.costly
 def test_renewal_without_a_quorum_round_is_found_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.net.background.lease_expiry._wait_read_index", do_nothing)
     outcome, _ = run_plan(Plan(seed=1, seconds=2.0, clients=2, workloads=("lease-expiry",), schedule=()))
@@ -428,6 +446,7 @@ def test_renewal_without_a_quorum_round_is_found_without_faults(monkeypatch: pyt
     assert "no ReadIndex round began after it" in outcome.reason
 
 
+@pytest.mark.costly
 def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*_: object) -> None:
         await trio.sleep_forever()
@@ -555,6 +574,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
         assert any(("machine-client", symptom) == one.cause() for run in outcomes for one in run.violations)
 
 
+@pytest.mark.costly
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Locks and queues once took the leases of other contenders from such ranges."""
     predecessor = WaitQueue._predecessor
@@ -593,6 +613,7 @@ def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) 
     assert not re.search(r"set\(\)|\{'[^']*'[,}]", outcome.reason), "a set's order depends on the hash seed"
 
 
+@pytest.mark.costly
 def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -623,6 +644,7 @@ def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
     pytest.fail("no watch saw an earlier change")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("feature", ["lock", "queues"])
 def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
@@ -655,6 +677,7 @@ def test_feature_without_checks_makes_the_verdict_unknown() -> None:
     assert check_history(msgspec.structs.replace(record.history, operations=tuple(idle))).verdict == "unknown"
 
 
+@pytest.mark.costly
 def test_feature_does_not_retry_indeterminate_calls() -> None:
     """A retry could be rejected because of the first attempt, which the model would not predict."""
     schedule = (
@@ -687,12 +710,14 @@ async def test_member_that_stops_is_not_evidence_about_permissions() -> None:
     assert len(feature.recorder.history()) == 2, "a report needs both calls"
 
 
+@pytest.mark.costly
 def test_ttls_workload_stops_changing_keys_after_healing() -> None:
     """Otherwise its final wait can outlast the time that clients have to finish."""
     _, record = run_plan(Plan(seed=3, seconds=0.2, workloads=("register", "ttls"), clients=2, schedule=()))
     assert 5 < sum(one.f == "ttls.PUT" for one in record.history.operations) < 14
 
 
+@pytest.mark.costly
 def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
