@@ -19,10 +19,10 @@ from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.evaluator import Evaluator
-from tercet.net.statemachine.layout import SESSIONS, TIMERS, Timer
+from tercet.net.statemachine.layout import SESSIONS, TIMERS, Timer, short_key
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
-from tercet.net.statemachine.timers import TimerQueue, _due_key
+from tercet.net.statemachine.timers import _DUE_TIME, TimerQueue
 from tercet.net.statemachine.transaction import Transaction
 
 from .mutation import Mutation, replaced
@@ -107,7 +107,11 @@ async def _send_without_session(
 
 
 def _remove_from_index(self: TimerQueue, timer: Timer) -> int:
-    self._rows[self._due_group].pop(_due_key(timer), None)  # without a write for the next entry
+    index = self._rows[self._due_group]
+    # An entry that this bug has left behind may have an earlier due time than the timer that has replaced it.
+    # If it stayed, the timer would fire without end.
+    for key in [key for key in index if key[_DUE_TIME.size :] == short_key(timer.name.encode())]:
+        index.pop(key)  # without a write for the next entry
     return 0
 
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -11,10 +12,12 @@ from tercet.jepsen_like.campaign.pool import Pool
 from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
 from tercet.jepsen_like.campaign.worker import Job
-from tercet.jepsen_like.mutations import MUTATIONS
+from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.jepsen_like.zoo.commands import zoo
 from tercet.jepsen_like.zoo.simulator_search import SEARCH_HINTS, search_simulator
+from tercet.net.statemachine.layout import TIMERS, PendingRows, Timer
+from tercet.net.statemachine.timers import TimerQueue
 from tercet.sim.faults.catalog import parse_kinds
 
 
@@ -79,3 +82,18 @@ def test_zoo_fails_if_it_misses_a_bug_that_only_the_simulator_can_find() -> None
     result = CliRunner().invoke(zoo, arguments)
     assert '"found":false' in result.output.replace(" ", "")
     assert result.exit_code == 1
+
+
+def test_planted_bug_in_timers_does_not_fire_one_without_end() -> None:
+    """A timer that fired without end would make each run of its search take minutes."""
+    rows = PendingRows({})
+    timers = TimerQueue(rows, "meter")
+    timer = Timer(name="t", due=1.0, method="fire", arguments="[]")
+    timers.put(timer)
+    # With this bug, a new leader may find the index entry of a timer whose row has since been replaced.
+    rows.write("meter" + TIMERS, b"t", msgspec.msgpack.encode(msgspec.structs.replace(timer, due=2.0)))
+    with resolve_mutation("overdue-timer-fires-twice").apply():
+        overdue = timers.first_due(3.0)
+        assert overdue is not None
+        timers.remove(overdue)
+        assert timers.first_due(3.0) is None
