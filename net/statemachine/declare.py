@@ -45,7 +45,7 @@ Result = TypeVar("Result", covariant=True)
 _CALL_OPTIONS = ("held", "idempotency_key", "serializable")
 #: The attribute in which ``convert`` lists the classes and versions of a function.
 _CONVERSIONS_ATTRIBUTE: Final = "__tercet_converts__"
-#: A default that lets ``@command()`` get an error that says what to do.
+#: With this default, ``@command()`` reaches the check below, whose error explains the mistake.
 _NO_FUNCTION: Final[Any] = None
 
 
