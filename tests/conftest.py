@@ -16,6 +16,7 @@ import pytest
 from tests.support.paths import TOOLS
 from tests.support.plugins.durations import Durations
 from tests.support.plugins.leaks import LeakCheck
+from tests.support.plugins.ports import DefaultPortCheck
 from tests.support.plugins.seeds import StoredSeeds
 from tests.support.plugins.shuffle import Shuffle
 from tests.support.plugins.software import NeededSoftware
@@ -61,6 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(Durations(config))
     config.pluginmanager.register(StoredSeeds(config))
     config.pluginmanager.register(LeakCheck())
+    config.pluginmanager.register(DefaultPortCheck())
     if config.getoption("--shuffle") is not None:
         config.pluginmanager.register(Shuffle(config.getoption("--shuffle")))
     os.environ["PATH"] += f"{os.pathsep}{TOOLS / 'bin'}"

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tercet.net.real.world import RealNetwork
+
 from tests.support.paths import ROOT, SUPPORT, TESTS
 from tests.support.plugins.tiers import BASIC_PROGRAMS
 
@@ -112,3 +114,9 @@ def test_missing_program_is_summarized_in_one_line_and_fails_in_ci(tests: Path) 
     )
     assert "    2  not installed: absent\n" in run(tests)
     assert "2 errors" in run(tests, ci="true")
+
+
+@pytest.mark.parametrize("port", [2379, 2380])
+async def test_listening_on_a_default_port_fails_the_test(port: int) -> None:
+    with pytest.raises(AssertionError, match=f"etcd's default port {port}"):
+        await RealNetwork().listen("127.0.0.1", port)

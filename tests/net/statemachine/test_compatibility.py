@@ -38,6 +38,7 @@ from tests.support.net.statemachine.operations import (
     send_rows,
 )
 from tests.support.net.statemachine.releases import CENTS, Euros, deploy, release, run
+from tests.support.plugins.ports import ANY_PORTS
 
 Paid: Any = make_dataclass("Paid", [("method", Literal["card"])])
 WiderPaid: Any = make_dataclass("Paid", [("method", Literal["card", "cash"])])
@@ -349,9 +350,10 @@ def test_state_that_is_only_in_the_log_at_a_restart_is_reported_with_its_cause()
 
 
 async def test_embedded_member_raises_the_cause_from_the_calls(tmp_path: Path) -> None:
-    async with tercet.member("n1", data_dir=tmp_path, machines=[shop(Paid)]) as db:
+    flags = {"data_dir": tmp_path, **ANY_PORTS}
+    async with tercet.member("n1", machines=[shop(Paid)], **flags) as db:
         await db.call("shop.pay")
-    async with tercet.member("n1", data_dir=tmp_path, machines=[shop(Payment), Other]) as db:
+    async with tercet.member("n1", machines=[shop(Payment), Other], **flags) as db:
         await db.put("key", "value")
         assert await db.call(Other.ping) == "pong"
         with pytest.raises(tercet.Rejected, match="List Paid in the attribute events"):

@@ -33,6 +33,7 @@ from tests.support.net.statemachine.releases import (
     run,
     to_cents,
 )
+from tests.support.plugins.ports import ANY_PORTS
 
 T = TypeVar("T")
 
@@ -231,6 +232,6 @@ async def test_dict_that_becomes_a_table_gets_more_time_than_a_command(
     monkeypatch.setattr(ThreadedUserCode, "run", recording)
     for kind, longest in ((dict[int, int], 0.5), (Table[int, int], 5)):
         machine = release({"data": kind}, size=tercet.command(lambda self: len(self.data)))
-        async with tercet.member("n1", data_dir=tmp_path, machines=[machine]) as db:
+        async with tercet.member("n1", data_dir=tmp_path, machines=[machine], **ANY_PORTS) as db:
             assert await db.call("shop.size") == 0
         assert (max(limits), limits[-1]) == (longest, 0.5)
