@@ -442,7 +442,10 @@ class Peers:
         """Log a failure with ``fields``, and sleep until the next attempt is due."""
         level = "warn" if backoff.should_warn() else "debug"
         if not self.has_leader():
-            fields["hint"] = f"this member has no leader; {LOST_QUORUM_ADVICE}"
+            fields["hint"] = (
+                "this member has no leader; start the other members, or check the network to them; "
+                f"{LOST_QUORUM_ADVICE}"
+            )
         self._log(level, "cannot reach peer", peer, **fields)
         jitter = 0.5 + self._world.rng.stream("peers").random() / 2  # from 0.5 to 1
         await self._world.clock.sleep(backoff.next_delay(was_rejected=was_rejected) * jitter)

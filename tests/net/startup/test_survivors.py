@@ -115,7 +115,8 @@ def test_log_and_client_error_point_to_the_recovery_only_without_a_quorum() -> N
         assert "tercetutl recover" not in warnings_of(sim, leader, "cannot reach peer")[-1]
         sim.kill(second)
         await sim.sleep(SETTLE_SECONDS)
-        assert "tercetutl recover" in warnings_of(sim, leader, "cannot reach peer")[-1]
+        warning = warnings_of(sim, leader, "cannot reach peer")[-1]
+        assert warning.index("start the other members") < warning.index("tercetutl recover")
         with pytest.raises(RequestTimedOut, match="tercetutl recover"):
             await put(cluster, leader, b"value")
 
