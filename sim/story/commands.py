@@ -6,7 +6,6 @@ where the leader adds their writes to an entry. Values are decoded without the u
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -26,12 +25,12 @@ from tercet.net.statemachine.transaction import Outcome, Transaction
 from ..objects import ObjectId, is_user_data
 from ..protocols.exchange import abbreviate
 from ..timeline import CommandEvent
-from .messages import join_first
+from .messages import describe_arguments, describe_json, join_first
 from .wrapping import running_host, wrapped
 
 __all__ = ["Commands", "describe_stored"]
 
-_VALUE_CHARS: Final = 70
+_MESSAGE_CHARS: Final = 140  # of an error
 _PREVIEW_BYTES: Final = 4000
 _ROWS_MAX: Final = 64  # of one command
 
@@ -154,7 +153,7 @@ def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
         at=command.at,
         host=command.host,
         method=command.name,
-        arguments=_describe_arguments(command.arguments),
+        arguments=describe_arguments(command.arguments),
         timer="" if command.timer is None else command.timer.name,
         outcome=_describe_outcome(command),
         has_failed=command.failure is not None,
@@ -167,8 +166,8 @@ def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
 def _describe_outcome(command: _Command) -> str:
     """Return the error or the result of a command, or "" if it has returned None."""
     if command.failure is not None:
-        return f"error: {abbreviate(command.failure.message, 2 * _VALUE_CHARS)}"
-    return "" if command.result in (b"", b"null") else _describe_json(command.result)
+        return f"error: {abbreviate(command.failure.message, _MESSAGE_CHARS)}"
+    return "" if command.result in (b"", b"null") else describe_json(command.result)
 
 
 def _describe_changes(command: _Command) -> tuple[str, list[ObjectId]]:
@@ -209,7 +208,7 @@ def _describe_change(change: _Change, command: _Command) -> tuple[str, list[Obje
         return f"sets timer {timer.name}, due in {round(timer.due - command.elapsed, 3):g} s", objects
     if group.endswith(EVENTS) and after is not None:
         event = msgspec.msgpack.decode(after, type=Event)
-        return f"emits {event.type}({_describe_arguments(event.data)})", []
+        return f"emits {event.type}({describe_arguments(event.data)})", []
     return "", []
 
 
@@ -217,26 +216,4 @@ def describe_stored(data: bytes) -> str:
     """Return the value of a row as a short Python literal. A record is shown as a dictionary."""
     _stamp, value = split_stamp(data)
     text, _is_cut = preview(value, _PREVIEW_BYTES)
-    return _describe_json(text)
-
-
-def _describe_json(text: str | bytes) -> str:
-    try:
-        return abbreviate(repr(json.loads(text)), _VALUE_CHARS)
-    except (ValueError, RecursionError):
-        return abbreviate(ascii(text), _VALUE_CHARS)
-
-
-def _describe_arguments(text: str) -> str:
-    """Return a JSON array or object as the arguments of a call."""
-    try:
-        arguments = json.loads(text or "[]")
-    except (ValueError, RecursionError):
-        arguments = None
-    if isinstance(arguments, dict):
-        items = [f"{name}={abbreviate(repr(value), _VALUE_CHARS)}" for name, value in arguments.items()]
-    elif isinstance(arguments, list):
-        items = [abbreviate(repr(value), _VALUE_CHARS) for value in arguments]
-    else:
-        items = [_describe_json(text)]
-    return ", ".join(items)
+    return describe_json(text)

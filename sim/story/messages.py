@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import json
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -10,10 +11,18 @@ from google.protobuf.message import Message
 from ..objects import ObjectId
 from ..protocols.exchange import abbreviate
 
-__all__ = ["MessageReader", "describe_key", "describe_value", "join_first"]
+__all__ = [
+    "MessageReader",
+    "describe_arguments",
+    "describe_json",
+    "describe_key",
+    "describe_value",
+    "join_first",
+]
 
 _KEY_CHARS: Final = 60
 _VALUE_CHARS: Final = 24
+_JSON_CHARS: Final = 70
 _TEXT_CHARS: Final = 90
 _ITEMS_MAX: Final = 4
 #: A large response names thousands of keys, and its request already has their range.
@@ -30,6 +39,8 @@ _NAMED_PREFIXES: Final = frozenset(
 )  # fmt: skip
 #: The fields whose values are shown without the field's name.
 _SELF_EXPLANATORY_FIELDS: Final = ("key", "events", "kvs", "token")
+#: The fields of a ``CallRequest`` that are shown together, as in "shop.hold('ann', 1)".
+_CALL_FIELDS: Final = ("machine", "method", "arguments")
 _RELATIONS: Final = ("=", ">", "<", "!=")  # by ``Compare.CompareResult``
 
 
@@ -46,6 +57,29 @@ def describe_value(value: bytes | str, limit: int = _VALUE_CHARS) -> str:
         return ascii(text)
     end_chars = limit // 3
     return f"{text[:end_chars]!a}...{text[-end_chars:]!a} ({len(value):,} bytes)"
+
+
+def describe_json(text: str | bytes) -> str:
+    """Return JSON as a short Python literal. Invalid JSON is quoted."""
+    try:
+        return abbreviate(repr(json.loads(text)), _JSON_CHARS)
+    except (ValueError, RecursionError):
+        return abbreviate(ascii(text), _JSON_CHARS)
+
+
+def describe_arguments(text: str) -> str:
+    """Return a JSON array or object as the arguments of a call."""
+    try:
+        arguments = json.loads(text or "[]")
+    except (ValueError, RecursionError):
+        arguments = None
+    if isinstance(arguments, dict):
+        items = [f"{name}={abbreviate(repr(value), _JSON_CHARS)}" for name, value in arguments.items()]
+    elif isinstance(arguments, list):
+        items = [abbreviate(repr(value), _JSON_CHARS) for value in arguments]
+    else:
+        items = [describe_json(text)]
+    return ", ".join(items)
 
 
 def join_first(items: list[str], separator: str = ", ") -> str:
@@ -77,6 +111,8 @@ class MessageReader:
                 return f"put {self._describe_key_value(message.kv)}"
             case "Compare":
                 return self._describe_comparison(message)
+            case "CallRequest":
+                return self._describe_call_request(message)
             case "TxnRequest":
                 return self._describe_txn_request(message)
             case "TxnResponse":
@@ -112,10 +148,10 @@ class MessageReader:
                 names.append(field.name)
         return " ".join(names)
 
-    def _describe_fields(self, message: Any) -> Iterator[str]:
-        """Yield a phrase for each field that is set and not hidden. Some need no name, such as a key."""
+    def _describe_fields(self, message: Any, omitted: Container[str] = ()) -> Iterator[str]:
+        """Yield a phrase for each field that is set, unless it is hidden or ``omitted``."""
         for field, value in message.ListFields():
-            if field.name in _HIDDEN_FIELDS:
+            if field.name in _HIDDEN_FIELDS or field.name in omitted:
                 continue
             items = list(value) if field.is_repeated else [value]
             text = join_first([self._describe_field_value(message, field, item) for item in items], "; ")
@@ -159,6 +195,12 @@ class MessageReader:
         text = describe_value(operand) if isinstance(operand, bytes) else operand
         relation = _RELATIONS[compare.result] if 0 <= compare.result < len(_RELATIONS) else "?"
         return f"{target}({describe_key(compare.key, compare.range_end)}) {relation} {text}"
+
+    def _describe_call_request(self, request: Any) -> str:
+        """Return the call as the line of its command shows it, followed by the other fields."""
+        call = f"{request.machine}.{request.method}({describe_arguments(request.arguments)})"
+        text = abbreviate(call if call.isprintable() else ascii(call), _TEXT_CHARS)
+        return ", ".join([text, *self._describe_fields(request, omitted=_CALL_FIELDS)])
 
     def _describe_txn_request(self, request: Any) -> str:
         """Return text such as "if version(a) = 0 then put a, value '1' else range a"."""

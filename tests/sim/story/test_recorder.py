@@ -11,6 +11,7 @@ import pytest
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.machines_pb2 import CallRequest, Session
 from tercet.net.client.rpc import open_client
 from tercet.sim.checkers import restart
 from tercet.sim.cluster import Cluster
@@ -108,6 +109,12 @@ def test_trial_recoveries_of_the_checkers_are_not_events_of_the_members() -> Non
     assert trials
     texts = [event.text for event in events if event.at > 0.1]  # every member has started by then
     assert [text for text in texts if "loads the backend" in text or "recovered the log" in text] == []
+
+
+def test_call_of_a_state_machine_is_shown_as_its_command_is() -> None:
+    session = Session(id=7, sequences=[1])
+    request = CallRequest(machine="shop", method="hold", arguments='["c1",1]', session=session)
+    assert MessageReader({}).describe(request) == "shop.hold('c1', 1), session (id 7, sequences 1)"
 
 
 def test_password_is_not_shown() -> None:
