@@ -26,6 +26,7 @@ import msgspec
 from .codec import field_names, is_record_class
 from .declare import Field, Method
 from .models import create_decoder
+from .table import Table
 
 __all__ = ["check_class", "event_classes", "members_of"]
 
@@ -113,8 +114,10 @@ def _reject_mutable_class_variable(value: Any, where: str) -> None:
     """Raise ``TypeError`` if a class attribute that is not a field could hold state."""
     if isinstance(value, cached_property):
         raise TypeError(f"{where} is a cached_property, whose value would not be replicated: use @property")
+    _, _, name = where.partition(".")
+    if value is Table or get_origin(value) is Table:
+        raise TypeError(f"{where} is not a field: write {name}: tercet.Table[...], with a colon instead of =")
     if not _is_descriptor(value) and not _is_immutable(value):
-        _, _, name = where.partition(".")
         annotation = type(value).__name__
         if isinstance(value, dict | list | set):
             annotation += "[...]"

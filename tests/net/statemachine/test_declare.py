@@ -77,6 +77,11 @@ def a_shared_dict() -> None:
         jobs = {}  # noqa: RUF012
 
 
+def an_assigned_table() -> None:
+    class Hall(StateMachine):
+        seats = Table[str, int]
+
+
 def a_name_with_a_space() -> None:
     class Odd(StateMachine, name="my jobs"): ...
 
@@ -146,6 +151,7 @@ def the_name_of_a_class() -> None:
     (a_field_with_an_evaluated_annotation, "Bare.value needs an initial value: value: int = ..."),
     (a_decorator_with_parentheses, "write @command without parentheses above a method"),
     (a_shared_dict, r"Shared.jobs is a mutable class variable.* jobs: dict\[...\]"),
+    (an_assigned_table, r"Hall.seats is not a field: write seats: tercet.Table\[...\], with a colon"),
     (a_name_with_a_space, "'my jobs' is not a valid state machine name"),
     (a_version_of_zero, "Odd: version must be a positive integer, got 0"),
     (a_lock_in_the_state, "Locked.lock cannot be replicated"),

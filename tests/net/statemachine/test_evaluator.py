@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -65,6 +66,7 @@ FAILURES: dict[str, tuple[Callable[[Any], Any], str]] = {
     "former value": (lambda m: m.former_value("count"), "former_value"),
     "test method": (lambda m: m.advance_time(1), "is for unit tests"),
     "infinite delay": (lambda m: m.set_timer("t", float("inf"), m.add), "finite"),
+    "timedelta as delay": (lambda m: m.set_timer("t", timedelta(1), m.add), "must be a number of seconds"),
 }
 
 
