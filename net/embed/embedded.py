@@ -18,7 +18,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.statemachine.base import StateMachine
-from tercet.net.statemachine.definition import Definition, definition_of
+from tercet.net.statemachine.definition import Definition, definition_of, machine_classes
 
 from ..client.bridges.bridge import is_client_error
 from ..client.client import Client, set_leadership_source
@@ -106,12 +106,13 @@ def member(
     Raises:
         MemberStopped: The member failed to start, had to stop, or was removed from the cluster.
         ValueError: A flag is invalid, or two flags conflict.
+        TypeError: ``machines`` is not a list of valid state machine classes.
     """
     if timeout <= 0:
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
     flags = {"name": name, "log_level": "warn", **flags}
     login = (user, password) if user else None
-    definitions = tuple(definition_of(machine) for machine in machines)
+    definitions = tuple(definition_of(machine) for machine in machine_classes(machines))
     run = partial(_run, flags, definitions, timeout, login)
     return _MemberScope(run, timeout)
 

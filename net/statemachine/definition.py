@@ -6,7 +6,7 @@ A *scalar*, or ordinary field, is stored whole in one row. A *table* has a row f
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from copy import copy
 from functools import lru_cache, partial
 from inspect import Parameter, cleandoc, signature
@@ -39,7 +39,15 @@ from .schema import Schema, Stored
 from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
-__all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "UnresolvedType", "definition_of"]
+__all__ = [
+    "RESULT_BYTES_MAX",
+    "Definition",
+    "Function",
+    "Scalar",
+    "UnresolvedType",
+    "definition_of",
+    "machine_classes",
+]
 
 #: The size of a result as JSON.
 RESULT_BYTES_MAX: Final = 16 << 20
@@ -568,6 +576,13 @@ class Definition:
 
     def __deepcopy__(self, memo: object) -> Definition:
         return self  # copies of an instance share the definition of their class
+
+
+def machine_classes(machines: Iterable[Any]) -> tuple[Any, ...]:
+    """Return the classes in the argument ``machines``. Raises ``TypeError`` if it is a single class."""
+    if isinstance(machines, type):
+        raise TypeError(f"machines must be a list of classes: write machines=[{machines.__name__}]")
+    return tuple(machines)
 
 
 def definition_of(machine: Any) -> Definition:

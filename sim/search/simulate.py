@@ -31,6 +31,7 @@ from hypothesis import is_hypothesis_test
 from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.definition import machine_classes
 
 from ..engine.origins import is_internal
 from ..faults.catalog import LEADER, Environment, parse_kinds
@@ -164,9 +165,10 @@ def simulate(
         A decorator that turns the async test into a synchronous one.
 
     Raises:
-        ValueError: An argument is out of range, or ``faults`` names an unknown fault. The decorated test
-            raises it if ``exempt`` names a host that the run without faults does not have.
-        TypeError: The test or ``setup`` is not async, or has the wrong parameters.
+        ValueError: An argument is out of range, ``faults`` names an unknown fault, or there are ``machines``
+            but no members. The decorated test raises it if ``exempt`` names a host that the run without
+            faults does not have.
+        TypeError: The test or ``setup`` is not async or has the wrong parameters, or ``machines`` is a class.
     """
     warn_if_python_is_untested()
     _require_valid_world(members, clients, limit, file_system)
@@ -183,7 +185,7 @@ def simulate(
         members=members,
         clients=clients,
         limit=limit,
-        machines=tuple(machines),
+        machines=_parse_machines(machines, members),
         servers=dict(servers or {}),
         shared_packages=tuple(shared_packages),
         exempt_hosts=_parse_exempt_hosts(exempt, members),
@@ -219,6 +221,17 @@ def _require_valid_longest_fault(seconds: float | None) -> None:
             f"longest_fault must be finite and at least {_LONGEST_FAULT_SECONDS_MIN} s, got {seconds}; "
             'for a test without faults, use faults="none"'
         )
+
+
+def _parse_machines(machines: Iterable[type[StateMachine]], members: int) -> tuple[type[StateMachine], ...]:
+    """Return the classes in the argument ``machines`` of ``simulate``. They need members to run them."""
+    classes = machine_classes(machines)
+    if classes and not members:
+        raise ValueError(
+            f"no member would run {classes[0].__name__}: add members=3. "
+            "If the programs embed members, pass machines only to tercet.member"
+        )
+    return classes
 
 
 def _parse_exempt_hosts(exempt: Iterable[str], members: int) -> frozenset[str]:

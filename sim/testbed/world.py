@@ -25,7 +25,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.situations import reporting_situations_to
 from tercet.net.statemachine.base import StateMachine
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.definition import definition_of, machine_classes
 
 from ..engine.engine import SECOND, seconds_to_ns
 from ..engine.escape_guard import Escape, escapes_first, harness, is_guarded_thread
@@ -152,7 +152,7 @@ class SimulatedWorld:
         self._simulation = Simulation(
             seed,
             members=members,
-            options={"machines": tuple(map(definition_of, machines))},
+            options={"machines": tuple(map(definition_of, machine_classes(machines)))},
             trace=None if trace is None else partial(_pass_to_harness, trace),
             scheduler_hook=scheduler_hook,
             file_system=file_system,
@@ -215,7 +215,10 @@ class SimulatedWorld:
 
     @property
     def clients(self) -> tuple[SimulatedHost, ...]:
-        """The client hosts c1, c2, ..."""
+        """The client hosts c1, c2, ... Raises ``ValueError`` if the world has none."""
+        # A loop over no clients would let a test pass without its workload.
+        if not self._clients:
+            raise ValueError("the world has no clients: create it with clients=1 or more")
         return tuple(self.hosts[f"c{number + 1}"] for number in range(self._clients))
 
     @property
@@ -286,7 +289,10 @@ class SimulatedWorld:
     async def run_clients(self, function: Callable[..., T], *args: Any) -> list[T]: ...
 
     async def run_clients(self, function: Callable[..., Any], *args: Any) -> list[Any]:
-        """Run ``function(*args)`` concurrently on all clients and return the results in order."""
+        """Run ``function(*args)`` concurrently on all clients and return the results in order.
+
+        Raises ``ValueError`` if the world has no clients.
+        """
         programs = [host.start(function, *args) for host in self.clients]
         return [await program.wait() for program in programs]
 

@@ -6,6 +6,8 @@ import logging
 import re
 import shlex
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from weakref import WeakSet
 
@@ -134,6 +136,36 @@ def test_invalid_arguments_are_rejected_at_decoration() -> None:
         tercet.simulate(members=10)
     with pytest.raises(ValueError, match="unknown fault 'paws'"):
         tercet.simulate(faults="paws")
+
+
+class Empty(tercet.StateMachine):
+    pass
+
+
+def test_state_machines_need_members() -> None:
+    with pytest.raises(ValueError, match="no member would run Empty: add members=3"):
+        tercet.simulate(clients=1, machines=[Empty])
+
+
+@pytest.mark.parametrize("function", [tercet.simulate, tercet.member, partial(tercet.SimulatedWorld, 1)])
+def test_single_state_machine_must_be_in_a_list(function: Callable[..., object]) -> None:
+    with pytest.raises(TypeError, match=r"write machines=\[Empty\]"):
+        function(machines=Empty)
+
+
+def test_workload_for_the_clients_fails_if_there_are_none() -> None:
+    """Otherwise the test would pass without having run its workload."""
+
+    async def run_on_each(world: tercet.SimulatedWorld) -> None:
+        await world.run_clients(trio.sleep, 1)
+
+    async def start_on_each(world: tercet.SimulatedWorld) -> None:
+        for host in world.clients:
+            host.start(trio.sleep, 1)
+
+    for test in (run_on_each, start_on_each):
+        with pytest.raises(ValueError, match="the world has no clients: create it with clients=1"):
+            tercet.simulate(faults="none", seeds=1)(test)()
 
 
 def test_missing_await_fails_the_test() -> None:
