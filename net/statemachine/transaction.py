@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from decimal import setcontext
 from functools import lru_cache
 from math import isfinite
-from typing import Any, NamedTuple, SupportsFloat, get_origin
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 
@@ -280,7 +280,7 @@ class Transaction(msgspec.Struct):
         """
         self._require_command("set_timer")
         _timer_key(name)  # raises if the name is invalid
-        if not isinstance(delay, SupportsFloat):
+        if not hasattr(delay, "__float__"):
             raise TypeError(f"the delay of the timer {name!r} must be a number of seconds, got {delay!r}")
         if not isfinite(delay) or float(delay) < 0:
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
