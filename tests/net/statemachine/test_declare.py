@@ -82,6 +82,11 @@ def an_assigned_table() -> None:
         seats = Table[str, int]
 
 
+def an_assigned_table_without_types() -> None:
+    class Hall(StateMachine):
+        seats = Table
+
+
 def a_name_with_a_space() -> None:
     class Odd(StateMachine, name="my jobs"): ...
 
@@ -152,6 +157,7 @@ def the_name_of_a_class() -> None:
     (a_decorator_with_parentheses, "write @command without parentheses above a method"),
     (a_shared_dict, r"Shared.jobs is a mutable class variable.* jobs: dict\[...\]"),
     (an_assigned_table, r"Hall.seats is not a field: write seats: tercet.Table\[...\], with a colon"),
+    (an_assigned_table_without_types, "Hall.seats is not a field"),
     (a_name_with_a_space, "'my jobs' is not a valid state machine name"),
     (a_version_of_zero, "Odd: version must be a positive integer, got 0"),
     (a_lock_in_the_state, "Locked.lock cannot be replicated"),
