@@ -137,7 +137,7 @@ def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
 
 @pytest.mark.costly
 def test_command_prints_one_json_object_per_seed() -> None:
-    found = _invoke("--seeds", "1..2", "--faults", "none", "--json")
+    found = _invoke("--seeds", "1..2", "--faults", "none", "--nodes", "1", "--json")
     assert found.exit_code == 0, found.output
     rows = [msgspec.json.decode(line) for line in found.stdout.splitlines()]
     assert [row["seed"] for row in rows] == [1, 2]
@@ -186,7 +186,7 @@ def test_workload_file_with_async_check_operations_is_rejected(tmp_path: Path) -
 
 @pytest.mark.costly
 def test_seed_is_random_and_printed_by_default() -> None:
-    first, second = (_invoke("--faults", "none").stdout.split()[1] for _ in range(2))
+    first, second = (_invoke("--faults", "none", "--nodes", "1").stdout.split()[1] for _ in range(2))
     assert first != second
 
 
