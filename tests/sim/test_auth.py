@@ -15,6 +15,7 @@ from tercet.net.client.rpc import RpcClient, open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.users import call_unary, make_users, user
 from tests.support.simulated_cluster import in_cluster
 
@@ -109,7 +110,7 @@ async def write_as(sim: SimWorld, cluster: Cluster, name: str, done: trio.Event)
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [11, 12, 13])
+@pytest.mark.parametrize("seed", [11, nightly(12), nightly(13)])
 def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         rng = random.Random(f"{seed}/auth-changes")

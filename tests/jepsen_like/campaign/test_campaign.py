@@ -26,7 +26,7 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS, draw_workloads, par
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, parse_kinds
 from tercet.strategies import fault_schedules
 
-from tests.support.plugins.tiers import nightly
+from tests.support.plugins.tiers import nightly, nightly_except
 
 pytestmark = pytest.mark.costly
 
@@ -39,7 +39,9 @@ def test_workload_with_an_unknown_request_kind_is_rejected_when_it_is_defined() 
         Requests({"put": 1, "delte": 1})
 
 
-@pytest.mark.parametrize("workload", workload_names(features=False))
+@pytest.mark.parametrize(
+    "workload", nightly_except(workload_names(features=False), {"mix", "quota", "v2", "kubernetes"})
+)
 def test_every_workload_is_valid_without_faults(workload: str) -> None:
     outcome, record = run_plan(
         Plan(seed=5, seconds=2.0, workloads=(workload,), clients=3, pause_ms=400, schedule=())

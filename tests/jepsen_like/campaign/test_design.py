@@ -14,9 +14,11 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.sim.faults.catalog import AT_POINTS, Fault, parse_kinds
 from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
 
+from tests.support.plugins.tiers import nightly
+
 FEATURES = {one.name for one in WORKLOADS.values() if one.is_feature and one.drawn}
 MAIN = {one.name for one in WORKLOADS.values() if not one.is_feature and one.drawn} | {"v2"}
-FIRST_SEEDS = pytest.mark.parametrize("first", [0, 77, 123_456_789])
+FIRST_SEEDS = pytest.mark.parametrize("first", [nightly(0), 77, nightly(123_456_789)])
 
 
 @cache

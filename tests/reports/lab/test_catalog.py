@@ -22,7 +22,7 @@ HINTS = yaml.safe_load((resources.files("tercet.reports.lab") / "hints.yaml").re
 PART = {part.name: part for part in PARTS}
 
 
-@pytest.mark.parametrize("name", nightly_except(CATALOG, list(CATALOG)[::2]))
+@pytest.mark.parametrize("name", nightly_except(CATALOG, list(CATALOG)[::6]))
 def test_mistake_is_caught_and_its_schedule_replays(name: str) -> None:
     part, server_class = PART[CATALOG[name].part], CATALOG[name].server_class()
     failure = find_failure(part, server_class)

@@ -28,6 +28,7 @@ from tercet.sim.faults.catalog import KINDS
 from tercet.sim.timeline import FaultEvent, PanicEvent, StepEvent
 from tercet.sim.violation import Violation
 
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.run.story_lines import page_lines, terminal_lines
 
@@ -129,7 +130,9 @@ def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("checker", ["crash", "divergence", "liveness", "invariants", "etcd", "a new one"])
+@pytest.mark.parametrize(
+    "checker", ["crash", "a new one", *map(nightly, ["divergence", "liveness", "invariants", "etcd"])]
+)
 def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -> None:
     stored = load_run(run)
     outcome: RunResult = msgspec.structs.replace(

@@ -17,6 +17,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import Operator, call_unary
 from tercet.sim.run import Result
 
+from tests.support.plugins.tiers import nightly_except
 from tests.support.sim.faults.effects import EFFECTS
 from tests.support.sim.load import OPERATIONS, run
 
@@ -32,8 +33,13 @@ def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, 
     return result
 
 
+JOBS = set(OPERATIONS) - set(EFFECTS)
+#: The tests below also run these jobs.
+JOBS_WITH_OWN_TESTS = {"auth", "compact", "grow", "move-leader", "replace"}
+
+
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", sorted(set(OPERATIONS) - set(EFFECTS)))
+@pytest.mark.parametrize("kind", nightly_except(sorted(JOBS), JOBS - JOBS_WITH_OWN_TESTS))
 def test_every_job_finishes_and_leaves_a_healthy_cluster(kind: str) -> None:
     run_with(kind)
 

@@ -155,7 +155,20 @@ def test_every_core_mutation_has_a_scope_or_a_reason() -> None:
             assert (mutation.scope is None) == bool(mutation.outside), mutation.name
 
 
-@pytest.mark.parametrize("name", costly_except(WITH_SCOPE, ["ack-before-fsync"]))
+#: The search for each of these takes seconds.
+LONG_SEARCHES = [
+    "vote-ignores-last-term",
+    "match-from-reject-hint",
+    "joint-single-majority",
+    "read-without-quorum",
+    "follower-read-ignores-term",
+]
+SHORT_SEARCHES = [name for name in WITH_SCOPE if name not in LONG_SEARCHES]
+
+
+@pytest.mark.parametrize(
+    "name", [*costly_except(SHORT_SEARCHES, ["ack-before-fsync"]), *map(nightly, LONG_SEARCHES)]
+)
 def test_planted_bug_in_small_scope_is_found_and_replays(name: str) -> None:
     scope = MUTATIONS[name].scope
     assert scope is not None

@@ -17,6 +17,7 @@ from tercet.jepsen_like.zoo.model_search import SHORT, search_model
 from tercet.sim.model.random.search import explore, run_seed
 
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly_except
 
 pytestmark = pytest.mark.costly
 
@@ -34,9 +35,21 @@ NEAR: Final[Mapping[str, int]] = {
     "follower-read-without-quorum": 230,
     "overlapping-snapshots": 820,
 }
+CORE_BUGS: Final = [name for name, bug in MUTATIONS.items() if bug.world == "both"]
+#: The bugs that CI searches for, one for each part of Raft.
+SAMPLE: Final = {
+    "double-vote",
+    "commit-beyond-append",
+    "ack-before-fsync",
+    "joint-single-majority",
+    "overlapping-snapshots",
+    "read-without-quorum",
+    "leader-lease-too-long",
+    "no-prevote-check-quorum",
+}
 
 
-@pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.world == "both"])
+@pytest.mark.parametrize("name", nightly_except(CORE_BUGS, SAMPLE))
 def test_a_planted_bug_is_found_shrunk_and_replayed(name: str, scan: Scan) -> None:
     bug, first = MUTATIONS[name], NEAR.get(name, 0)
     with bug.apply():

@@ -98,6 +98,7 @@ async def swim_converges(world: SimulatedWorld) -> None:
     raise AssertionError("stale metadata 20 s after the last change")
 
 
+@pytest.mark.nightly
 @finds(AssertionError, "stale metadata", faults_max=0)
 @tercet.simulate(faults="none", seeds=[3, *range(100)])  # 3 fails with the hash seed 0
 async def test_swim_protocol_keeps_stale_metadata_after_a_restart(world: SimulatedWorld) -> None:
