@@ -64,8 +64,11 @@ class Member(NamedTuple):
         world = real_world("test", write_log=lambda line: None)
         return open_client(world, (self.url,), tls=tls, login=login, request_timeout=60)
 
-    def run(self, folder: Path, *flags: str, workload: str = "register", seconds: float = 0.2) -> Result:
-        """Run one seed against an endpoint without a scheme."""
+    def run(self, folder: Path, *flags: str, workload: str = "register", seconds: float = 2.0) -> Result:
+        """Run one seed against an endpoint without a scheme.
+
+        On a busy host, a shorter run can end before its first operation, and its verdict is then unknown.
+        """
         endpoint = self.url.removeprefix("https://")
         common = ["--seeds=1..1", f"--seconds={seconds}", f"--workload={workload}", f"--folder={folder}"]
         return CliRunner().invoke(campaign, ["run", f"--endpoints={endpoint}", *common, *flags])
