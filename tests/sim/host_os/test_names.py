@@ -15,8 +15,6 @@ import trio
 import tercet
 from tercet.sim.testbed.world import SimulatedWorld
 
-from tests.support.plugins.tiers import nightly
-
 
 def serve() -> None:
     with socket.create_server(("", 80)) as listener:
@@ -103,7 +101,7 @@ def test_only_an_address_from_a_lookup_becomes_stale() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("keeps_address", [nightly(False), True])
+@pytest.mark.parametrize("keeps_address", [False, True])
 def test_default_faults_expose_a_program_that_keeps_a_resolved_address(keeps_address: bool) -> None:
     def request(known: dict[str, str]) -> bool:
         with suppress(OSError):

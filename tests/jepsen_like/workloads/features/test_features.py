@@ -60,7 +60,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.objects import ObjectKind
 
 from tests.support.plugins.seeds import Scan
-from tests.support.plugins.tiers import costly_except, nightly
+from tests.support.plugins.tiers import costly_except
 
 #: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
@@ -645,7 +645,7 @@ def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("feature", ["lock", nightly("queues")])
+@pytest.mark.parametrize("feature", ["lock", "queues"])
 def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
     workloads = ("register", feature)
