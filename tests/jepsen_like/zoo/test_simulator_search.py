@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from tercet.jepsen_like.campaign.lasting import lasting_faults_named
-from tercet.jepsen_like.campaign.plan import Plan
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.pool import Pool
 from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
@@ -15,10 +15,12 @@ from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.jepsen_like.zoo.commands import zoo
-from tercet.jepsen_like.zoo.simulator_search import SEARCH_HINTS, search_simulator
+from tercet.jepsen_like.zoo.simulator_search import SEARCH_HINTS, _plans, search_simulator
 from tercet.net.statemachine.layout import TIMERS, PendingRows, Timer
 from tercet.net.statemachine.timers import TimerQueue
 from tercet.sim.faults.catalog import parse_kinds
+
+from tests.support.plugins.seeds import Scan
 
 
 @pytest.mark.costly
@@ -53,6 +55,15 @@ def test_search_reports_when_it_finds_nothing() -> None:
     result = search_simulator("lease-checkpoint-lost", seeds=1, seconds=1.0)
     assert not result.found
     assert result.seeds_tried == 1
+
+
+@pytest.mark.costly
+def test_hint_leads_to_the_writes_of_a_deposed_leader_within_few_seeds(scan: Scan) -> None:
+    """With all kinds of fault, the search needed 21 seeds, and ran out of time on a slow host."""
+    plans = list(_plans("predecessor-without-term", first_seed=0, seeds=12, seconds=None))
+    outcomes = (run_plan(plans[seed])[0] for seed in scan(range(len(plans))))
+    failure = next(outcome for outcome in outcomes if outcome.verdict == "invalid")
+    assert failure.violations[0].cause() == ("driver", "writes follow their state")
 
 
 def test_every_search_hint_names_an_existing_bug_and_scenarios() -> None:
