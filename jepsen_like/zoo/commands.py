@@ -27,10 +27,10 @@ _TITLES = {
 #: The default number of replays. One takes milliseconds in the explored world, and seconds in the simulator.
 _EXPLORED_REPLAYS = 100
 _SIMULATED_REPLAYS = 2
-#: The default CPU minutes of a search. The rarest bugs of the Raft core need about 10,000 seeds, or 2 minutes
-#: on a busy host. In the simulator, some of them are never found, and use up their time.
-_EXPLORED_MINUTES = 5.0
-_SIMULATED_MINUTES = 2.0
+#: The default CPU minutes of a search. Only a search that misses its bug uses all of them, so they leave room
+#: for a slow host. There, the rarest bugs need 5 minutes in the explored world, and 2 in the simulator.
+_EXPLORED_MINUTES = 15.0
+_SIMULATED_MINUTES = 10.0
 
 
 def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
