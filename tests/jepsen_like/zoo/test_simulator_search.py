@@ -59,7 +59,7 @@ def test_search_reports_when_it_finds_nothing() -> None:
 
 @pytest.mark.costly
 def test_hint_leads_to_the_writes_of_a_deposed_leader_within_few_seeds(scan: Scan) -> None:
-    """With all kinds of fault, the search needed 21 seeds, and ran out of time on a slow host."""
+    """With all kinds of fault, the search needed 21 seeds, and timed out on a slow host."""
     plans = list(_plans("predecessor-without-term", first_seed=0, seeds=12, seconds=None))
     outcomes = (run_plan(plans[seed])[0] for seed in scan(range(len(plans))))
     failure = next(outcome for outcome in outcomes if outcome.verdict == "invalid")
