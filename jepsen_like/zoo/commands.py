@@ -27,8 +27,8 @@ _TITLES = {
 #: The default number of replays. One takes milliseconds in the explored world, and seconds in the simulator.
 _EXPLORED_REPLAYS = 100
 _SIMULATED_REPLAYS = 2
-#: The default CPU minutes of a search. Only a search that misses its bug uses all of them, so they leave room
-#: for a slow host. There, the rarest bugs need 5 minutes in the explored world, and 2 in the simulator.
+#: The default CPU minutes of a search. They leave room for a slow host, on which the rarest bugs need
+#: 5 minutes in the explored world, and 2 in the simulator.
 _EXPLORED_MINUTES = 15.0
 _SIMULATED_MINUTES = 10.0
 

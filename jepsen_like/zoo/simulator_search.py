@@ -82,7 +82,9 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "auto-compaction-ignores-retention": SearchHint("all", (3,), "auto-compaction"),
         "watch-skips-compacted": SearchHint("all", (3,), "auto-compaction"),
         "writes-without-predecessor": SearchHint("all", (3,), "exactly-once"),
-        "predecessor-without-term": SearchHint("scenarios:leader-transfers", (3,), "exactly-once", 0, 4.0),
+        "predecessor-without-term": SearchHint(
+            "scenarios:leader-transfers", (3,), "exactly-once", seconds=4.0
+        ),
         "result-before-commit": SearchHint("all", (3,), "exactly-once"),
         "query-sees-pending-writes": SearchHint("all", (3,), "exactly-once"),
         "pending-retry-evaluated-again": SearchHint("all", (3,), "exactly-once"),
