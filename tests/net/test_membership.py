@@ -308,6 +308,29 @@ def test_linearizable_member_list_is_never_stale() -> None:
     in_cluster(test, **LOOSE)
 
 
+def test_restarted_member_never_lists_a_member_whose_removal_it_acknowledged() -> None:
+    """The property of etcd's ``TestCtlV3ConsistentMemberList``, which depends on timing there."""
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        followers = [name for name in cluster.names if name != leader]
+        async with cluster.client("c1", (url(leader),)) as client:
+            await add(client, "n4", learner=True)
+            await sim.sleep(2)  # the backend saves the addition
+            await remove(client, "n4")
+            for name in cluster.names:
+                sim.kill(name)
+        sim.restart(leader)
+        async with cluster.client("c2", (url(leader),)) as client:
+            with pytest.raises(TercetError):  # only a quorum can tell it that the removal is committed
+                await client.members(timeout=3)
+            for name in followers:
+                sim.restart(name)
+            assert len(await client.members(timeout=30)) == 3
+
+    in_cluster(test, **LOOSE)
+
+
 def test_learner_serves_only_serializable_reads_until_promoted() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:
