@@ -159,7 +159,7 @@ def test_evidence_matches_the_pages_that_it_links_to() -> None:
     claims = [
         f"All {kubernetes[0]} storage tests",
         f"{common[0] + e2e[0]} end-to-end tests and {robustness[0]} robustness scenarios",
-        f"{listed} cannot pass, and {skipped} skip themselves",
+        f"{listed} always or sometimes fail, and {skipped} skip themselves",
         f"three members use {row('docs/performance.md', 'CPU time per request')[1]} times",
         f"they reach {row('docs/performance.md', 'put, one client')[1]} times",
         f"succeeds in {row('docs/performance.md', 'Leader killed')[2]} times",
