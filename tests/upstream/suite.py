@@ -306,7 +306,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--ctl", choices=either, default="etcd", help="whose command-line tools to use (default: etcd)")
     add("--resume", action="store_true", help="keep the saved results; run missing and unexpected ones")
     add("--listed", action="store_true", help="also run the tests that expected.toml lists as a whole")
-    add("--jobs", type=int, default=2, metavar="N", help="tests to run in parallel (default: 2)")
+    # Some tests use every core. Alongside one, a proxy takes longer to start than etcdctl waits for it.
+    add("--jobs", type=int, default=1, metavar="N", help="tests in parallel; may miss deadlines (default: 1)")
     add("--timeout", type=int, default=600, metavar="SECONDS", help="limit for one test (default: 600)")
     add("--output", type=Path, default=Path("build/upstream"), metavar="DIR", help="default: %(default)s")
     options = parser.parse_args()
