@@ -309,7 +309,7 @@ def test_linearizable_member_list_is_never_stale() -> None:
 
 
 def test_restarted_member_never_lists_a_member_whose_removal_it_acknowledged() -> None:
-    """The property of etcd's ``TestCtlV3ConsistentMemberList``, which depends on timing there."""
+    """A deterministic version of etcd's ``TestCtlV3ConsistentMemberList``."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -322,7 +322,7 @@ def test_restarted_member_never_lists_a_member_whose_removal_it_acknowledged() -
                 sim.kill(name)
         sim.restart(leader)
         async with cluster.client("c2", (url(leader),)) as client:
-            with pytest.raises(TercetError):  # only a quorum can tell it that the removal is committed
+            with pytest.raises(TercetError):  # without a quorum, it cannot commit its recovered log
                 await client.members(timeout=3)
             for name in followers:
                 sim.restart(name)

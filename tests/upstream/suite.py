@@ -3,9 +3,9 @@
 ``build.sh`` compiles the suites from pinned Go modules. They start ``etcd``, ``etcdctl`` and ``etcdutl`` from
 a directory, which here contains wrappers that ``exec`` the programs under test. Each test has its own
 network, PID and mount namespaces, so parallel tests can use the same ports and paths, and no process leaks.
-If the host allows no namespaces, the tests run one at a time.
+If the host allows no namespaces, ``--jobs`` has no effect.
 
-Each result is saved when its test ends. ``expected.toml`` lists the tests that cannot pass, with reasons.
+Each result is saved when its test ends. ``expected.toml`` lists the expected failures, with reasons.
 """
 
 from __future__ import annotations
