@@ -41,7 +41,7 @@ from .mvcc.counters import Counters
 from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
 from .mvcc.incremental import PAGE_KEYS, Steps, finish, run_first_step
 from .mvcc.multi_get import serve_multi_get
-from .mvcc.pagination import range_is_long, serve_range_in_pages, serve_range_in_slices
+from .mvcc.pagination import RangeSlice, range_is_long, serve_range_in_pages, serve_range_in_slices
 from .mvcc.ranges import serve_range
 from .mvcc.record import Delta, Event, Record
 from .mvcc.responses import References, encode_response
@@ -180,7 +180,7 @@ class Machine:
         parts = yield from serve_range_in_pages(self.store, request, self.counters)
         return revision, parts
 
-    def range_in_slices(self, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
+    def range_in_slices(self, request: rpc.RangeRequest) -> Generator[RangeSlice, None, None]:
         """Like ``range_in_pages``, but yield the parts of the body as they are produced."""
         self.counters.ranges += 1
         return serve_range_in_slices(self.store, request)

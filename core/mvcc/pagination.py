@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from ..wire.proto import rpc_pb2 as rpc
 from .counters import Counters
@@ -33,6 +33,7 @@ from .record import Record, value_of, without_value
 
 __all__ = [
     "Pageable",
+    "RangeSlice",
     "encoded_values_in_pages",
     "range_is_long",
     "select_in_pages",
@@ -159,15 +160,23 @@ def serve_range_in_pages(
         view.unpin(revision)
 
 
-def serve_range_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
-    """Like ``serve_range_in_pages``, but yield each step's parts as they are produced."""
+class RangeSlice(NamedTuple):
+    """The fields of a ``RangeResponse`` that one step has encoded."""
+
+    kvs: list[bytes]  # empty if the step found no key, which can also be true of the last one
+    count_and_more: bytes = b""  # only in the last slice
+
+
+def serve_range_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[RangeSlice, None, None]:
+    """Like ``serve_range_in_pages``, but yield each step's keys as they are produced."""
     revision = read_revision(view, request.revision)
     view.pin(revision)
     try:
         reading = _RangeRead(view, request, revision)
         for _ in reading.steps():
-            yield reading.take()
-        yield reading.take()
+            yield RangeSlice(reading.take())
+        *kvs, count_and_more = reading.take()
+        yield RangeSlice(kvs, count_and_more)
     finally:
         view.unpin(revision)
 

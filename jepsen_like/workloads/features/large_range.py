@@ -109,8 +109,13 @@ class _SlowRead:
         assert self._call is not None
         with self.feature.clock.timeout(self.feature.client.request_timeout):
             piece = await self._call.receive()
-            self._pieces.append(piece or b"")
-            return piece is not None
+            if piece is None:
+                return False
+            if self._pieces:
+                has_keys = bool(rpc.RangeStreamResponse.FromString(piece).range_response.kvs)
+                self.feature.check(has_keys, "RangeStream sent a further message without keys")
+            self._pieces.append(piece)
+            return True
         raise OutcomeUnknown("timed out waiting for the rest of the response")
 
     def cancel(self) -> None:

@@ -1,9 +1,11 @@
 """``KV.RangeStream``: read a range of any size while both sides hold only one slice in memory.
 
-Merging the messages gives the ``Range`` response; the last one carries the header, count and ``more``. All
-slices are read at one revision, which is pinned until the stream ends. Flow control provides backpressure. A
-pin delays physical compaction, so a stream whose revision is compacted gets a few seconds to finish and then
-ends with COMPACTED.
+Merging the messages gives the ``Range`` response. The message with the last key is the last one, and carries
+the header, count and ``more``: Kubernetes stops reading when its page is full.
+
+All slices are read at one revision, which is pinned until the stream ends. Flow control provides
+backpressure. A pin delays physical compaction, so a stream whose revision is compacted gets a few seconds to
+finish and then ends with COMPACTED.
 
 Source: etcd 3.7.
 """
@@ -125,30 +127,32 @@ class RangeStreamService:
         *,
         only_if_small: bool,
     ) -> bool:
-        """Send one message per slice of the range, and return whether it was sent.
+        """Send one message per slice that has keys, and return whether the range was sent.
 
         With ``only_if_small``, nothing is sent unless the range is one slice that fits in ``reservation``.
         """
         machine = self._node.machine
         header = self._responses.header(machine.revision)
-        previous_slice = b""  # each slice waits for the next, because the last one must carry the header
+        message = b""  # waits for further keys, because the last message must carry the header
         slices = machine.range_in_slices(request)
         try:
-            for parts in slices:
-                slice_bytes = sum(map(len, parts))
-                if only_if_small and (previous_slice or slice_bytes > reservation.size):
+            for kvs, count_and_more in slices:
+                slice_bytes = sum(map(len, kvs))
+                is_message_complete = bool(message and kvs)
+                if only_if_small and (is_message_complete or slice_bytes > reservation.size):
                     return False
                 needed_bytes = slice_bytes if only_if_small else _SLICES * slice_bytes
                 reservation.resize(max(reservation.size, needed_bytes))
-                if previous_slice:
-                    await caller.send(_stream_response(previous_slice))
+                if is_message_complete:
+                    await caller.send(_stream_response(message))
+                    message = b""
                 await trio.lowlevel.checkpoint()
                 if self._node.machine is not machine:  # a snapshot replaced the pinned revision
                     raise rpc_errors.COMPACTED.with_traceback(None)
-                previous_slice = b"".join(parts)
+                message += b"".join((*kvs, count_and_more))
         finally:
             slices.close()  # unpins the revision
-        await caller.send(_stream_response(header + previous_slice))
+        await caller.send(_stream_response(header + message))
         return True
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import trio
 
+from tercet.core.mvcc import pagination
 from tercet.core.mvcc.incremental import finish
 from tercet.core.mvcc.pagination import serve_range_in_pages
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -70,6 +71,22 @@ def test_merged_messages_equal_the_range_despite_concurrent_writes(fields: dict[
         long = not {"limit", "count_only", "keys_only"} & fields.keys()
         assert len(parts) > 1 if long and "revision" not in fields else True
         assert [(part.count, part.more) for part in parts[:-1]] == [(0, False)] * (len(parts) - 1)
+
+    with_large_values(test)
+
+
+@pytest.mark.parametrize("fields", [{"limit": 10}, {"revision": 6}, {}])
+def test_last_page_without_keys_is_no_message(
+    fields: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pagination, "PAGE_KEYS", 10)
+
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = begin(harness, nursery, everything(keys_only=True, **fields))
+        part = rpc.RangeResponse()
+        while not part.HasField("header"):
+            part = (await stream.response()).range_response
+            assert part.kvs
 
     with_large_values(test)
 
