@@ -35,7 +35,7 @@ FILES := /usr/lib/go/bin/go /usr/share/gocode/src/go.etcd.io/etcd
 # etcd releases that the client is tested against, in addition to Debian's 3.4.
 ETCD_35 := 3.5.36
 ETCD_36 := 3.6.17
-ETCD_37 := 3.7.4
+ETCD_37 := 3.7.5
 KUBERNETES := 1.34.3
 # The formatter and linter of the pages' scripts.
 BIOME := 2.6.12
@@ -379,6 +379,12 @@ tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/nod
 	$(VENV)/applications/.installed etcd-tools
 
 etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
+
+# A new release replaces the programs that were built from the previous one.
+$(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37: $(TOOLS)/etcd-$(ETCD_37)
+
+$(TOOLS)/etcd-$(ETCD_37):
+	@mkdir -p $(@D) && rm -f $(TOOLS)/etcd-* $(TOOLS)/bin/etcd*37 && touch $@
 
 # Go's build cache already has most of their packages from the server.
 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37: | $(TOOLS)/bin/etcd37

@@ -26,7 +26,7 @@ _NUMBERS: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.\d{1,9})?(?:[-+].*)?")
 
 
 def minor_version(text: str) -> tuple[int, int] | None:
-    """Return (major, minor) of a version such as ``3.7.4`` or ``3.7``, or None if it is malformed."""
+    """Return (major, minor) of a version such as ``3.7.5`` or ``3.7``, or None if it is malformed."""
     match = _NUMBERS.fullmatch(text)
     return None if match is None else (int(match[1]), int(match[2]))
 

@@ -50,7 +50,7 @@ class VersionMonitor:
     """Updates the cluster version while this member is the leader.
 
     Args:
-        reported: The version that this member reports, such as 3.7.4.
+        reported: The version that this member reports, such as 3.7.5.
         seconds: The polling interval.
     """
 

@@ -4,7 +4,7 @@
 flags. The flags change how one member responds and never what a log entry does, so the members of a cluster
 may report different versions.
 
-Source: etcd 3.4.23, 3.5.36, 3.6.17 and 3.7.4. Patch releases are not distinguished.
+Source: etcd 3.4.23, 3.5.36, 3.6.17 and 3.7.5. Patch releases are not distinguished.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tercet.core.versions import minor_version
 __all__ = ["ETCD_VERSION", "Behavior", "behavior_of"]
 
 #: The etcd release that a member reports and follows by default.
-ETCD_VERSION: Final = "3.7.4"
+ETCD_VERSION: Final = "3.7.5"
 
 
 class Behavior:
@@ -67,7 +67,7 @@ class Behavior:
 
 @cache
 def behavior_of(version: str) -> Behavior:
-    """Return the behaviors of a version such as ``3.7.4``. Raises ``ValueError`` if it is malformed."""
+    """Return the behaviors of a version such as ``3.7.5``. Raises ``ValueError`` if it is malformed."""
     release = minor_version(version)
     if release is None:
         raise ValueError(f"invalid etcd version {version!r}; expected a version such as {ETCD_VERSION}")

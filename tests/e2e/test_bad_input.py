@@ -77,7 +77,7 @@ def test_invalid_configuration_prints_one_line_and_exits_with_1(tmp_path: Path) 
 @pytest.mark.costly
 def test_version_is_printed_on_the_first_line(tmp_path: Path) -> None:
     done = run("--version", cwd=tmp_path)
-    assert (done.returncode, done.stdout.splitlines()[0]) == (0, "etcd Version: 3.7.4")
+    assert (done.returncode, done.stdout.splitlines()[0]) == (0, "etcd Version: 3.7.5")
 
 
 def test_unknown_command_is_reported(tmp_path: Path) -> None:

@@ -74,7 +74,7 @@ def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, po
         shell = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_API": "3"}
         assert subprocess.check_output(put.split(), env=shell, text=True) == "OK\n"
         assert subprocess.check_output(get.split(), env=shell, text=True) == "hello\nworld\n"
-        assert subprocess.check_output(status.split(), env=shell, text=True).count("3.7.4") == 3
+        assert subprocess.check_output(status.split(), env=shell, text=True).count("3.7.5") == 3
 
         assert_foreign_pages_are_rejected(port)
 

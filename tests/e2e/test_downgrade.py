@@ -33,7 +33,7 @@ def restart_as(member: Member, version: str) -> None:
 
 @pytest.mark.costly
 def test_cluster_downgrades_one_minor_version_and_upgrades_again(tmp_path: Path) -> None:
-    flags = ("--downgrade-check-time", "200ms", "--reported-version", "3.7.4")
+    flags = ("--downgrade-check-time", "200ms", "--reported-version", "3.7.5")
     with Cluster(tmp_path, 3, flags=flags) as cluster:
         first = cluster.members[0]
 
@@ -55,6 +55,6 @@ def test_cluster_downgrades_one_minor_version_and_upgrades_again(tmp_path: Path)
         wait_until("the downgrade ends", lambda: first.status()["downgradeInfo"] == {})
         for member in cluster.members:
             assert version() == "3.6.0"
-            restart_as(member, "3.7.4")
+            restart_as(member, "3.7.5")
             cluster.wait_healthy()
         wait_until("the cluster is upgraded again", lambda: version() == "3.7.0")

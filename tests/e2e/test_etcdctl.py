@@ -138,7 +138,7 @@ def test_member_list_and_endpoint_status_in_every_format(cluster: Cluster, form:
         assert member.endpoint in status
     if form == "json":
         rows = json.loads(status)
-        assert {row["Status"]["version"] for row in rows} == {"3.7.4"}
+        assert {row["Status"]["version"] for row in rows} == {"3.7.5"}
         assert len({row["Status"]["leader"] for row in rows}) == 1
 
 

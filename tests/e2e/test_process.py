@@ -103,7 +103,7 @@ def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
     member = cluster.members[0]
     grpc_port, member.client_port = member.client_port, http
     with cluster:
-        assert member.http("/version")["etcdserver"] == "3.7.4"
+        assert member.http("/version")["etcdserver"] == "3.7.5"
         result = member.http("/v3/kv/put", {"key": "YQ==", "value": "YQ=="})
         assert result["header"]["revision"] == "2"
         with urllib.request.urlopen(f"http://{HOST}:{metrics}/metrics", timeout=TIMEOUT) as response:

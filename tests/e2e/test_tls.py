@@ -78,7 +78,7 @@ def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
         assert etcdctl("--endpoints", plain, "get", "a", long_timeout=False).returncode != 0
         rejection = "tls: client didn't provide a certificate"
         wait_until("the log record", lambda: any(rejection in one.log for one in cluster.members))
-        assert cluster.members[0].http("/version")["etcdserver"] == "3.7.4"
+        assert cluster.members[0].http("/version")["etcdserver"] == "3.7.5"
 
 
 @pytest.mark.costly

@@ -154,7 +154,7 @@ def test_members_that_are_far_apart_support(check: Check) -> None:
         await wait_until(sim, lambda: cluster.nodes["n1"].machine.cluster_version == "3.6.0")
         move_apart(sim, cluster)
         machines = (definition_of(Counter),)
-        follower = await restart_tuned(sim, cluster, machines=machines, reported_version="3.7.4")
+        follower = await restart_tuned(sim, cluster, machines=machines, reported_version="3.7.5")
         await check(sim, cluster, follower)
 
     in_cluster(test, read_only_lease=False, reported_version="3.6.0")

@@ -99,7 +99,7 @@ def test_metric_sources_run_on_a_simulated_member() -> None:
             await client.put(b"key", b"value")
         samples = {one.metric: one for source in sim.world_for("n1").probe.sources for one in source()}
         assert samples["etcd_server_has_leader"].value == samples["etcd_debugging_mvcc_keys_total"].value == 1
-        assert samples["etcd_server_version"].labels == (("server_version", "3.7.4"),)
+        assert samples["etcd_server_version"].labels == (("server_version", "3.7.5"),)
         assert samples["etcd_network_client_grpc_received_bytes_total"].value > 0
 
     in_cluster(test, members=1)

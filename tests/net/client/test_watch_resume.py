@@ -74,7 +74,7 @@ def test_watch_requests_no_progress_from_a_server_that_may_send_it_early() -> No
 
 
 def test_requested_progress_is_trusted_only_from_fixed_versions() -> None:
-    assert all(map(orders_requested_progress, ("3.4.31", "3.5.13", "3.6.0-rc.1", "3.7.4", "4.0.0")))
+    assert all(map(orders_requested_progress, ("3.4.31", "3.5.13", "3.6.0-rc.1", "3.7.5", "4.0.0")))
     assert not any(map(orders_requested_progress, ("3.3.99", "3.4.30", "3.5.0", "3.5.12", "3.6", "")))
 
 

@@ -287,7 +287,7 @@ def test_unused_or_redundant_settings_are_accepted_as_in_etcd(line: str) -> None
 
 
 def test_keys_that_etcd_ignores_only_warn(tmp_path: Path) -> None:
-    startup = parse(write(tmp_path, "enable-v2v3: /v2\nversion: 3.7.4\n"), {})
+    startup = parse(write(tmp_path, "enable-v2v3: /v2\nversion: 3.7.5\n"), {})
     assert len(startup.warnings) == 2
 
 

@@ -46,7 +46,7 @@ async def _request_and_idle(world: World) -> list[Any]:
 
 def test_idle_client_is_disconnected_after_the_timeout() -> None:
     response, end, waited = run_in_world(_request_and_idle, seed=5)
-    assert response.endswith(b'{"etcdserver":"3.7.4","etcdcluster":"3.4.0","storage":"3.4.0"}')
+    assert response.endswith(b'{"etcdserver":"3.7.5","etcdcluster":"3.4.0","storage":"3.4.0"}')
     assert end == b""
     assert IDLE_SECONDS <= waited <= 1.5 * IDLE_SECONDS
 

@@ -102,7 +102,7 @@ def main():
         return etcd3.client(host=host, port=int(port), timeout=90, **{**options, **changed})
 
     client = connect()
-    check("status", client.status().version == "3.7.4")
+    check("status", client.status().version == "3.7.5")
     check("members", len(list(client.members)) == 3)
     if options:
         denials(client, connect)

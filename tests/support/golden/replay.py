@@ -22,7 +22,7 @@ from tests.support.e2e.processes import environment
 from tests.support.paths import TESTS
 
 RECORDER = Path(__file__).parent / "recorder" / "record.py"
-#: Responses recorded from etcd 3.7.4, and from 3.4.23 for the v2 API and the older gateway.
+#: Responses recorded from etcd 3.7.5, and from 3.4.23 for the v2 API and the older gateway.
 RECORDINGS = TESTS / "golden" / "recordings" / "3.7"
 RECORDINGS_34 = TESTS / "golden" / "recordings" / "3.4"
 RECORDER_TIMEOUT = 1200

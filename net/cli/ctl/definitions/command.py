@@ -59,7 +59,7 @@ class Program(NamedTuple):
     root: Command
     flags: tuple[Flag, ...]
     prefix: str
-    version: str = "3.7.4"  # the release that the table matches
+    version: str = "3.7.5"  # the release that the table matches
     #: Titles and command names for the top-level help. With groups, help follows etcdctl's layout (it has
     #: descriptions, and no global flags), otherwise etcdutl's.
     groups: tuple[tuple[str, str], ...] = ()

@@ -133,7 +133,7 @@ def test_status_reports_the_leader_and_errors() -> None:
     async def test(harness: ServiceHarness) -> None:
         harness.put(b"k")
         status = harness.request("Maintenance/Status", rpc.StatusRequest())
-        assert (status.version, status.leader, status.raftTerm, status.raftIndex) == ("3.7.4", 101, 3, 1)
+        assert (status.version, status.leader, status.raftTerm, status.raftIndex) == ("3.7.5", 101, 3, 1)
         assert status.dbSize >= status.dbSizeInUse > 0 and not status.errors
         raised = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=101, alarm=rpc.NOSPACE)
         assert harness.request("Maintenance/Alarm", raised).header.revision == 2
