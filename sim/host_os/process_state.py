@@ -52,6 +52,7 @@ class ProcessState:
         self.affinity: frozenset[int] | None = None  # the CPUs that it may use; None: all
         self.threads: dict[threading.Thread, None] = {}  # its unfinished threads, oldest first
         self.thread_names: Counter[str] = Counter()  # how many threads it has started under each name
+        self.library_state: dict[object, object] = {}  # its own copies of shared objects, by their originals
         self.main_has_ended = False  # the main function has ended, and its thread only shuts down
         self.main_ended = WaitQueue()  # fires when ``main_has_ended`` is set
         self.exit_handlers: list[ExitHandler] = []  # oldest first

@@ -38,6 +38,7 @@ from .process import (
     finalizers,
     hashes,
     ignored_errors,
+    library_state,
     limits,
     queries,
     shutdown,
@@ -375,6 +376,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "threading.Thread.join": threads.join,
     "threading.Thread.is_alive": threads.is_alive,
     "concurrent.futures.ThreadPoolExecutor.submit": threads.submit,
+    "anyio._backends._asyncio.WorkerThreadPool.submit": library_state.submit_to_anyio_pool,
     "_thread.start_new_thread": threads.start_new_thread,
     "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
     "ctypes.pythonapi.PyThreadState_SetAsyncExc": threads.set_pending_error,
@@ -529,6 +531,10 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.from_thread.run": trio_api.run,
     "trio.from_thread.run_sync": trio_api.from_thread_run_sync,
     "trio.socket.from_stdlib_socket": trio_api.TrioSocket,
+    **{
+        f"trio.lowlevel.RunVar.{name}": library_state.run_variable_method(name)
+        for name in ("get", "set", "reset")
+    },
     "trio.lowlevel.in_trio_run": trio_api.in_trio_run,
     "trio.lowlevel.wait_readable": trio_api.wait_readable,
     "trio.lowlevel.wait_writable": trio_api.wait_writable,
@@ -543,7 +549,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     **_rejecting_each("dbm.gnu.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
     **_rejecting_each("uvloop.Loop.__init__", f"{_REASON_OWN_IO}; use asyncio's own event loop"),
     **_rejecting_each(
-        "grpc._channel.Channel.__init__ grpc._server._Server.__init__",
+        "grpc.insecure_channel grpc.secure_channel grpc.server"
+        " grpc.aio.insecure_channel grpc.aio.secure_channel grpc.aio.server",
         f"{_REASON_OWN_IO}; select a transport that uses Python's sockets, such as HTTP",
     ),
     **_rejecting_each(

@@ -29,6 +29,7 @@ _COLLECT_AFTER_SECONDS = 0.05
 #: Patterns for the names of threads that may stay, with the reasons.
 IDLE_THREADS = {
     r"Trio thread \d+": "Trio's thread cache keeps it for 10 s; during `to_thread` it has another name",
+    "AnyIO worker thread": "AnyIO's thread pool keeps it for 10 s",
     "disk": "`DiskThreads` keeps it for 10 s",
     "state machine calls": "`ThreadedUserCode` keeps it for 10 s",
     "log-writer": "it waits 1 s for another line",
