@@ -62,6 +62,8 @@ class Client:
         assert await db.delete(prefix="greet") == 1
     """
 
+    _can_be_lost = False  # for the asyncio bridge
+
     def __init__(self, client: RpcClient, auto_sync_interval: float | None = None) -> None:
         self._rpc = client
         self._auto_sync_interval = auto_sync_interval  # see ``connect``

@@ -222,6 +222,8 @@ class Subscription(Generic[E]):
                 assert await anext(sales) == (1, Sold("tea"))
     """
 
+    _can_be_lost = False  # for the asyncio bridge
+
     def __init__(
         self,
         client: RpcClient,
@@ -350,6 +352,8 @@ class NamedSubscription(Subscription[E]):
                 print("sending a receipt for", sale.item)
                 await sales.acknowledge(number)
     """
+
+    _can_be_lost = True  # for the asyncio bridge
 
     def __init__(
         self,

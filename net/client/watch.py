@@ -30,6 +30,8 @@ class WatchStream(Generic[AnyStr]):
                 break
     """
 
+    _can_be_lost = False  # for the asyncio bridge
+
     def __init__(self, client: RpcClient, watch: Watch, read: Reader[AnyStr]) -> None:
         self._client = client
         self._opened = False

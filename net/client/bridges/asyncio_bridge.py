@@ -31,7 +31,13 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from .asyncio_cancellation import PAUSE_SECONDS, RepeatedCancellation, UncancellableFuture, shield_from_anyio
+from .asyncio_cancellation import (
+    PAUSE_SECONDS,
+    RepeatedCancellation,
+    UncancellableFuture,
+    open_cancellation,
+    shield_from_anyio,
+)
 from .bridge import (
     BodyFailed,
     HeldScope,
@@ -82,6 +88,10 @@ def _call_on_behalf_of(
 def _resolve(slot: asyncio.Future[bool], was_woken: bool) -> None:
     if not slot.done():
         slot.set_result(was_woken)
+
+
+def _can_be_lost(scope: object) -> bool:
+    return getattr(scope, "_can_be_lost", True)
 
 
 class _Slots:
@@ -260,9 +270,15 @@ class _BridgeThread(TrioThread):
         loop = _CALLER_LOOP.get()
         ended = trio.Event()
         task: asyncio.Task[Any] | None = None
+        cancellation: RepeatedCancellation | None = None
 
         async def call() -> Any:
-            return await function(*arguments)
+            nonlocal cancellation
+            cancellation = open_cancellation()
+            try:
+                return await function(*arguments)
+            finally:
+                cancellation.stop()
 
         def start_task() -> None:
             nonlocal task
@@ -271,8 +287,8 @@ class _BridgeThread(TrioThread):
 
         def cancel_task() -> None:
             assert task is not None  # asyncio runs callbacks in order, so ``start_task`` has run
-            if task.cancel():
-                loop.call_later(CALLBACK_CLEANUP_SECONDS, RepeatedCancellation.of_whole_task(task).start)
+            if task.cancel() and cancellation is not None:
+                loop.call_later(CALLBACK_CLEANUP_SECONDS, cancellation.start)
 
         _on_asyncio(loop, start_task)
         try:
@@ -368,7 +384,7 @@ class AsyncioProxy:
 
     async def __aenter__(self) -> Any:
         scope = _Scope(self._thread, self._target)
-        value = await scope.enter()
+        value = await scope.enter(_can_be_lost(self._target))
         self._scope = scope
         # One proxy per iterator, because the proxy holds the undelivered item.
         return self if value is self._target else to_asyncio(self._thread, value)
@@ -399,8 +415,13 @@ class _Scope(HeldScope):
         self._is_closed_by_client = False
         self._released = trio.Event()
 
-    async def enter(self) -> Any:
-        """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
+    async def enter(self, can_be_lost: bool) -> Any:
+        """Return the scope's value, or raise its error. After a cancellation the scope is not held.
+
+        Args:
+            can_be_lost: If False, the body gets no AnyIO cancel scope, which would have to nest in others.
+                Programs open a client in one request for all others, and abandon watches in generators.
+        """
         # After every change of the scope on Trio, the owner's loop checks whether the scope was lost.
         check_for_loss = partial(_on_asyncio, self._loop, self._cancel_body_if_lost)
         self.waiters[check_for_loss] = None
@@ -412,6 +433,8 @@ class _Scope(HeldScope):
             await self.thread.wait_for(self, self.is_done)
         if self.is_done():
             self.result()  # raises the error that has ended the scope
+        if can_be_lost:
+            self._cancellation = open_cancellation()
         self._in_body = True
         self.thread.bodies.setdefault(self._owner, []).append(self)
         return self.value
@@ -538,7 +561,7 @@ class AsyncioScope:
             await thread.until(lambda: thread.ready or thread.ended, thread)
             thread.check_started()
             self._scope = _Scope(thread, self._outlast_inner_scopes())
-            return to_asyncio(thread, await self._scope.enter())
+            return to_asyncio(thread, await self._scope.enter(_can_be_lost(self._target)))
         except BaseException:
             await thread.aclose()
             raise
@@ -552,7 +575,7 @@ class AsyncioScope:
         # A task that closes the client has left the bodies of all its scopes. Some may still be recorded as
         # running, such as a body in an async generator that the task has abandoned.
         if asyncio._get_running_loop() is not None:
-            for scope in self.thread.bodies.get(asyncio.current_task(), []).copy():
+            for scope in self.thread.bodies.get(asyncio.current_task(), [])[::-1]:
                 scope.end_body()
         try:
             await self._scope.leave(error)

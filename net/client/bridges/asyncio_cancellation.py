@@ -1,8 +1,8 @@
 """Trio's cancellation for asyncio tasks: repeat a cancellation until it takes effect, and shield a cleanup.
 
-asyncio has no public way to learn what a task waits for, and AnyIO has none to list the cancel scopes of a
-task. This module is the only one that reads their private attributes. If one is missing, the task is still
-cancelled every ``PAUSE_SECONDS``. AnyIO is never imported: a program that has not loaded it has no scopes.
+asyncio has no public way to learn what a task waits for. This module is the only one that reads its private
+attributes. If one is missing, the task is still cancelled every ``PAUSE_SECONDS``. A program that has
+imported AnyIO is cancelled through AnyIO's public interface, so that its shields and task groups work.
 """
 
 from __future__ import annotations
@@ -11,16 +11,24 @@ import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Self
+from math import inf
+from typing import Any, Final
 
-__all__ = ["PAUSE_SECONDS", "RepeatedCancellation", "UncancellableFuture", "shield_from_anyio"]
+__all__ = [
+    "IGNORES_ANYIO", "PAUSE_SECONDS", "RepeatedCancellation", "UncancellableFuture", "open_cancellation",
+    "shield_from_anyio",
+]  # fmt: skip
 
 #: The number of consecutive suspensions at which a task is cancelled before a pause. A timer alone would
 #: always miss the short wait of a loop that suppresses the cancellation of its long wait.
 CANCELLATIONS_PER_BURST: Final = 16
 #: The pause, in seconds. Without it, a task that waits again after each cancellation would occupy the CPU.
 PAUSE_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
+
+#: Act as if AnyIO were not imported. A campaign sets this, so that a seed gives the same run under pytest.
+IGNORES_ANYIO: Final = ContextVar("ignores_anyio", default=False)
 
 
 class UncancellableFuture(asyncio.Future[bool]):
@@ -33,7 +41,6 @@ class UncancellableFuture(asyncio.Future[bool]):
 class RepeatedCancellation:
     """Cancels a task at every suspension, from ``start`` until ``stop`` or the end of the task.
 
-    Create it where the code to be cancelled begins: only AnyIO shields that the task enters later protect it.
     All its cancellations together add 1 to the task's count of requests, until ``stop``.
 
     It works in bursts. Every ``PAUSE_SECONDS``, a burst cancels the task at up to ``CANCELLATIONS_PER_BURST``
@@ -45,10 +52,9 @@ class RepeatedCancellation:
     """
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
-        """Record the task's present AnyIO scopes and cancellation requests, which belong to other code."""
+        """Record the task's present cancellation requests, which belong to other code."""
         self.has_cancelled = False
         self._task = task
-        self._outer_scopes = _anyio_scopes(task)  # their shields do not protect the task
         #: The task's count of cancellation requests now, and just before this object first cancels it.
         self._count_at_creation = task.cancelling()
         self._count_before_cancelling = self._count_at_creation
@@ -60,14 +66,8 @@ class RepeatedCancellation:
         #: ``_after_step`` is scheduled, or is a callback of ``_watched_future``.
         self._is_after_step_pending = False
         self._watched_future: asyncio.Future[Any] | None = None
-        self._children: set[asyncio.Task[Any]] = set()
-
-    @classmethod
-    def of_whole_task(cls, task: asyncio.Task[Any]) -> Self:
-        """Return a cancellation that also respects the AnyIO shields that the task has entered already."""
-        cancellation = cls(task)
-        cancellation._outer_scopes = []
-        return cancellation
+        #: The children that have a cancellation, and theirs. All those cancellations share this set.
+        self._descendants: set[asyncio.Task[Any]] = set()
 
     def start(self) -> None:
         """Begin, unless that has happened or ``stop`` was called. The task must not be the caller."""
@@ -86,8 +86,8 @@ class RepeatedCancellation:
             self._task.uncancel()
 
     def is_shielded(self) -> bool:
-        """Return whether an AnyIO shield protects the task at present."""
-        return any(scope.shield for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes)
+        """In the task: return whether a shield keeps the cancellation from it."""
+        return False
 
     def has_other_cause(self, error: asyncio.CancelledError) -> bool:
         """After ``stop``: return whether other code has also cancelled the task, and expects ``error``."""
@@ -101,13 +101,16 @@ class RepeatedCancellation:
         return self._contains_foreign_cancellation(error)
 
     def _contains_foreign_cancellation(self, error: BaseException) -> bool:
-        """Return whether ``error`` or its chain of contexts has a cancellation with another message."""
+        """Return whether ``error`` or its chain of contexts has a cancellation by other code."""
         chained_error: BaseException | None = error
         while chained_error is not None:
-            if isinstance(chained_error, asyncio.CancelledError) and chained_error.args != (self._message,):
+            if isinstance(chained_error, asyncio.CancelledError) and not self._is_own(chained_error):
                 return True
             chained_error = chained_error.__context__
         return False
+
+    def _is_own(self, error: asyncio.CancelledError) -> bool:
+        return error.args == (self._message,)
 
     def _begin_burst(self) -> None:
         """Cancel the task at its next suspensions, cancel its children, and schedule the next burst."""
@@ -115,32 +118,19 @@ class RepeatedCancellation:
             return
         self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
         self._cancellations_left_in_burst = CANCELLATIONS_PER_BURST
-        children = self._anyio_children() if self.is_shielded() else _awaited_tasks(self._task)
+        children = _awaited_tasks(self._task)
         self._cancel_and_await_step()
+        self._cancel_children(children)
+
+    def _cancel_children(self, children: list[asyncio.Task[Any]]) -> None:
         # A child can miss its one cancellation. A ``TaskGroup`` would then wait for it without a limit, and
         # ``gather`` would leave it running.
         for child in children:
-            if child not in self._children:
-                self._children.add(child)
-                self._cancellation_for_child(child).start()
-
-    def _anyio_children(self) -> list[asyncio.Task[Any]]:
-        """Return the tasks of the AnyIO task groups that the code to be cancelled has opened.
-
-        A task passes a cancellation on to them only once it has left its shield. Until then, the children of
-        a body that waits in ``anyio.to_thread.run_sync`` would keep working without the lock.
-        """
-        inner_scopes = {scope for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes}
-        other_tasks = asyncio.all_tasks(self._task.get_loop()) - {self._task}
-        return _sorted_by_name(
-            [task for task in other_tasks if not inner_scopes.isdisjoint(_anyio_scopes(task))]
-        )
-
-    def _cancellation_for_child(self, child: asyncio.Task[Any]) -> RepeatedCancellation:
-        """Return a cancellation that also respects the AnyIO shields that ``child`` has entered already."""
-        cancellation = RepeatedCancellation(child)
-        cancellation._outer_scopes = self._outer_scopes
-        return cancellation
+            if child not in self._descendants:
+                self._descendants.add(child)
+                cancellation = RepeatedCancellation(child)
+                cancellation._descendants = self._descendants
+                cancellation.start()
 
     def _after_pause(self) -> None:
         """Begin the next burst, even if the task has not run since its last cancellation."""
@@ -152,10 +142,9 @@ class RepeatedCancellation:
         self._begin_burst()
 
     def _cancel_and_await_step(self) -> None:
-        """Cancel the task unless it is shielded, and call ``_after_step`` once the task has run again."""
-        if not self.is_shielded():
-            self._cancellations_left_in_burst -= 1
-            self._cancel()
+        """Cancel the task, and call ``_after_step`` once the task has run again."""
+        self._cancellations_left_in_burst -= 1
+        self._cancel()
         if self._is_after_step_pending:
             return
         # The task is either scheduled to run, or awaits a future. In both cases, its own callback was added
@@ -188,15 +177,109 @@ class RepeatedCancellation:
             task.uncancel()
 
 
+class _AnyioCancellation(RepeatedCancellation):
+    """An AnyIO cancel scope around the current task, from its creation until ``stop``.
+
+    AnyIO cancels that task and the tasks of its own groups. The asyncio tasks that those await are children.
+    """
+
+    def __init__(self, task: asyncio.Task[Any], anyio: Any) -> None:
+        super().__init__(task)
+        self._anyio = anyio
+        self._cancel_scope = anyio.CancelScope().__enter__()
+        #: It becomes a shield if the cancellation must end while the scopes cannot be exited.
+        self._inner_scope = anyio.CancelScope().__enter__()
+        self._child_finder: asyncio.Task[None] | None = None
+        self._enclosing = _INNERMOST_CANCELLATION.get()
+        _INNERMOST_CANCELLATION.set(self)
+
+    def start(self) -> None:
+        if self.has_cancelled or self._is_stopped or self._task.done():
+            return
+        self.has_cancelled = True
+        self._count_before_cancelling = self._task.cancelling()
+        # Created first, so that it runs while the cancelled tasks still await their children.
+        self._child_finder = self._task.get_loop().create_task(self._find_children())
+        self._cancel_scope.cancel()
+
+    def stop(self) -> None:
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        if self._task.get_loop().is_closed():  # the garbage collector closes the task
+            return
+        if self._child_finder is not None:
+            self._child_finder.cancel()
+        if not self._exit_scopes() and self.has_cancelled:
+            self._inner_scope.shield = True
+            while self._task.cancelling() > self._count_at_creation:
+                self._task.uncancel()
+
+    def is_shielded(self) -> bool:
+        return self.has_cancelled and self._anyio.current_effective_deadline() > -inf
+
+    def has_other_cause(self, error: asyncio.CancelledError) -> bool:
+        return self._anyio.current_effective_deadline() == -inf or super().has_other_cause(error)
+
+    def _exit_scopes(self) -> bool:
+        """Return False if the caller is another task, or is still in a scope that it has entered later."""
+        try:
+            self._inner_scope.__exit__(None, None, None)
+        except RuntimeError:
+            return False
+        self._cancel_scope.__exit__(None, None, None)
+        _INNERMOST_CANCELLATION.set(self._enclosing)
+        # With hand-over-hand locking, the enclosing block has ended before this one.
+        if self._enclosing is not None and self._enclosing._is_stopped:
+            self._enclosing._exit_scopes()
+        return True
+
+    def _is_own(self, error: asyncio.CancelledError) -> bool:
+        """Return whether ``error`` comes from AnyIO, whose cancelled scopes catch no other cancellation."""
+        scope = self._anyio.CancelScope(shield=True).__enter__()
+        scope.cancel()
+        without_context = asyncio.CancelledError(*error.args)
+        return bool(scope.__exit__(asyncio.CancelledError, without_context, None))
+
+    async def _find_children(self) -> None:
+        """Cancel the tasks that the cancelled tasks await. AnyIO lists its tasks only for another task."""
+        while not self._task.done():
+            tasks = {id(task): task for task in asyncio.all_tasks()}
+            infos = {info.id: info for info in self._anyio.get_running_tasks()}
+            roots = {id(task) for task in (self._task, *self._descendants)}
+            children = []
+            for info in infos.values():
+                ancestor = info
+                while ancestor.id not in roots and ancestor.parent_id in infos:
+                    ancestor = infos[ancestor.parent_id]
+                if ancestor.id in roots and info.has_pending_cancellation():
+                    children += _awaited_tasks(tasks[info.id])
+            self._cancel_children(_sorted_by_name(children))
+            await asyncio.sleep(PAUSE_SECONDS)
+        self.stop()
+
+
+_INNERMOST_CANCELLATION: Final = ContextVar[_AnyioCancellation | None]("innermost_cancellation", default=None)
+
+
+def open_cancellation() -> RepeatedCancellation:
+    """Return a cancellation for the code that the current task runs from now until it calls ``stop``."""
+    task = asyncio.current_task()
+    assert task is not None
+    anyio = _imported_anyio()
+    return RepeatedCancellation(task) if anyio is None else _AnyioCancellation(task, anyio)
+
+
 @contextmanager
 def shield_from_anyio() -> Iterator[None]:
     """Keep AnyIO's cancel scopes from cancelling the current task, which they do in every loop iteration."""
     loop = asyncio._get_running_loop()
     task = None if loop is None else asyncio.current_task(loop)
-    if task is None or not _anyio_scopes(task):
+    anyio = _imported_anyio()
+    if task is None or anyio is None:
         yield
         return
-    shield = sys.modules["anyio"].CancelScope(shield=True)
+    shield = anyio.CancelScope(shield=True)
     shield.__enter__()
     try:
         yield
@@ -207,17 +290,11 @@ def shield_from_anyio() -> Iterator[None]:
             shield.__exit__(None, None, None)
 
 
-def _anyio_scopes(task: asyncio.Task[Any]) -> list[Any]:
-    """Return the AnyIO cancel scopes that contain a task."""
-    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", None)
-    if states is None:
-        return []
-    scopes = []
-    scope = getattr(states.get(task), "cancel_scope", None)
-    while scope is not None:
-        scopes.append(scope)
-        scope = getattr(scope, "_parent_scope", None)
-    return scopes
+def _imported_anyio() -> Any:
+    """Return the module ``anyio``, or None if the program has not imported it."""
+    anyio = sys.modules.get("anyio")
+    is_complete = hasattr(anyio, "CancelScope")  # another thread may be importing it
+    return anyio if is_complete and not IGNORES_ANYIO.get() else None
 
 
 def _awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:

@@ -21,6 +21,7 @@ import outcome
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
 from tercet.net.client.bridges.blocking_bridge import BlockingProxy
 from tercet.net.client.client import Client
 from tercet.net.client.sync import SyncClient
@@ -168,6 +169,7 @@ class AsyncioApplication(Application):
     steps = (_sleep, _write_with_wait_for, _stop_helper, _time_out, _run_task_group)
 
     def _main(self) -> None:
+        IGNORES_ANYIO.set(True)
         asyncio.run(self._serve())
 
     async def _wait_for_function(self) -> Callable[[], Awaitable[Any]] | None:

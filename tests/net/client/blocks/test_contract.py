@@ -13,10 +13,11 @@ import os
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
+import anyio
 import pytest
 
 import tercet
@@ -152,6 +153,18 @@ def test_named_subscription_raises_lease_lost_in_a_body_that_outlasts_its_turn(s
             with suppress(tercet.LeaseLost):
                 db.sleep(BOUND)
             other_thread.submit(next, events).result()
+
+
+@pytest.mark.parametrize("name", ["watch", "subscription"])
+def test_block_without_a_lease_can_outlast_an_anyio_scope(setting: Setting, name: str) -> None:
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            with anyio.fail_after(BOUND):
+                db = await stack.enter_async_context(tercet.connect(setting.member.url))
+                items = await stack.enter_async_context(BLOCKS[name].open(db))
+            assert await anext(items)
+
+    anyio.run(main)
 
 
 # The suite finds planted faults.

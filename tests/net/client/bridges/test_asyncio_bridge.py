@@ -9,8 +9,8 @@ import asyncio
 import gc
 import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any
 
 import anyio
@@ -19,9 +19,24 @@ import trio
 import trio.testing
 
 from tercet.net.client.bridges.asyncio_bridge import AsyncioScope, _Slots
-from tercet.net.client.bridges.asyncio_cancellation import CANCELLATIONS_PER_BURST, PAUSE_SECONDS
+from tercet.net.client.bridges.asyncio_cancellation import (
+    CANCELLATIONS_PER_BURST,
+    IGNORES_ANYIO,
+    PAUSE_SECONDS,
+)
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
+
+
+@pytest.fixture(autouse=True, params=["asyncio", "anyio"])
+def library(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Run each test as a program that has not imported AnyIO, and as one that has."""
+    token = IGNORES_ANYIO.set(request.param == "asyncio")
+    yield
+    IGNORES_ANYIO.reset(token)
+
+
+only_with_anyio = pytest.mark.parametrize("library", ["anyio"], indirect=True)
 
 
 class Lost(Exception):
@@ -108,7 +123,10 @@ def bridged(test: Callable[[Service, Any], Awaitable[None]]) -> Callable[[], Non
         async with asyncio.timeout(TIMEOUT), AsyncioScope(service) as proxy:
             await test(service, proxy)
 
-    return lambda: asyncio.run(main())
+    def run() -> None:
+        asyncio.run(main())
+
+    return run
 
 
 @pytest.mark.parametrize("cancellations", [1, 2, 3])
@@ -377,6 +395,7 @@ def test_closing_ends_the_cancellation_by_a_scope_in_an_abandoned_generator() ->
     asyncio.run(main())
 
 
+@only_with_anyio
 @bridged
 async def test_only_an_anyio_shield_in_the_body_delays_its_cancellation(service: Service, proxy: Any) -> None:
     with pytest.raises(Lost), anyio.CancelScope(shield=True):
@@ -389,6 +408,7 @@ async def test_only_an_anyio_shield_in_the_body_delays_its_cancellation(service:
     assert service.count == 2
 
 
+@only_with_anyio
 @bridged
 async def test_shield_in_the_body_does_not_protect_the_other_tasks_of_an_anyio_group(
     service: Service, proxy: Any
@@ -437,6 +457,7 @@ async def test_error_of_the_body_takes_precedence_over_a_loss(service: Service, 
             raise KeyError
 
 
+@only_with_anyio
 @bridged
 async def test_error_of_the_body_survives_a_cancelled_anyio_scope(service: Service, proxy: Any) -> None:
     with pytest.raises(KeyError), anyio.CancelScope() as scope:
@@ -452,6 +473,62 @@ async def test_other_task_can_exit_a_lost_scope(service: Service, proxy: Any) ->
     service.lose()
     with pytest.raises(Lost):
         await scope.__aexit__(None, None, None)
+    assert current_task().cancelling() == 0
+
+
+@bridged
+async def test_exit_by_another_task_ends_the_cancellation(service: Service, proxy: Any) -> None:
+    scope = proxy.scope()
+    await scope.__aenter__()
+    service.lose()
+    await return_normally()
+    exiting = asyncio.create_task(scope.__aexit__(None, None, None))
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+    with pytest.raises(Lost):
+        await exiting
+    assert current_task().cancelling() == 0
+
+
+@bridged
+async def test_lost_scope_can_end_before_one_that_was_entered_later(service: Service, proxy: Any) -> None:
+    service.may_release.set()
+    with anyio.CancelScope():
+        async with AsyncExitStack() as stack:
+            with pytest.raises(Lost):
+                async with proxy.scope():
+                    await stack.enter_async_context(proxy.slow_scope())
+                    service.lose()
+                    await forever()
+            assert await anext(proxy) == 1
+    assert current_task().cancelling() == 0
+
+
+@bridged
+async def test_loss_during_the_cleanup_after_a_timeout_keeps_the_timeout(
+    service: Service, proxy: Any
+) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as timeout, proxy.scope():
+            timeout.reschedule(0)
+            try:
+                await forever()
+            finally:
+                service.lose()
+                await forever()
+
+
+@only_with_anyio
+@bridged
+async def test_cancelled_anyio_scope_takes_precedence_over_a_loss(service: Service, proxy: Any) -> None:
+    with anyio.CancelScope() as scope:
+        async with proxy.scope():
+            service.lose()
+            try:
+                await forever()
+            finally:
+                scope.cancel()
+    assert scope.cancelled_caught
     assert current_task().cancelling() == 0
 
 
@@ -473,6 +550,7 @@ async def test_repeated_cancellation_waits_for_the_release(service: Service, pro
     assert task.cancelled() and task.cancelling() == 5
 
 
+@only_with_anyio
 @bridged
 async def test_anyio_scope_waits_for_the_release_without_spinning(service: Service, proxy: Any) -> None:
     async def use() -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -17,6 +18,7 @@ import pytest
 import trio
 
 from tercet.net.client.bridges import trio_thread
+from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
 
 from .trial import Trial
 
@@ -85,7 +87,7 @@ class Runtime:
         library: "trio", "asyncio", or "blocking" for the blocking client.
         cancellable: Runs a program. None: the blocking client, which gets ``KeyboardInterrupt``.
         is_repeated: Cancel again at every later point. A cancel scope does that by itself.
-        is_anyio: AnyIO starts the loop.
+        is_anyio: AnyIO starts the loop. Otherwise the client acts as in a program without AnyIO.
     """
 
     library: str
@@ -100,8 +102,10 @@ class Runtime:
         elif self.library == "trio":
             trio.run(main)
         else:
+            context = copy_context()
+            context.run(IGNORES_ANYIO.set, True)
             with asyncio.Runner(loop_factory=_Loop) as runner:
-                runner.run(main())
+                runner.run(main(), context=context)
 
 
 RUNTIMES = {
