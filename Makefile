@@ -11,6 +11,8 @@ endif
 # Without cached bytecode, every member that a test starts would compile Tercet again.
 unexport PYTHONDONTWRITEBYTECODE
 VENV ?= .venv
+# The options of pip that select the versions for $(VENV).
+PINS := -c constraints.txt
 BIN := $(VENV)/bin
 TOOLS := .tools
 # Number of parallel test processes. Four keep two cores busy, because many tests wait for servers.
@@ -54,7 +56,7 @@ NEWEST_PYTHON := 3.15
 BLOCK_TESTS := tests/net/client/blocks
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-drivers simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage corpus inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
+.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-drivers simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python test-unpinned nightly new-seeds campaign-coverage corpus inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -71,7 +73,8 @@ help:
 	@echo "make rule-runs      search again for the runs that show what breaks without each rule of Raft"
 	@echo "make test-blocks    cancel every block of the client at every suspension point, in every way"
 	@echo "make test-pythons   test core, net, the blocks, the simulated hosts and a cluster on Python 3.11 to 3.15"
-	@echo "make nightly        test-nightly, a campaign with new seeds, the zoo, published software, the upstream suites and the soak; takes hours"
+	@echo "make test-unpinned  test with the newest versions that pyproject.toml allows, without constraints.txt"
+	@echo "make nightly        test-nightly, test-unpinned, a campaign with new seeds, the zoo, published software, the upstream suites and the soak; takes hours"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"
 	@echo "make pins           update constraints.txt to the newest versions that pyproject.toml allows"
@@ -219,9 +222,15 @@ $(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VE
 			-e . anyio hypothesis pytest-timeout pytest-trio pytest-xdist && touch $@; \
 	fi
 
+# The environment is new each time, because pip keeps an installed version that satisfies the range.
+test-unpinned:
+	rm -rf build/unpinned
+	@$(MAKE) --no-print-directory VENV=build/unpinned PINS=--upgrade bytecode debian tools
+	build/unpinned/bin/pytest -q $(PYTEST_OPTIONS) -m 'not nightly' $(PYTEST_ARGS)
+
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
-	@$(MAKE) --no-print-directory -j 1 --keep-going test-nightly new-seeds zoo test-blocks simulate-packages \
+	@$(MAKE) --no-print-directory -j 1 --keep-going test-nightly test-unpinned new-seeds zoo test-blocks simulate-packages \
 		simulate-servers simulate-applications upstream soak
 
 # The first seed is the current time, and the range is longer than the campaign can run.
@@ -347,8 +356,8 @@ $(VENV)/.dev-installed: pyproject.toml constraints.txt | $(VENV)/bin/python
 # For this layout, setuptools installs an import hook, which type checkers cannot follow. They read the .pth file.
 # The pinned pip installs twice as fast as the one of Debian 12.
 define install-checkout
-	{ $(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt pip && \
-		$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt $(1); } >$(VENV)/install.log 2>&1 || \
+	{ $(BIN)/python -m pip install --disable-pip-version-check $(PINS) pip && \
+		$(BIN)/python -m pip install --disable-pip-version-check $(PINS) $(1); } >$(VENV)/install.log 2>&1 || \
 		{ cat $(VENV)/install.log; exit 1; }; \
 	echo "$(CURDIR)/src" >"$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tercet-src.pth"
 endef

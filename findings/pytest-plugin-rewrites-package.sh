@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Software: pytest 9.2.0, with anyio 4.16.0 as the example library
+# Software: pytest 9.2.0, with anyio 4.17.0 as the example library
 # Expected: If a library registers a pytest plugin through an entry point, pytest rewrites the asserts in the plugin
 #   module, as documented. Code under test that imports the library runs it unmodified.
 # Observed: pytest rewrites and recompiles every module of the distribution, in every test session on a host where it is
@@ -10,7 +10,7 @@
 #   have the plugin remove its package from the rewrite list.
 set -euo pipefail
 workdir=$(mktemp -d); trap 'rm -rf "$workdir"' EXIT
-python3 -m venv "$workdir/env" && "$workdir/env/bin/pip" install -q --disable-pip-version-check pytest==9.2.0 anyio==4.16.0 || exit 2
+python3 -m venv "$workdir/env" && "$workdir/env/bin/pip" install -q --disable-pip-version-check pytest==9.2.0 anyio==4.17.0 || exit 2
 cd "$workdir"
 cat > test_loader.py <<'END'
 def test_loader():

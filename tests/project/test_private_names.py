@@ -25,6 +25,7 @@ from tests.support.project.sources import PACKAGES, python_files
 
 pytestmark = pytest.mark.costly  # it parses every module
 
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 #: The code whose purpose is to look inside members and clients, so that those need no hooks for tests.
 #: It may use the private names of ``core`` and ``net``.
 WHITE_BOX = (
@@ -162,6 +163,10 @@ def test_a_use_from_another_package_is_detected(source: str, name: str) -> None:
     assert violations(owner | {"tercet.a.user": Names("tercet.a.user", source)}) == []
 
 
+def has_upper_bound(requirement: Requirement) -> bool:
+    return any(clause.operator not in (">", ">=", "!=") for clause in requirement.specifier)
+
+
 def test_dependencies_whose_private_names_we_use_have_an_upper_bound() -> None:
     distributions = packages_distributions() | {"google": ["protobuf"]}  # a namespace package
     used = set()
@@ -170,13 +175,15 @@ def test_dependencies_whose_private_names_we_use_have_an_upper_bound() -> None:
             parts = name.split(".")
             if any(is_private(part) or part == "internal" for part in parts):
                 used.update(map(canonicalize_name, distributions.get(parts[0], ())))
-    assert {"anyio", "hypothesis", "pytest", "trio"} <= used
+    assert {"hypothesis", "pytest", "trio"} <= used
 
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    texts = chain(project["dependencies"], *project["optional-dependencies"].values())
-    unbounded = {
-        canonicalize_name(requirement.name)
-        for requirement in map(Requirement, texts)
-        if not any(clause.operator == "<" for clause in requirement.specifier)
-    }
-    assert used & unbounded <= {"tercet"}
+    extras = [texts for extra, texts in PROJECT["optional-dependencies"].items() if extra != "dev"]
+    requirements = map(Requirement, chain(PROJECT["dependencies"], *extras))
+    unbounded = {canonicalize_name(each.name) for each in requirements if not has_upper_bound(each)}
+    assert used & unbounded == set()
+
+
+def test_dev_extra_has_no_upper_bound() -> None:
+    """Users do not install that extra, so they would get versions that no test has seen."""
+    requirements = map(Requirement, PROJECT["optional-dependencies"]["dev"])
+    assert list(filter(has_upper_bound, requirements)) == []
