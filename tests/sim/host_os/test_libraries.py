@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +13,7 @@ import grpc
 import pytest
 import trio
 
+import tercet
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.testbed.world import SimulatedWorld
 
@@ -50,6 +53,24 @@ def test_each_process_has_its_own_limit_of_threads(backend: str) -> None:
             assert await world.host(name).run(lambda: anyio.run(lower_limit, backend=backend)) == 39
 
     SimulatedWorld(0).run(test)
+
+
+@pytest.mark.costly
+def test_virtual_time_passes_while_anyio_repeats_the_cancellation_of_a_lost_lock() -> None:
+    async def hold() -> None:
+        async with tercet.connect() as db:
+            with pytest.raises(tercet.LeaseLost):
+                async with db.lock("lock") as held, asyncio.TaskGroup() as group:
+                    group.create_task(anyio.to_thread.run_sync(time.sleep, 0.2))
+                    await db.delete(held.key)
+
+    async def test(world: SimulatedWorld) -> None:
+        await world.run_clients(lambda: asyncio.run(hold()))
+
+    worlds = [SimulatedWorld(0, members=1, clients=1) for _ in range(2)]
+    for world in worlds:
+        world.run(test)
+    assert worlds[0].digest == worlds[1].digest
 
 
 @pytest.mark.parametrize(
