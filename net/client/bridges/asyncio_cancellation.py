@@ -252,10 +252,15 @@ class _AnyioCancellation(RepeatedCancellation):
                 ancestor = info
                 while ancestor.id not in roots and ancestor.parent_id in infos:
                     ancestor = infos[ancestor.parent_id]
-                if ancestor.id in roots and info.has_pending_cancellation():
+                # Below a child, the cancellation is still on its way, and a ``gather`` would abandon its
+                # tasks before the next search.
+                is_below_child = ancestor.id != id(self._task)
+                if ancestor.id in roots and (is_below_child or info.has_pending_cancellation()):
                     children += _awaited_tasks(tasks[info.id])
-            self._cancel_children(_sorted_by_name(children))
-            await asyncio.sleep(PAUSE_SECONDS)
+            if self._descendants.issuperset(children):
+                await asyncio.sleep(PAUSE_SECONDS)
+            else:
+                self._cancel_children(_sorted_by_name(children))
         self.stop()
 
 

@@ -199,6 +199,7 @@ def test_lost_lock_cancels_exactly_the_unprotected_parts_of_its_body(url: str, e
     @example(Node("anyio_group", (Node("thread"),)))
     @example(Node("anyio_group", (Node("thread"), Node("shield"))))
     @example(Node("anyio_group", (Node("asyncio_group", (Node("stubborn_wait"),)),)))
+    @example(Node("gather", (Node("anyio_group", (Node("gather", (Node("wait"), Node("stubborn_wait"))),)),)))
     def check(tree: Node) -> None:
         # The cancellation of the added leaf shows that the loss has arrived, even if all others are shielded.
         if set(tree.leaves()) <= set(PROTECTED):
