@@ -203,6 +203,7 @@ class _AnyioCancellation(RepeatedCancellation):
         self._cancel_scope.cancel()
 
     def stop(self) -> None:
+        """Also exit the cancel scopes. If the caller cannot, they remain, and cancel nothing."""
         if self._is_stopped:
             return
         self._is_stopped = True
