@@ -2,7 +2,7 @@
 # Compile an upstream test suite with our glue code: build.sh TARGET DIRECTORY
 # Writes DIRECTORY/TARGET/*.test. The sources stay next to them, because the tests read their fixtures there.
 set -euo pipefail
-ETCD=v3.7.4 APISERVER=v0.37.2 GOFAIL=v0.2.0
+ETCD=v3.7.5 APISERVER=v0.38.0 GOFAIL=v0.2.0
 target=$1 output=$(realpath -m "$2/$1") glue=$(dirname "$(realpath "$0")")
 
 # Copy MODULE@VERSION out of the read-only module cache, without the directives that refer to its repository.
@@ -34,12 +34,14 @@ etcd)
   compile -tags e2e ./common
   ;;
 kubernetes)
+  export GOTOOLCHAIN=go1.27.3 # an older go command downloads it as a module
   enter_module "k8s.io/apiserver@$APISERVER"
   cp "$glue/external_server.go" pkg/storage/etcd3/testserver/
   substitute pkg/storage/etcd3/testserver/test_server.go 'embed.StartEtcd(cfg)' 'startExternal(cfg)'
+  substitute pkg/storage/etcd3/testserver/test_server.go '*embed.Etcd' '*external'
   # The storage packages need one file of this package. The others import 400 more packages.
   find pkg/util/flowcontrol -maxdepth 1 -name '*.go' ! -name apf_context.go -delete
-  compile ./pkg/storage/etcd3 ./pkg/storage/cacher
+  compile ./pkg/storage/{etcd3,cacher,cacher/delegator,storagebackend/factory}
   ;;
 v2) # etcd 3.4's tests, from Debian's sources with Debian's compiler
   ln -s /usr/share/gocode/src/go.etcd.io/etcd/tests source

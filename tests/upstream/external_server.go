@@ -29,6 +29,8 @@ func startExternal(cfg *embed.Config) (*external, error) {
 		"--name="+cfg.Name, "--data-dir="+cfg.Dir, "--initial-cluster="+cfg.InitialCluster,
 		"--listen-client-urls="+clientURL, "--advertise-client-urls="+clientURL,
 		"--listen-peer-urls="+peerURL, "--initial-advertise-peer-urls="+peerURL,
+		"--cert-file="+cfg.ClientTLSInfo.CertFile, "--key-file="+cfg.ClientTLSInfo.KeyFile,
+		"--trusted-ca-file="+cfg.ClientTLSInfo.TrustedCAFile,
 		fmt.Sprint("--unsafe-no-fsync=", cfg.UnsafeNoFsync),
 		fmt.Sprint("--quota-backend-bytes=", cfg.QuotaBackendBytes),
 		fmt.Sprint("--watch-progress-notify-interval=", cfg.WatchProgressNotifyInterval),

@@ -81,12 +81,6 @@ def _v2_tests(suite: Suite) -> list[str]:
     return [name for name in _all_tests(suite) if "V2" in name]
 
 
-def _tests_with_server(suite: Suite) -> list[str]:
-    source = "".join(path.read_text() for path in suite.directory.glob("*_test.go"))
-    functions = (text for text in source.split("\nfunc ") if re.search("testSetup|newEtcdTestStorage", text))
-    return sorted(text.partition("(")[0] for text in functions if text.startswith("Test"))
-
-
 def _scenarios(suite: Suite) -> list[str]:
     """Return the robustness scenarios. They are subtests, which ``-test.list`` omits."""
     names = re.findall(r'Name: +"(\w+)"', (suite.directory / "scenarios/scenarios.go").read_text())
@@ -100,7 +94,9 @@ SUITES = {
     "e2e": Suite("etcd", "e2e", _all_tests),
     "robustness": Suite("etcd", "robustness", _scenarios),
     "storage": Suite("kubernetes", "pkg/storage/etcd3", _all_tests),
-    "cacher": Suite("kubernetes", "pkg/storage/cacher", _tests_with_server),
+    "cacher": Suite("kubernetes", "pkg/storage/cacher", _all_tests),
+    "delegator": Suite("kubernetes", "pkg/storage/cacher/delegator", _all_tests),
+    "factory": Suite("kubernetes", "pkg/storage/storagebackend/factory", _all_tests),
     "v2": Suite("v2", "e2e", _v2_tests),
 }
 
@@ -225,6 +221,14 @@ def classify(outcome: Outcome, reasons: dict[str, str]) -> str:
     return "listed" if listed else outcome.verdict.upper()
 
 
+def select_tests(suite: Suite, pattern: re.Pattern[str]) -> list[str]:
+    """Return the tests whose names match. Raises ``SetupError`` if the suite has no tests at all."""
+    names = suite.tests(suite)
+    if not names:
+        raise SetupError(f"found no tests in {suite.package}; if they have moved, adapt SUITES and build.sh")
+    return [name for name in names if pattern.search(name)]
+
+
 class Run:
     """The selected tests of one suite and their saved results: a JSON file, and a log per attempt."""
 
@@ -233,7 +237,7 @@ class Run:
         if options.server == "etcd" and suite != "v2":
             build("control")
         self.suite, self._options = suite, options
-        self.tests = [name for name in SUITES[suite].tests(SUITES[suite]) if re.search(options.run, name)]
+        self.tests = select_tests(SUITES[suite], options.run)
         self._commands = programs(suite, options.server, options.ctl)
         self._reasons = expected_failures(suite, options.server, options.ctl)
         self._directory = options.output / f"{options.server}-{options.ctl}ctl" / suite

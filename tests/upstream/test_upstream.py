@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,12 @@ def test_v2_test_of_etcd_passes(tmp_path: Path, ctl: str, test: str) -> None:
 def test_only_listed_failures_are_expected(test: str, results: list[str], status: str) -> None:
     outcome = suite.read_outcome(test, "".join(f"--- {result} (1.00s)\n" for result in results), 1.0)
     assert suite.classify(outcome, {"TestA/listed_*": "a reason", "TestB": "a reason"}) == status
+
+
+def test_suite_without_tests_is_an_error() -> None:
+    moved = suite.Suite("kubernetes", "pkg/moved", lambda _: [])
+    with pytest.raises(suite.SetupError, match="found no tests in pkg/moved"):
+        suite.select_tests(moved, re.compile(""))
 
 
 def test_expected_failures_depend_on_the_programs() -> None:
