@@ -182,10 +182,10 @@ class Cluster:
             listen_client_urls=(f"http://0.0.0.0:{_CLIENT_PORT}",),
             advertise_client_urls=(self.client_url(name),),
             **self._peer_url_fields(name),
-            initial_cluster_state="new" if name in self._founders else "existing",
             log_level="warn",
             seed=stream(self.sim.seed, "member", name).getrandbits(63),
             **{
+                "initial_cluster_state": "new" if name in self._founders else "existing",
                 "clock_check_time": 0.0,  # it only logs, and the clock faults are known
                 **self._options,
                 **(self._upgrade if self.upgrading else {}),

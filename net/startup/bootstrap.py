@@ -153,9 +153,9 @@ def identity_on_disk(world: World, wal_dir: str) -> Identity | None:
 
 
 def save_token(world: World, config: MemberConfig) -> None:
-    """Persist the cluster token on the first start."""
+    """Persist the cluster token on the first start. A member that joins never learns its cluster's token."""
     path = _token_path(config)
-    if not world.disk.exists(path):
+    if config.initial_cluster_state == "new" and not world.disk.exists(path):
         world.disk.write_atomic(path, config.initial_cluster_token.encode())
 
 

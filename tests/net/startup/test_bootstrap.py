@@ -1,0 +1,26 @@
+"""The files that a member writes at its first start, and their effect on later starts."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from tests.support.net.startup.disasters import get, in_unchecked_cluster, put, reboot
+
+pytestmark = pytest.mark.costly
+
+
+def test_joined_member_starts_with_a_token_that_it_has_not_seen() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await put(cluster, "n1", b"value")
+        async with cluster.client("client", (cluster.client_url("n1"),)) as client:
+            await client.add_member([cluster.peer_url("n2")])
+        cluster.join("n2", ("n1",))
+        await sim.sleep(3.0)
+        cluster.reconfigure("n2", initial_cluster_state="new", initial_cluster_token="production")
+        await reboot(sim, "n2")
+        assert await get(cluster, "n2") == b"value"
+
+    in_unchecked_cluster(test, members=1)
