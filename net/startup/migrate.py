@@ -37,6 +37,7 @@ from tercet.core.wal import Identity
 from ..storage.data_format import mark_directory
 from ..storage.wal import Storage
 from ..world import World
+from .placeholder import has_etcd_database, write_placeholder
 from .restore import write_backend
 
 __all__ = ["adopt_etcd_directory"]
@@ -64,11 +65,15 @@ async def adopt_etcd_directory(
     member_dir = posixpath.join(data_dir, "member")
     database = posixpath.join(member_dir, "snap", "db")
     disk = world.disk
-    if not disk.exists(database):
+    if not has_etcd_database(disk, data_dir):
         return
     segments = _etcd_segments(world, wal_dir)
     if disk.exists(posixpath.join(member_dir, "backend")):
-        _finish_earlier_migration(world, member_dir, database, wal_dir, segments)
+        # An earlier start has crashed before its last step, or an operator has moved etcd's segments back
+        # for a rollback. In that case, etcd may be using the database.
+        is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
+        if not is_rolled_back:
+            _retire_database(world, data_dir, database)
         return
     if not segments:
         return
@@ -87,27 +92,16 @@ async def adopt_etcd_directory(
     finally:
         file.close()
         lock.release()
-    _retire_database(world, database)
+    _retire_database(world, data_dir, database)
 
 
-def _finish_earlier_migration(
-    world: World, member_dir: str, database: str, wal_dir: str, segments: list[str]
-) -> None:
-    """Rename etcd's database for an earlier start, which wrote the backend but crashed before this step."""
-    # If an operator has moved etcd's segments back for a rollback, etcd may be using the database.
-    is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
-    if is_rolled_back:
-        return
-    # The previous process may have stopped before it synced the backend's name. A power cut would then
-    # leave neither the backend nor the database.
-    world.disk.sync_dir(member_dir)
-    _retire_database(world, database)
-
-
-def _retire_database(world: World, database: str) -> None:
-    """Rename etcd's database, whose content is in the backend, so that nobody takes it for current data."""
+def _retire_database(world: World, data_dir: str, database: str) -> None:
+    """Replace etcd's database, whose content is in the backend, with the placeholder."""
+    # The backend's name must be durable first, or a power cut could leave neither it nor the database.
+    world.disk.sync_dir(posixpath.join(data_dir, "member"))
     world.disk.rename(database, f"{database}.etcd")
     world.disk.sync_dir(posixpath.dirname(database))
+    write_placeholder(world.disk, data_dir)
 
 
 def _etcd_wal_dir(wal_dir: str) -> str:
@@ -166,7 +160,6 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
     world.probe.point("adopt.logged")
 
     disk.rename(f"{backend}.new", backend)
-    disk.sync_dir(member_dir)
     world.probe.log(
         "info", "migrated an etcd data directory; its WAL was moved", path=_etcd_wal_dir(wal_dir),
         applied_index=index, entries=len(entries),

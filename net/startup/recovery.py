@@ -28,6 +28,7 @@ from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage
 from ..world import World
 from .bootstrap import BootstrapResult, save_token
+from .placeholder import write_placeholder
 from .replay import REPLAY_BYTES, replay_omitted
 from .vote_promise import read_promise, write_promise
 
@@ -72,6 +73,8 @@ async def recover(
         Corruption: The WAL is corrupt or the disk failed.
     """
     member_id = start.identity.member_id
+    # If a crash left a WAL without the placeholder, a start script would remove the ID that the WAL holds.
+    write_placeholder(world.disk, config.data_dir)
     storage, recovered = await Storage.open(
         world,
         config.data_dir,

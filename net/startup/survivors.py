@@ -35,6 +35,7 @@ from ..storage.wal import Storage
 from ..world import World
 from .bootstrap import identity_on_disk
 from .exclusion import Cause, clear_exclusion, read_exclusion
+from .placeholder import has_etcd_database
 from .recovery import committer_config, load_log
 from .replay import REPLAY_BYTES
 
@@ -133,8 +134,8 @@ def _checked_identity(world: World, config: MemberConfig) -> Identity:
     """Return the IDs in the WAL. Raise as ``open_survivor`` does if this build cannot open the directory."""
     disk = world.disk
     check_directory(disk, config.data_dir, config.wal_directory)
-    member_dir = posixpath.join(config.data_dir, "member")
-    if disk.exists(f"{member_dir}/snap/db") and not disk.exists(f"{member_dir}/backend"):
+    backend = posixpath.join(config.data_dir, "member", "backend")
+    if not disk.exists(backend) and has_etcd_database(disk, config.data_dir):
         raise ForceNewClusterError("the data has etcd's format; start the member with --force-new-cluster")
     identity = identity_on_disk(world, config.wal_directory)
     if identity is None:

@@ -16,6 +16,7 @@ from tercet.core.backend_schema import load_machine
 from tercet.core.etcd.wal import read_log
 from tercet.core.wal import Identity
 from tercet.net.startup.migrate import adopt_etcd_directory
+from tercet.net.startup.placeholder import PLACEHOLDER
 from tercet.net.storage.wal import Storage
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld
@@ -188,7 +189,11 @@ class Adoption:
         for program in (self.adopt, self.adopt, self.read):  # the second adoption is a no-op
             await sim.start("n", program).done.wait()
         self.assert_etcd_files_intact()
-        assert "/data/member/snap/db" not in host.disk.files
+        database = host.disk.files.get("/data/member/snap/db")
+        if database is None:
+            assert crashed  # a later step of the start writes the placeholder
+        else:
+            assert bytes(database.data) == PLACEHOLDER
         return crashed
 
     def assert_etcd_files_intact(self) -> None:

@@ -19,6 +19,7 @@ from tercet.core.etcd.snapshot import Export
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
+from tercet.net.startup.placeholder import PLACEHOLDER
 
 from .data_dir import check_data_format, in_use, is_open
 from .errors import ERROR, Failure
@@ -42,7 +43,7 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
         directory: Directory for the temporary file; None uses the system default.
 
     Raises:
-        Failure: The database is in use or corrupt, or ``path`` is etcd's database in Tercet's directory.
+        Failure: The database is in use or corrupt, or ``path`` is ``member/snap/db`` of a Tercet member.
         UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
     """
     _reject_etcd_path(path)
@@ -69,13 +70,19 @@ def _reject_etcd_path(path: str) -> None:
     backend = os.path.join(member, "backend")
     if (directory, name) == ("snap", "db") and _is_tercet_backend(backend):
         raise Failure(ERROR, f"{path} does not hold the data of a Tercet member: use {backend}")
+    if _has_bytes_at(path, 0, PLACEHOLDER):  # a copy
+        raise Failure(ERROR, f"{path} is a placeholder without data: use a snapshot or member/backend")
 
 
 def _is_tercet_backend(path: str) -> bool:
+    return _has_bytes_at(path, _LMDB_HEADER_BYTES, _LMDB_MAGIC)
+
+
+def _has_bytes_at(path: str, offset: int, expected: bytes) -> bool:
     try:
         with open(path, "rb") as file:
-            start = file.read(_LMDB_HEADER_BYTES + len(_LMDB_MAGIC))
-            return start[_LMDB_HEADER_BYTES:] == _LMDB_MAGIC
+            file.seek(offset)
+            return file.read(len(expected)) == expected
     except OSError:
         return False
 

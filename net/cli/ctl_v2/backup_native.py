@@ -25,6 +25,7 @@ from tercet.core.raft.types import Entry, EntryKind, HardState
 from tercet.core.wal import Identity, recover
 from tercet.net.real.backend import RealBackend, map_bytes
 from tercet.net.real.thread_pool import DiskThreads
+from tercet.net.startup.placeholder import write_placeholder
 from tercet.net.storage.data_format import mark_directory
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Change
@@ -111,6 +112,7 @@ async def _write_log(
     storage, _ = await Storage.open(world(), str(target.parent), identity, directory=str(wal_dir))
     try:
         mark_directory(world().disk, str(target.parent))
+        write_placeholder(world().disk, str(target.parent))
         commit = max(hard_state.commit_index, meta.index)
         await storage.restart_at(meta.index, meta.term, replace(hard_state, commit_index=commit))
         if entries:

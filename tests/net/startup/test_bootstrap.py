@@ -24,3 +24,29 @@ def test_joined_member_starts_with_a_token_that_it_has_not_seen() -> None:
         assert await get(cluster, "n2") == b"value"
 
     in_unchecked_cluster(test, members=1)
+
+
+def test_power_cut_during_the_first_start_never_leaves_a_wal_without_snap_db() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        host = sim.host("n1")
+        cuts_with_wal = 0
+        for operation in range(1, 30):
+            sim.crash("n1")
+            host.disk.wipe()
+            host.arm("disk", operation)
+            sim.restart("n1")
+            await sim.sleep(1.0)
+            if any(path.endswith(".wal") for path in host.disk.files):
+                cuts_with_wal += 1
+                assert "/data/member/snap/db" in host.disk.files, operation
+        assert cuts_with_wal
+
+    in_unchecked_cluster(test, members=1)
+
+
+def test_restart_does_not_take_the_placeholder_for_a_database_of_etcd() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await reboot(sim, "n1")
+        assert sim.world_for("n1").disk.list("/data/member/snap") == ["db"]
+
+    in_unchecked_cluster(test, members=1)

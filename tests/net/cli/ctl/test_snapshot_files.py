@@ -20,6 +20,7 @@ from tercet.net.cli.ctl.run import run_program
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.disk import RealFile
 from tercet.net.real.thread_pool import DiskThreads
+from tercet.net.startup.placeholder import PLACEHOLDER
 
 
 @pytest.fixture
@@ -112,6 +113,16 @@ def test_restore_of_etcds_database_path_in_a_tercet_directory_names_the_backend(
         (member / "snap" / "db").write_bytes(b"".join(export.chunks(4096)))
     assert run_program(ETCDUTL, ["snapshot", "restore", "old/member/snap/db", "--skip-hash-check"], {}) == 1
     assert f"use {member / 'backend'}" in capsys.readouterr().err
+    assert not (here / "default.etcd").exists()
+
+
+@pytest.mark.parametrize("command", ["snapshot restore --skip-hash-check", "snapshot status", "hashkv"])
+def test_copy_of_the_placeholder_is_not_a_backup(
+    here: Path, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    (here / "copy.db").write_bytes(PLACEHOLDER)
+    assert run_program(ETCDUTL, [*command.split(), "copy.db"], {}) == 1
+    assert "copy.db is a placeholder without data" in capsys.readouterr().err
     assert not (here / "default.etcd").exists()
 
 
