@@ -32,6 +32,7 @@ from .background.corruption_check import CorruptionCheck
 from .background.version_monitor import VersionMonitor
 from .call import Methods
 from .channel import Identity
+from .common.safeguards import disabled_safeguards
 from .config import MemberConfig
 from .dial import Dialer, read_url
 from .listeners import Listeners, with_auto_certificates
@@ -124,7 +125,7 @@ async def run_member(
         Corruption: The WAL is corrupt or the disk failed.
         UnsupportedFormat: The data directory has another format version; nothing was modified.
         CannotApply: This member lacks the cluster's apply version or a command.
-        ValueError: The configuration is inconsistent.
+        ValueError: The configuration is inconsistent, or the environment names an unknown safeguard.
     """
     try:
         await _run(world, config, task_status)
@@ -139,6 +140,9 @@ async def run_member(
 
 async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember]) -> None:
     """Find the cluster, open the listeners and the data, and run the member. Errors may be in groups."""
+    disabled = disabled_safeguards(world.environment)
+    if disabled:
+        world.probe.log("warn", "safeguards are disabled", safeguards=disabled)
     with ExitStack() as resources:
         listeners = Listeners(world)
         resources.callback(_log_closed, world, config.name)

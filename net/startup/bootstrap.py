@@ -34,6 +34,7 @@ from tercet.core.wal import HEADER_BYTES, Identity
 from tercet.core.wal.format import decode_header
 from tercet.core.wire.peer import HTTP_PEER
 
+from ..common.safeguards import Safeguard
 from ..config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
@@ -170,7 +171,7 @@ def _check_token(world: World, config: MemberConfig) -> None:
     if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or not world.disk.exists(path):
         return
     stored = world.disk.read(path).decode(errors="replace")
-    if stored != token:
+    if stored != token and Safeguard.CLUSTER_TOKEN.is_enabled(world.environment):
         raise BootstrapError(
             f'{config.data_dir} holds a member of another cluster: its token is "{stored}", not "{token}". '
             f"Use a different --data-dir, --initial-cluster-token={stored}, or "
@@ -209,7 +210,11 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
 
     # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
     local_row = rows_by_urls.get(urls_by_name.get(config.name, ()))
-    if local_row is not None and local_row.clientURLs:
+    if (
+        local_row is not None
+        and local_row.clientURLs
+        and Safeguard.EMPTY_REJOIN.is_enabled(world.environment)
+    ):
         raise AlreadyStarted(local_row.id, [row.view() for row in rows])
     _check_same_members(cluster.cluster_id, rows, list(urls_by_name.values()))
 

@@ -21,6 +21,7 @@ import msgspec
 from tercet.core.errors import Corruption, InconsistentData, Rejected
 from tercet.core.members import MemberView
 
+from ..common.safeguards import Safeguard
 from ..config import MemberConfig
 from ..world import World
 from .bootstrap import AlreadyStarted
@@ -95,6 +96,8 @@ def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> No
         InconsistentData, AlreadyStarted, MemberRemoved: The diagnosis. Nothing was written.
         Corruption: The record is unreadable.
     """
+    if not Safeguard.STORED_DIAGNOSIS.is_enabled(world.environment):
+        return
     exclusion = read_exclusion(world, config.data_dir)
     if exclusion is None or exclusion.member_id != member_id:
         return

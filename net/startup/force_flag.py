@@ -14,6 +14,7 @@ from __future__ import annotations
 import posixpath
 from contextlib import ExitStack
 
+from ..common.safeguards import Safeguard
 from ..config import MemberConfig
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
@@ -29,7 +30,7 @@ async def force_once(world: World, config: MemberConfig) -> None:
 
     Raises the errors of ``open_survivor``, after which the flag still counts as unused.
     """
-    if world.disk.exists(_path(config.data_dir)):
+    if world.disk.exists(_path(config.data_dir)) and Safeguard.FORCE_ONCE.is_enabled(world.environment):
         _warn(world, "it was already set at the previous start, or the data was restored from a snapshot")
         return
     if not has_log(world, config.wal_directory):
@@ -48,12 +49,13 @@ async def _force(world: World, config: MemberConfig) -> None:
         survivor = await open_survivor(world, config, resources)
         survey = Survey([survivor])
         dialer = Dialer(world, peer_client_tls(config.peer_tls))
-        if len(survivor.members) > 1:
+        checks_peers = Safeguard.FORCE_PEER_CHECK.is_enabled(world.environment)
+        if checks_peers and len(survivor.members) > 1:
             world.probe.log("info", "waiting for other members before forcing a new cluster")
             # No operator may be watching, and the other hosts may be booting too.
             await survey.ask_peers(world, dialer, config.request_timeout, retry=True)
         # If this member is running elsewhere, the directory is a copy, which must not join the original.
-        if survivor.identity.member_id not in survey.running:
+        if checks_peers and survivor.identity.member_id not in survey.running:
             survey.check()
         await survey.recover(world)
     world.probe.log(

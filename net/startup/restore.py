@@ -24,6 +24,7 @@ from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
 from tercet.core.members import MemberView
 
+from ..common.safeguards import Safeguard
 from ..config import MemberConfig, cluster_id, member_id
 from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
@@ -73,7 +74,9 @@ class RestoreOptions:
 
 def check_restored(world: World, data_dir: str) -> None:
     """Raise ``RestoreError`` if the directory holds an incomplete restore."""
-    if world.disk.exists(_marker_path(data_dir)):
+    if world.disk.exists(_marker_path(data_dir)) and Safeguard.INCOMPLETE_RESTORE.is_enabled(
+        world.environment
+    ):
         raise RestoreError(
             f"the snapshot restore into {data_dir} is incomplete: remove the directory and restore again"
         )

@@ -18,6 +18,7 @@ from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.etcd.wal import newest_version, read_log
 from tercet.core.versions import minor_version
 from tercet.net.common import portable
+from tercet.net.common.safeguards import Safeguard
 
 from .errors import ERROR, Failure
 from .files import PartFile, opened, reason
@@ -67,11 +68,14 @@ def defragment(data_dir: str, wal_dir: str = "", timeout: float | None = None) -
 
 def _defragment_backend(path: str, wal_dir: str, timeout: float | None) -> None:
     """Defragment Tercet's backend at ``path`` under the WAL's lock. See ``defragment`` for ``timeout``."""
+    lock_path = os.path.join(wal_dir, "lock")
     if not glob.glob(os.path.join(glob.escape(wal_dir), "*.wal")):
-        raise Failure(ERROR, f"there is no WAL in {wal_dir}: specify its directory with --wal-dir")
+        if Safeguard.DEFRAG_LOCK.is_enabled(os.environ):
+            raise Failure(ERROR, f"there is no WAL in {wal_dir}: specify its directory with --wal-dir")
+        lock_path = f"{path}-defrag-lock"  # excludes another defragmentation, but not a member's start
     _wait_until_closed(path, is_open, timeout)
     try:
-        trio.run(_defragment, os.path.join(wal_dir, "lock"), path)
+        trio.run(_defragment, lock_path, path)
     except OSError as problem:
         raise Failure(ERROR, f"{path} is unchanged: {problem.strerror}") from None
 

@@ -10,6 +10,7 @@ from importlib import import_module
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 from tercet.net.common import portable
+from tercet.net.common.safeguards import disabled_safeguards
 
 from ...flags.goflags.parser import FlagError, Parsed, parse_flags
 from .command_lookup import UnknownCommand, all_flags, find
@@ -62,6 +63,11 @@ def _usage_error(program: Program, error: Exception, usage: str) -> int:
 
 def _run(context: Context) -> int:
     """Import and call the command's function. Print an expected error, and return the exit status."""
+    try:
+        disabled_safeguards(context.environment)
+    except ValueError as error:
+        write_error(f"Error: {error}\n")
+        return ERROR
     module, _, function = context.path[-1].run.partition(":")
     run_command = getattr(import_module(f"tercet.net.cli.ctl.{module}"), function)
     if not gc.isenabled():  # ``main`` has disabled it for the imports

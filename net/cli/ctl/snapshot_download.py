@@ -17,6 +17,7 @@ from tercet.core.etcd.snapshot import HASH_BYTES, snapshot_revision
 from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER, RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import SNAPSHOT_MODE
+from tercet.net.common.safeguards import Safeguard
 
 from .calls import error_text
 from .errors import INTERRUPTED, Failure
@@ -162,5 +163,6 @@ def _possibly_stale(reason: str) -> Failure:
     return Failure(
         INTERRUPTED,
         f"the snapshot may lack acknowledged writes: {reason}."
-        " Save it from another member, or pass --allow-stale to save this member's state anyway",
+        " Save it from another member, or pass --allow-stale to save this member's state anyway"
+        f" (for a script, set {Safeguard.STALE_SNAPSHOT.override})",
     )

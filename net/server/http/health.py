@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
+from tercet.net.common.safeguards import Safeguard
 from tercet.net.common.tasks import in_background
 from tercet.net.config import MemberConfig
 from tercet.net.node.future import wait_for
@@ -77,7 +78,8 @@ class HealthChecks:
         if name == "non_learner":
             return "not supported for learner" if self._node.is_learner else ""
         if name == "write_backlog":
-            return _BACKLOG_REASON if self._node.holds_back_writes() else ""
+            is_enabled = Safeguard.WRITE_BACKLOG.is_enabled(world.environment)
+            return _BACKLOG_REASON if is_enabled and self._node.holds_back_writes() else ""
         if endpoint == "readyz" and self._gate is not None and not self._gate.is_open:
             return NOT_READY.message
         return ""  # serializable_read: passes whenever the event loop is running

@@ -21,6 +21,7 @@ from tercet.core.machine import Command
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.safeguards import Safeguard
 from tercet.net.flags.flag_values import check_url
 from tercet.net.node.future import wait_applied
 from tercet.net.peers.transport import BACKOFF_MAX
@@ -66,8 +67,10 @@ class ClusterService:
     """``etcdserverpb.Cluster`` of one member. Create one per node: it registers peer call handlers."""
 
     def __init__(self, world: World, parts: MemberParts, leader: LeaderCalls, config: MemberConfig) -> None:
+        """Register the peer calls with which other members reach the leader."""
         self._clock = world.clock
         self._probe = world.probe
+        self._environment = world.environment
         self._node = parts.node
         self._committer = parts.committer
         self._leader = leader
@@ -224,9 +227,10 @@ class ClusterService:
             voters_after = len(voters) + 1  # as in etcd, a learner counts as the voter that it will become
         if not is_learner and not _is_quorum(started_count, voters_after):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
-        # With 1 of 3 down, a fourth voter would block the cluster until it starts. Unlike etcd, this check
-        # also requires new members to start one at a time.
-        if started_count < len(voters) or not _is_quorum(self._count_connected(voters), voters_after):
+        if started_count < len(voters) and Safeguard.UNSTARTED_VOTER.is_enabled(self._environment):
+            raise rpc_errors.UNHEALTHY.with_traceback(None)
+        # With 1 of 3 down, a fourth voter would block the cluster until it starts.
+        if not _is_quorum(self._count_connected(voters), voters_after):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
     def _check_removing(self, member_id: int) -> None:

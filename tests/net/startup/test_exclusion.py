@@ -10,7 +10,7 @@ from tercet.net.startup.recovery_hints import recovery_steps
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.startup.disasters import get, in_unchecked_cluster, put, reboot
+from tests.support.net.startup.disasters import get, in_unchecked_cluster, put, reboot, take_failure
 
 pytestmark = pytest.mark.costly
 
@@ -21,13 +21,6 @@ def roles(cluster: Cluster) -> tuple[str, str, str]:
     assert leader is not None
     first, second = (name for name in cluster.names if name != leader)
     return leader, first, second
-
-
-def take_failure(sim: SimWorld, name: str) -> BaseException:
-    [(_, host, error)] = sim.failures
-    sim.failures.clear()
-    assert host == name
-    return error
 
 
 @pytest.mark.parametrize("force_new_cluster", [False, True])

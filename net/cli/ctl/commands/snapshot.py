@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase, Database
+from tercet.net.common.safeguards import Safeguard
 from tercet.net.flags.goflags.go_format import size_text
 
 from ..calls import DEADLINE, report_error
@@ -47,7 +48,7 @@ def save(context: Context) -> None:
             INTERRUPTED, f"snapshot must be requested to one selected node, not multiple [{several}]"
         )
     timeout_seconds = max(settings.command_timeout, 0.0) if "command-timeout" in context.chosen else math.inf
-    allow_stale = context.flag("allow-stale")
+    allow_stale = context.flag("allow-stale") or not Safeguard.STALE_SNAPSHOT.is_enabled(context.environment)
     try:
         download = context.run(_save, settings, path, timeout_seconds, allow_stale)
     except Failure as failure:

@@ -15,6 +15,7 @@ import trio
 from tercet.net.cli.ctl.connect import world
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
+from tercet.net.common.safeguards import VARIABLE
 from tercet.net.storage.data_format import mark_directory
 
 #: Opens a backend like a member, prints "open", and holds it until stdin closes.
@@ -99,3 +100,13 @@ def test_defrag_detects_running_member_despite_wrong_wal_dir(
         assert "the data directory is in use" in err
     assert defrag(capfd, f"--data-dir={data_dir}", f"--wal-dir={log}")[0] == 0
     assert backend.stat().st_ino != before
+
+
+def test_defrag_without_its_safeguard_needs_no_wal_but_a_stopped_member(
+    data_dir: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VARIABLE, "defrag-lock")
+    assert defrag(capfd, f"--data-dir={data_dir}") == (0, "", "")
+    with held(data_dir / "member" / "backend"):
+        _, _, error = defrag(capfd, f"--data-dir={data_dir}", "--timeout=1ms")
+    assert "in use" in error

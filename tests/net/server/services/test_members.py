@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from tercet.core.members import MemberCommand, MemberView
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.safeguards import VARIABLE
 from tercet.net.world import World
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -147,6 +148,19 @@ def test_sixth_member_can_be_added_while_one_of_five_is_down() -> None:
         harness.member.machine.members.load([view(id_) for id_ in (OWN, N2, N3, 104, 105)], [])
         now = harness.world.clock.monotonic()
         harness.member.connected = dict.fromkeys((N2, N3, 104), now - 10)
+        assert await status(harness, "MemberAdd", add()) == (0, "")
+
+    with_harness(test)
+
+
+def test_unstarted_voter_blocks_an_addition_unless_the_safeguard_is_disabled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.machine.members.load([view(OWN), view(N2), view(N3), view(104, "")], [])
+        harness.member.connected = dict.fromkeys((N2, N3), harness.world.clock.monotonic() - 10)
+        assert await status(harness, "MemberAdd", add()) == UNHEALTHY
+        monkeypatch.setitem(harness.world.environment, VARIABLE, "unstarted-voter")
         assert await status(harness, "MemberAdd", add()) == (0, "")
 
     with_harness(test)

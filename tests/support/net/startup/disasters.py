@@ -67,3 +67,11 @@ async def reboot(sim: SimWorld, *names: str) -> None:
     for name in names:
         sim.restart(name)
     await sim.sleep(SETTLE_SECONDS)
+
+
+def take_failure(sim: SimWorld, name: str) -> BaseException:
+    """Return the error with which a host's member has stopped, and mark it as expected."""
+    [(_, host, error)] = sim.failures
+    sim.failures.clear()
+    assert host == name
+    return error

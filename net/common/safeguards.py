@@ -1,0 +1,48 @@
+"""The safeguards that etcd lacks, and the environment variable that disables them.
+
+It is not an ``ETCD_*`` variable, because a member ignores those if its script passes a configuration file.
+docs/reference/etcd-differences.md describes each safeguard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final
+
+__all__ = ["VARIABLE", "Safeguard", "disabled_safeguards"]
+
+VARIABLE: Final = "TERCET_DISABLE_SAFEGUARDS"
+
+
+class Safeguard(StrEnum):
+    """A check that rejects something that etcd accepts. None of them affects what a log entry does."""
+
+    FORCE_ONCE = "force-once"
+    FORCE_PEER_CHECK = "force-peer-check"
+    CLUSTER_TOKEN = "cluster-token"
+    EMPTY_REJOIN = "empty-rejoin"
+    STORED_DIAGNOSIS = "stored-diagnosis"
+    INCOMPLETE_RESTORE = "incomplete-restore"
+    UNSTARTED_VOTER = "unstarted-voter"
+    WRITE_BACKLOG = "write-backlog"
+    STALE_SNAPSHOT = "stale-snapshot"
+    DEFRAG_LOCK = "defrag-lock"
+
+    def is_enabled(self, environment: Mapping[str, str]) -> bool:
+        """Return whether the check applies. A program validates the variable when it starts."""
+        return self not in disabled_safeguards(environment)
+
+    @property
+    def override(self) -> str:
+        """The assignment that disables this safeguard, for messages."""
+        return f"{VARIABLE}={self}"
+
+
+def disabled_safeguards(environment: Mapping[str, str]) -> list[str]:
+    """Return the comma-separated names in the variable. Raises ``ValueError`` for an unknown one."""
+    names = environment.get(VARIABLE, "").replace(",", " ").split()
+    for name in names:
+        if name not in list(Safeguard):
+            raise ValueError(f'unknown safeguard "{name}" in {VARIABLE}; choose from {", ".join(Safeguard)}')
+    return names
