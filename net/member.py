@@ -65,7 +65,7 @@ from .startup.exclusion import (
     read_exclusion,
     record_exclusion,
 )
-from .startup.force_flag import force_once, mark_flag_absent
+from .startup.force_flag import force_once, mark_flag_absent, report_ignored_flag
 from .startup.migrate import adopt_etcd_directory
 from .startup.publish import log_soft_state, publish, publish_cluster_version
 from .startup.recovery import RecoveredState, recover
@@ -150,6 +150,7 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
 
         config = await _discover_cluster(world, config)
         start = await _prepare_data(world, config)  # before listening, or new members would deadlock
+        ignored_force_reason = await force_once(world, config) if config.force_new_cluster else ""
         await listeners.open(config)
         recovered = await recover(world, config, start, resources)
         clear_exclusion(world, config.data_dir)  # any record that is left does not apply to this data
@@ -163,6 +164,7 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
             tracing = tracer.writing()
         async with tracing:
             member = _Member(world, config, start, recovered)
+            member.node.ignored_force_reason = ignored_force_reason
             try:
                 await member.run(listeners, task_status)
             except BaseException as error:
@@ -191,10 +193,7 @@ async def _prepare_data(world: World, config: MemberConfig) -> BootstrapResult:
     await adopt_etcd_directory(
         world, config.data_dir, config.wal_directory, force_new_cluster=config.force_new_cluster
     )
-    start = await _plan_start(world, config)
-    if config.force_new_cluster:
-        await force_once(world, config)
-    return start
+    return await _plan_start(world, config)
 
 
 async def _plan_start(world: World, config: MemberConfig) -> BootstrapResult:
@@ -540,6 +539,8 @@ class _Member:
         nursery.start_soon(self._apply_version.run)
         if self._config.clock_check_time:
             nursery.start_soon(self._clock_check.run)
+        if self.node.ignored_force_reason:
+            nursery.start_soon(report_ignored_flag, self._world, self.node)
         nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
 
     def _accept_peers_and_scrapes(self, nursery: trio.Nursery, listeners: Listeners) -> None:

@@ -167,6 +167,8 @@ class Node:
         self.removal_confirmed = trio.Event()
         #: An applied index that includes the latest membership change.
         self.members_index = 0
+        #: Why ``--force-new-cluster`` had no effect at this start; "" if it had, or was not set.
+        self.ignored_force_reason = ""
         #: The state machines that no voter can serve, with the causes that the leader has last reported.
         self.unavailable_machines: dict[str, str] = {}
         #: Returns the state machines whose state the classes of this member cannot read, with the causes.

@@ -14,33 +14,45 @@ from __future__ import annotations
 import posixpath
 from contextlib import ExitStack
 
+from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..common.safeguards import Safeguard
 from ..config import MemberConfig
 from ..dial import Dialer
+from ..node.node import Node
 from ..tls.context import peer_client_tls
 from ..world import Disk, World
 from .discovery_srv import has_log
 from .survivors import RecoveryRejected, Survey, open_survivor
 
-__all__ = ["force_once", "mark_flag_absent", "mark_flag_used"]
+__all__ = ["force_once", "mark_flag_absent", "mark_flag_used", "report_ignored_flag"]
 
 
-async def force_once(world: World, config: MemberConfig) -> None:
-    """Make this member the only one, or log why the flag has no effect. Call it before the WAL is opened.
+async def force_once(world: World, config: MemberConfig) -> str:
+    """Make this member the only one and return "", or log and return why the flag has no effect.
 
-    Raises the errors of ``open_survivor``, after which the flag still counts as unused.
+    Call it before the WAL is opened. Raises the errors of ``open_survivor``, after which the flag still
+    counts as unused.
     """
-    if world.disk.exists(_path(config.data_dir)) and Safeguard.FORCE_ONCE.is_enabled(world.environment):
-        _warn(world, "it was already set at the previous start, or the data was restored from a snapshot")
-        return
-    if not has_log(world, config.wal_directory):
-        _warn(world, "this member is new")
+    reason = ""
+    was_used = world.disk.exists(_path(config.data_dir))
+    if was_used and Safeguard.FORCE_ONCE.is_enabled(world.environment):
+        reason = (
+            "it was already set at the previous start, or the data was restored from a snapshot "
+            f"({Safeguard.FORCE_ONCE.override} skips this check)"
+        )
+    elif not has_log(world, config.wal_directory):
+        reason = "this member is new"
     else:
         try:
             await _force(world, config)
         except RecoveryRejected as error:
-            _warn(world, str(error))
-    mark_flag_used(world.disk, config.data_dir)
+            reason = str(error)
+    if not was_used:
+        mark_flag_used(world.disk, config.data_dir)
+    if reason:
+        message = "--force-new-cluster has no effect; remove it from the settings"
+        world.probe.log("warn", message, reason=reason, hint=LOST_QUORUM_ADVICE)
+    return reason
 
 
 async def _force(world: World, config: MemberConfig) -> None:
@@ -67,13 +79,14 @@ async def _force(world: World, config: MemberConfig) -> None:
     )
 
 
-def _warn(world: World, reason: str) -> None:
-    world.probe.log(
-        "warn",
-        "--force-new-cluster has no effect; remove it from the settings",
-        reason=reason,
-        hint="to recover from a lost quorum, stop this member and run 'tercetutl recover'",
-    )
+async def report_ignored_flag(world: World, node: Node) -> None:
+    """Log an error once per request timeout while a member that has ignored the flag has no leader."""
+    message = "this member has no quorum, and has ignored --force-new-cluster"
+    while True:
+        had_leader = bool(node.leader_id)  # a single observation could fall into an ordinary election
+        await world.clock.sleep(node.limits.request_timeout)
+        if not had_leader and not node.leader_id:
+            world.probe.log("error", message, reason=node.ignored_force_reason, hint=LOST_QUORUM_ADVICE)
 
 
 def mark_flag_used(disk: Disk, data_dir: str) -> None:

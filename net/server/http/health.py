@@ -55,7 +55,7 @@ class HealthChecks:
         if serializable:
             return ""
         if not self._node.leader_id:
-            return "RAFT NO LEADER"
+            return self._with_ignored_flag("RAFT NO LEADER")
         if reason := await self.linearizable_read(world):
             return f"RANGE ERROR:{reason}"
         if "MACHINES" in excluded:
@@ -96,8 +96,13 @@ class HealthChecks:
             async with in_background(partial(self._time_out_without_leader, world)):
                 await wait_for(self._node.read_index)
         except RpcError as error:
-            return error.message
+            return self._with_ignored_flag(error.message)
         return ""
+
+    def _with_ignored_flag(self, reason: str) -> str:
+        if self._node.ignored_force_reason and not self._node.leader_id:
+            return f"{reason}; --force-new-cluster was ignored, see the member's log"
+        return reason
 
     async def _time_out_without_leader(self, world: World) -> None:
         while True:

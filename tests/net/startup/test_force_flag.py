@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.server.http.health import HealthChecks
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -94,6 +95,36 @@ def test_new_flag_has_no_effect_if_the_other_members_boot_soon_afterward() -> No
         assert member_names(cluster, "n1") == ["n1", "n2", "n3"]
 
     in_unchecked_cluster(test)
+
+
+def test_ignored_flag_is_reported_only_while_the_member_has_no_quorum() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        def error_count() -> int:
+            errors = [message for _, level, message, _ in sim.host("n1").lines if level == "error"]
+            return errors.count("this member has no quorum, and has ignored --force-new-cluster")
+
+        cluster.reconfigure("n1", force_new_cluster=True)
+        await reboot(sim, "n1")
+        await sim.sleep(SETTLE_SECONDS)
+        assert error_count() == 0
+
+        sim.crash("n2")
+        await reboot(sim, "n1")
+        await sim.sleep(SETTLE_SECONDS)
+        assert error_count() >= 2
+        world = sim.world_for("n1")
+        checks = HealthChecks(cluster.nodes["n1"], None)
+        health = partial(checks.health, world, serializable=False, exclude=())
+        assert (await health()).startswith("RAFT NO LEADER; --force-new-cluster was ignored")
+        assert "--force-new-cluster was ignored" in await checks.run(world, "readyz", "linearizable_read")
+
+        await reboot(sim, "n2")
+        earlier_count = error_count()
+        await sim.sleep(SETTLE_SECONDS)
+        assert error_count() == earlier_count
+        assert await health() == ""
+
+    in_unchecked_cluster(test, members=2)
 
 
 def test_members_restored_from_a_snapshot_stay_one_cluster_despite_the_flag() -> None:

@@ -71,6 +71,7 @@ class Node:
     leader_changes: int = 1
     slow_reads: int = 0
     failed_reads: int = 0
+    ignored_force_reason: str = ""
     unavailable_machines: dict[str, str] = field(default_factory=dict)
     unreadable_machines: Any = dict
     holds_back_writes: Any = bool
