@@ -154,9 +154,11 @@ def identity_on_disk(world: World, wal_dir: str) -> Identity | None:
 
 
 def save_token(world: World, config: MemberConfig) -> None:
-    """Persist the cluster token on the first start. A member that joins never learns its cluster's token."""
+    """Persist ``--initial-cluster-token`` on the first start, if the member's ID is derived from it."""
+    if config.initial_cluster_state == "existing" or config.discovery or config.discovery_endpoints:
+        return
     path = _token_path(config)
-    if config.initial_cluster_state == "new" and not world.disk.exists(path):
+    if not world.disk.exists(path):
         world.disk.write_atomic(path, config.initial_cluster_token.encode())
 
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from tercet.net.config import MemberConfig
+from tercet.net.startup.bootstrap import save_token
+from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.startup.disasters import get, in_unchecked_cluster, put, reboot
+from tests.support.simulated_host import run_in_world
 
 pytestmark = pytest.mark.costly
 
@@ -50,3 +56,16 @@ def test_restart_does_not_take_the_placeholder_for_a_database_of_etcd() -> None:
         assert sim.world_for("n1").disk.list("/data/member/snap") == ["db"]
 
     in_unchecked_cluster(test, members=1)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [MemberConfig(discovery="http://service/token"), MemberConfig(discovery_endpoints=("service:2379",))],
+)
+def test_discovery_token_is_not_stored_as_the_cluster_token(config: MemberConfig) -> None:
+    async def test(world: World) -> None:
+        world.disk.make_dirs("/data/member")
+        save_token(world, replace(config, data_dir="/data"))
+        assert world.disk.list("/data/member") == []
+
+    run_in_world(test)
