@@ -9,9 +9,10 @@ import posixpath
 from contextlib import closing
 from typing import Final
 
+from ..storage.data_format import mark_directory
 from ..world import Disk
 
-__all__ = ["PLACEHOLDER", "has_etcd_database", "write_placeholder"]
+__all__ = ["PLACEHOLDER", "has_etcd_database", "has_only_placeholder", "write_placeholder"]
 
 #: It must not be empty, because etcd's tools would restore an empty file as a database without keys.
 PLACEHOLDER: Final = b"This file is a placeholder, not a backup. Tercet stores its data in member/backend.\n"
@@ -22,6 +23,7 @@ def write_placeholder(disk: Disk, data_dir: str) -> None:
     path = _path(data_dir)
     if not disk.exists(path):
         disk.make_dirs(posixpath.dirname(path))
+        mark_directory(disk, data_dir)  # first, so that a crash cannot leave only the placeholder
         disk.write_atomic(path, PLACEHOLDER)
 
 
@@ -32,6 +34,15 @@ def has_etcd_database(disk: Disk, data_dir: str) -> bool:
         return False
     with closing(disk.open(path)) as file:
         return file.read_at(0, len(PLACEHOLDER)) != PLACEHOLDER
+
+
+def has_only_placeholder(disk: Disk, data_dir: str) -> bool:
+    """Return whether the placeholder was copied into an empty directory, as etcdutl does before it fails."""
+    return (
+        disk.exists(_path(data_dir))
+        and disk.list(posixpath.join(data_dir, "member")) == ["snap"]
+        and not has_etcd_database(disk, data_dir)
+    )
 
 
 def _path(data_dir: str) -> str:

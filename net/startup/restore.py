@@ -29,6 +29,7 @@ from ..config import MemberConfig, cluster_id, member_id
 from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
 from .force_flag import mark_flag_used
+from .placeholder import has_only_placeholder
 from .url_compare import same_urls
 
 __all__ = ["RestoreError", "RestoreOptions", "check_restored", "restore", "write_backend"]
@@ -74,9 +75,14 @@ class RestoreOptions:
 
 def check_restored(world: World, data_dir: str) -> None:
     """Raise ``RestoreError`` if the directory holds an incomplete restore."""
-    if world.disk.exists(_marker_path(data_dir)) and Safeguard.INCOMPLETE_RESTORE.is_enabled(
-        world.environment
-    ):
+    if not Safeguard.INCOMPLETE_RESTORE.is_enabled(world.environment):
+        return
+    if has_only_placeholder(world.disk, data_dir):
+        raise RestoreError(
+            f"{data_dir} has only a copy of the placeholder member/snap/db, which holds no data: remove the "
+            "directory and restore a snapshot or member/backend"
+        )
+    if world.disk.exists(_marker_path(data_dir)):
         raise RestoreError(
             f"the snapshot restore into {data_dir} is incomplete: remove the directory and restore again"
         )

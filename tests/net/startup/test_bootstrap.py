@@ -7,7 +7,10 @@ from dataclasses import replace
 import pytest
 
 from tercet.net.config import MemberConfig
+from tercet.net.member import run_member
 from tercet.net.startup.bootstrap import save_token
+from tercet.net.startup.placeholder import write_placeholder
+from tercet.net.startup.restore import RestoreError, check_restored
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -67,5 +70,17 @@ def test_discovery_token_is_not_stored_as_the_cluster_token(config: MemberConfig
         world.disk.make_dirs("/data/member")
         save_token(world, replace(config, data_dir="/data"))
         assert world.disk.list("/data/member") == []
+
+    run_in_world(test)
+
+
+def test_member_does_not_start_on_a_copy_of_the_placeholder() -> None:
+    async def test(world: World) -> None:
+        write_placeholder(world.disk, "/data")
+        check_restored(world, "/data")  # as after a crash of the first start
+        world.disk.make_dirs("/copy/member/snap")
+        world.disk.write_atomic("/copy/member/snap/db", world.disk.read("/data/member/snap/db"))
+        with pytest.raises(RestoreError, match="holds no data"):
+            await run_member(world, MemberConfig(data_dir="/copy"))
 
     run_in_world(test)
