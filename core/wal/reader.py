@@ -41,7 +41,16 @@ from .format import (
     corrupt,
     decode_header,
 )
-from .record import KIND_STATE, Position, Record, decode_payload, frame_at, payload_of, record_bytes
+from .record import (
+    KIND_STATE,
+    Position,
+    Record,
+    SegmentData,
+    decode_payload,
+    frame_at,
+    payload_of,
+    record_bytes,
+)
 
 __all__ = ["Recovery", "Tail", "Torn", "read_record", "recover"]
 
@@ -91,21 +100,21 @@ class Recovery:
         self._window_bytes = window_bytes
         self._size_bytes = 0  # of ``entries``
 
-    def feed(self, name: str, data: bytes, *, last: bool) -> None:
+    def feed(self, name: str, data: SegmentData, *, last: bool) -> None:
         """Read one segment. ``last`` must be true for the final one."""
         for _ in self.feed_in_steps(name, data, last=last):
             pass
 
-    def feed_in_steps(self, name: str, data: bytes, *, last: bool) -> Iterator[list[Entry]]:
+    def feed_in_steps(self, name: str, data: SegmentData, *, last: bool) -> Iterator[list[Entry]]:
         """Like ``feed``, but yield the entries as they are omitted. The caller must exhaust the iterator."""
-        header = decode_header(name, data)
+        header = decode_header(name, data[:HEADER_BYTES])
         self._check_header(name, header, len(data))
         if self.tail is None:  # this is the first segment
             self.next_index = header.first_index
         position = Position(header.seed, HEADER_BYTES, header.previous_crc)
         self.highest.append(0)
         torn: Torn | None = None
-        record_start = position.offset
+        last_record = b""
         while True:
             record_and_position = read_record(name, data, position)
             if record_and_position is None:
@@ -113,6 +122,7 @@ class Recovery:
                 break
             record_start = position.offset
             record, position = record_and_position
+            last_record = data[record_start : position.offset]  # now, while these are the verified bytes
             self._merge(name, record_start, record)
             if self._window_bytes is not None and self._size_bytes > 2 * self._window_bytes:
                 yield self._omit_oldest(self._window_bytes)
@@ -121,7 +131,7 @@ class Recovery:
         had_earlier_records = header.previous_crc != 0
         if last and had_earlier_records and not self.records:
             raise corrupt(name, 0, "it is empty, and the segment with the term and the vote is missing")
-        self.tail = Tail(name, header, position, torn, data[record_start : position.offset])
+        self.tail = Tail(name, header, position, torn, last_record)
 
     def _omit_oldest(self, window_bytes: int) -> list[Entry]:
         """Remove and return the committed entries that precede the newest ``window_bytes``."""
@@ -230,7 +240,7 @@ def recover(segments: Iterable[tuple[str, bytes]], identity: Identity | None) ->
     return recovery
 
 
-def read_record(name: str, data: bytes, position: Position) -> tuple[Record, Position] | None:
+def read_record(name: str, data: SegmentData, position: Position) -> tuple[Record, Position] | None:
     """Return the record at ``position`` and the next position, or None if there is no valid record."""
     offset = position.offset
     frame = frame_at(data, offset)
@@ -250,7 +260,7 @@ def read_record(name: str, data: bytes, position: Position) -> tuple[Record, Pos
     return record, Position(position.seed, offset + record_bytes(frame.length), frame.crc)
 
 
-def _classify_end(name: str, data: bytes, position: Position, *, last: bool) -> Torn | None:
+def _classify_end(name: str, data: SegmentData, position: Position, *, last: bool) -> Torn | None:
     """Classify a position without a valid record, by the rules in the module's docstring.
 
     Return None at the end of the log, or the range of a torn write. Otherwise raise ``Corruption``.
@@ -281,19 +291,17 @@ def _classify_end(name: str, data: bytes, position: Position, *, last: bool) -> 
     return Torn(offset, nonzero_end)
 
 
-def _last_nonzero(data: bytes, start: int) -> int:
+def _last_nonzero(data: SegmentData, start: int) -> int:
     """Return the index of the last nonzero byte at or after ``start``, or start - 1 if there is none."""
-    end = len(data)
-    while end > start:
-        begin = max(start, end - len(_BLANK))
-        chunk = data[begin:end]
+    last = start - 1
+    for begin in range(start, len(data), len(_BLANK)):
+        chunk = data[begin : begin + len(_BLANK)]
         if chunk != _BLANK[: len(chunk)]:
-            return begin + len(chunk.rstrip(b"\0")) - 1
-        end = begin
-    return start - 1
+            last = begin + len(chunk.rstrip(b"\0")) - 1
+    return last
 
 
-def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
+def _has_blank_sector(data: SegmentData, start: int, end: int) -> bool:
     """Return whether any sector's part of ``[start, end)`` is all zeros. Bytes past EOF count as zeros."""
     while start < end:
         stop = min(start - start % SECTOR + SECTOR, end)
@@ -303,10 +311,13 @@ def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
     return False
 
 
-def _valid_record_after(data: bytes, start: int, end: int, seed: int) -> int | None:
+def _valid_record_after(data: SegmentData, start: int, end: int, seed: int) -> int | None:
     """Return the first offset in ``[start, end)`` of a record with a valid checksum, or None."""
     for offset in range(start, end, 8):  # records are aligned to 8 bytes
         frame = frame_at(data, offset)
-        if frame is not None and payload_of(data, offset, frame, seed) is not None:
+        # Part of a torn payload can look like a header with any length. A record does not end in zeros.
+        if frame is None or offset + record_bytes(frame.length) > end:
+            continue
+        if payload_of(data, offset, frame, seed) is not None:
             return offset
     return None

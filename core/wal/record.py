@@ -18,6 +18,7 @@ the first three fields, the previous checksum and the stored payload.
 from __future__ import annotations
 
 import struct
+from typing import Protocol
 
 import msgspec
 
@@ -30,6 +31,7 @@ __all__ = [
     "Frame",
     "Position",
     "Record",
+    "SegmentData",
     "decode_payload",
     "encode_record",
     "frame_at",
@@ -46,6 +48,18 @@ _COVERED = struct.Struct("<QIBBI")  # what the checksum covers besides the paylo
 RECORD_HEADER = _HEADER.size  # 16
 _ZEROS = bytes(SECTOR)
 _PADDING = tuple(bytes([size]) * size for size in range(9))  # by size
+
+
+class SegmentData(Protocol):
+    """The contents of a segment: ``bytes``, or a file that is read on demand.
+
+    A disk can return wrong data once. So that verified bytes stay verified, a slice that starts within the
+    previous one must not read their common bytes again.
+    """
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, span: slice, /) -> bytes: ...
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -131,25 +145,24 @@ def encode_record(
     return data, Position(position.seed, position.offset + len(data), crc)
 
 
-def frame_at(data: bytes, offset: int) -> Frame | None:
+def frame_at(data: SegmentData, offset: int) -> Frame | None:
     """Return the record header at ``offset``, or None if its first 8 bytes fail their check."""
-    if offset + RECORD_HEADER > len(data):
+    header = data[offset : offset + RECORD_HEADER]
+    if len(header) < RECORD_HEADER:
         return None
-    length, kind, mask, check, previous_crc, crc = _HEADER.unpack_from(data, offset)
-    if kind == 0 or _check(data[offset : offset + _FIRST.size]) != check:
+    length, kind, mask, check, previous_crc, crc = _HEADER.unpack(header)
+    if kind == 0 or _check(header[: _FIRST.size]) != check:
         return None
     return Frame(length, kind, mask, previous_crc, crc)
 
 
-def payload_of(data: bytes, offset: int, frame: Frame, seed: int) -> bytes | None:
+def payload_of(data: SegmentData, offset: int, frame: Frame, seed: int) -> bytes | None:
     """Return the unmasked payload of the record at ``offset``, or None if it is incomplete or damaged."""
-    start = offset + RECORD_HEADER
-    end = start + frame.length
-    padding = data[end : offset + record_bytes(frame.length)]
-    expected_padding = _PADDING[8 - (RECORD_HEADER + frame.length) % 8]
-    if padding != expected_padding:
+    record = data[offset : offset + record_bytes(frame.length)]
+    payload_end = RECORD_HEADER + frame.length
+    if record[payload_end:] != _PADDING[8 - payload_end % 8]:
         return None
-    stored = data[start:end]
+    stored = record[RECORD_HEADER:payload_end]
     crc = _crc(seed, offset, frame.length, frame.kind, frame.mask, frame.previous_crc, stored)
     return _masked(stored, frame.mask) if crc == frame.crc else None
 

@@ -16,6 +16,7 @@ import errno
 import math
 import posixpath
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 
 import msgspec
@@ -56,6 +57,8 @@ _RESTART_RECORD_BYTES_MAX = HEADER_BYTES
 _FREE_SPACE_DIVISOR = 8
 #: A segment is shortened or extended only in blocks of this size.
 _BLOCK_BYTES = 4096
+#: Recovery reads this much of a segment at a time, or one record if that is larger.
+_READ_BYTES = 1 << 20
 
 
 class DirectoryLocked(Rejected):
@@ -90,6 +93,29 @@ class _Segment(msgspec.Struct):
 
     path: str
     highest_index: int  # of the entries that were written to it; 0 if it has none that count
+
+
+class _SegmentReader:
+    """The ``SegmentData`` of a file, of which it keeps only one part in memory."""
+
+    def __init__(self, file: DiskFile) -> None:
+        self._file = file
+        self._size = file.size()
+        self._buffer = b""
+        self._offset = 0  # of the buffer in the file
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, span: slice) -> bytes:
+        start, stop, _ = span.indices(self._size)
+        if start < self._offset or stop > self._offset + len(self._buffer):
+            kept = self._buffer[start - self._offset :] if start >= self._offset else b""
+            read_from = start + len(kept)
+            read_to = min(max(stop, read_from + _READ_BYTES), self._size)
+            self._buffer = kept + self._file.read_at(read_from, read_to - read_from)
+            self._offset = start
+        return self._buffer[start - self._offset : stop - self._offset]
 
 
 class Storage:
@@ -185,9 +211,7 @@ class Storage:
         recovery = Recovery(self._identity, self._window_bytes)
         names = [posixpath.basename(segment.path) for segment in self._segments]
         try:
-            for name in names:
-                for entries in recovery.feed_in_steps(name, self._read_segment(name), last=name == names[-1]):
-                    yield from entries
+            yield from self._read_segments(names, recovery)
         except OSError as problem:
             raise failure("recover", self._directory, problem) from problem
 
@@ -441,8 +465,8 @@ class Storage:
             await self._rotate(record_bytes=0)
             return Recovered(HardState(), (), fresh=True, torn_bytes=0)
         recovery = Recovery(self._identity, self._window_bytes)
-        for name in names:
-            recovery.feed(name, self._read_segment(name), last=name == names[-1])
+        for _ in self._read_segments(names, recovery):
+            pass
         tail = recovery.tail
         assert tail is not None
         self._world.probe.point("wal.recover.read")
@@ -475,12 +499,13 @@ class Storage:
                 disk.remove(posixpath.join(self._directory, name))
         return names
 
-    def _read_segment(self, name: str) -> bytes:
-        file = self._world.disk.open(posixpath.join(self._directory, name))
-        try:
-            return file.read_at(0, file.size())
-        finally:
-            file.close()
+    def _read_segments(self, names: list[str], recovery: Recovery) -> Iterator[Entry]:
+        """Feed the segments to ``recovery``, and yield the entries that it omits."""
+        for name in names:
+            with closing(self._world.disk.open(posixpath.join(self._directory, name))) as file:
+                for entries in recovery.feed_in_steps(name, _SegmentReader(file), last=name == names[-1]):
+                    yield from entries
+                    entries.clear()  # or they would stay in memory during the next step
 
     async def _resume(self, tail: Tail) -> None:
         """Open the last segment for appending, and durably zero a torn record.

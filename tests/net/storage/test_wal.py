@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import resource
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -271,3 +272,24 @@ def test_slow_fsync_logs_warning() -> None:
     lines = sim.world_for("n").probe.lines  # type: ignore[attr-defined]
     slow = [fields for _, level, message, fields in lines if level == "warn" and "slow fdatasync" in message]
     assert [fields["took"] > "2" for fields in slow] == [True]
+
+
+@pytest.mark.parametrize("count", [1, 200], ids=["zeros", "entries"])
+def test_recovery_holds_only_a_part_of_a_segment(world: World, folder: str, count: int) -> None:
+    async def test() -> None:
+        storage, _ = await Storage.open(world, folder, ME, segment_bytes=20 << 20)
+        for index in range(1, count + 1):
+            await storage.append(HardState(1, 0, index), entries(index, 1, size=100_000))
+        storage.close()
+        tracemalloc.start()
+        try:
+            storage, recovered = await Storage.open(world, folder, ME, window_bytes=200_000)
+            indexes = [entry.index for entry in storage.read_omitted()]
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            storage.close()
+        assert indexes + [entry.index for entry in recovered.entries] == list(range(1, count + 1))
+        assert peak_bytes < 8 << 20
+
+    trio.run(test)

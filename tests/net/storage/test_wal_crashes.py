@@ -181,10 +181,14 @@ def test_record_with_failed_fsync_is_durable_after_recovery() -> None:
     assert shown
 
 
-def test_transient_read_error_does_not_corrupt_log() -> None:
+@pytest.mark.parametrize(("read_bytes", "reads_max"), [(1 << 20, 8), (300, 60)])
+def test_transient_read_error_does_not_corrupt_log(
+    read_bytes: int, reads_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Recovery rewrites the bytes it verified, not the result of a second read."""
+    monkeypatch.setattr("tercet.net.storage.wal._READ_BYTES", read_bytes)
     failed = 0
-    for wrong in range(1, 8):
+    for wrong in range(1, reads_max):
         trial = CrashRun(seed=wrong)
 
         async def run(trial: CrashRun = trial, wrong: int = wrong) -> None:
