@@ -54,8 +54,7 @@ def content(cluster: Cluster, prefix: str, revision: int = 0) -> dict[bytes, tup
 
 
 def test_prefix_is_restored_within_the_limits_of_the_server_but_only_with_yes(cluster: Cluster) -> None:
-    cluster.members[0].http("/v3/lease/grant", {"ID": 1, "TTL": 3600})
-    put(cluster, b"a/\xff\0", b"", lease=1)
+    put(cluster, b"a/\xff\0", b"")
     for number in range(20):
         before = put(cluster, b"a/%02d" % number, bytes([number]) * (90_000 if number > 11 else 1))
     cluster.etcdctl("del", "a/", "--prefix")
@@ -120,5 +119,5 @@ def test_compacted_revision_is_restored_from_a_snapshot(cluster: Cluster, tmp_pa
 
     done = ctl(cluster, "revert", "c/", f"--to-revision={before}", "--from-snapshot", backup, "--yes")
     assert done.returncode == 7, done.stderr
-    assert 'leave "c/leased": lease 0000000000000002 is gone\n' in done.stdout
+    assert 'leave "c/leased": belongs to lease 0000000000000002\n' in done.stdout
     assert cluster.etcdctl("get", "c/", "--prefix") == "c/plain\nold\n"

@@ -18,7 +18,7 @@ REVERT: Final = Command(
         "Lists the keys that it would create, update and delete so that the prefix equals an earlier\n"
         "revision, and makes these changes after confirmation. Keys that were created since are deleted.\n"
         'The prefix "" selects all keys. A key that changes after the preview is left as it is, and so is\n'
-        "a key whose lease no longer exists. After an interruption, run the command again.\n\n"
+        "a key that has or had a lease. After an interruption, run the command again.\n\n"
         "The earlier keys and values are stored in a temporary file in $TMPDIR.\n\n"
         "The exit status is 0 if the prefix equals the earlier revision, and 7 if some keys were left.\n\n"
         "$ revert app/ --to-revision 41\n"

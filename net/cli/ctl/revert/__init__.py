@@ -2,7 +2,8 @@
 
 The *target* is the content of the prefix at an earlier revision, of the cluster or of a snapshot file. The
 *baseline* is the revision of the preview, or that of ``--keep-changes-after``. A key that has changed after
-the baseline is never overwritten. Only requests that etcd 3.4 to 3.7 share are used.
+the baseline is never overwritten. Neither is a key that has a lease, now or in the target: creating or
+deleting the key of a lock could give it two holders. Only requests that etcd 3.4 to 3.7 share are used.
 
 - ``plan``: the target and the current state of each key, on disk.
 - ``reader`` and ``snapshot``: read keys from the cluster and from a file.

@@ -23,6 +23,7 @@ _SCHEMA: Final = """
         differs INTEGER NOT NULL DEFAULT 1,
         -- As of the preview; 0: the key did not exist.
         mod_revision INTEGER NOT NULL DEFAULT 0,
+        preview_lease INTEGER NOT NULL DEFAULT 0,
         -- The revisions of its first and its last known change after the baseline; 0: none.
         first_change INTEGER NOT NULL DEFAULT 0,
         last_change INTEGER NOT NULL DEFAULT 0,
@@ -33,10 +34,10 @@ _SCHEMA: Final = """
         lease INTEGER NOT NULL DEFAULT 0,
         value BLOB
     );
-    CREATE TABLE lost_leases (id INTEGER PRIMARY KEY);
 """
 _UNCHANGED: Final = "differs AND NOT first_change"
-_PENDING: Final = f"{_UNCHANGED} AND NOT too_large AND lease NOT IN lost_leases"
+_LEASED: Final = "(lease OR preview_lease)"
+_PENDING: Final = f"{_UNCHANGED} AND NOT too_large AND NOT {_LEASED}"
 _DIFFERS_FROM_TARGET: Final = "(value IS NOT :value OR lease != :lease)"
 
 
@@ -49,8 +50,8 @@ class Group(Enum):
     DELETE = f"{_PENDING} AND mod_revision AND value IS NULL"
     # The keys that it leaves as they are.
     CHANGED = "differs AND first_change"
-    LEASE_GONE = f"{_UNCHANGED} AND lease IN lost_leases"
-    TOO_LARGE = f"{_UNCHANGED} AND too_large AND lease NOT IN lost_leases"
+    LEASED = f"{_UNCHANGED} AND {_LEASED}"
+    TOO_LARGE = f"{_UNCHANGED} AND too_large"
     #: As in the target, but the last of several changes may be a creation by a transaction in doubt.
     UNCERTAIN = "NOT differs AND in_doubt AND NOT mod_revision AND last_change > first_change"
 
@@ -60,7 +61,6 @@ class Change(NamedTuple):
 
     key: bytes
     value: bytes | None
-    lease: int
     mod_revision: int
 
     @property
@@ -93,9 +93,11 @@ class Plan:
     def add_preview(self, entries: Iterable[KeyValue[bytes]], baseline: int) -> None:
         """Record keys that exist at the revision of the preview."""
         statement = f"""
-            INSERT INTO keys (key, mod_revision, first_change) VALUES (:key, :revision, :first_change)
+            INSERT INTO keys (key, mod_revision, preview_lease, first_change)
+            VALUES (:key, :revision, :lease, :first_change)
             ON CONFLICT (key) DO UPDATE
-            SET differs = {_DIFFERS_FROM_TARGET}, mod_revision = :revision, first_change = :first_change
+            SET differs = {_DIFFERS_FROM_TARGET}, mod_revision = :revision, preview_lease = :lease,
+                first_change = :first_change
         """
         for entry in entries:
             first_change = entry.mod_revision if entry.mod_revision > baseline else 0
@@ -121,10 +123,6 @@ class Plan:
             """
             self._database.execute(statement, columns)
 
-    def mark_lease_gone(self, lease: int) -> None:
-        """Record that a lease does not exist."""
-        self._database.execute("INSERT OR IGNORE INTO lost_leases VALUES (?)", (lease,))
-
     def mark_too_large(self, key: bytes) -> None:
         """Record that no transaction can hold the target value of a key."""
         self._database.execute("UPDATE keys SET too_large = 1 WHERE key = ?", (key,))
@@ -144,20 +142,16 @@ class Plan:
         return self._number("SELECT count(*) FROM keys WHERE value IS NOT NULL")
 
     def keys(self, group: Group) -> Iterator[tuple[bytes, int]]:
-        """Yield the keys of a group in order, each with its lease in the target."""
-        return self._database.execute(f"SELECT key, lease FROM keys WHERE {group.value} ORDER BY key")
-
-    def pending_leases(self) -> list[int]:
-        """Return the leases that pending keys must be attached to."""
-        rows = self._database.execute(f"SELECT DISTINCT lease FROM keys WHERE lease AND {_PENDING}")
-        return [lease for (lease,) in rows]
+        """Yield the keys of a group in order, each with its lease in the preview, or else in the target."""
+        lease = "CASE WHEN preview_lease THEN preview_lease ELSE lease END"
+        return self._database.execute(f"SELECT key, {lease} FROM keys WHERE {group.value} ORDER BY key")
 
     def pending(self, start: bytes, keys_max: int, bytes_max: int) -> list[Change]:
         """Return the first pending changes from the key ``start`` on.
 
         Their keys and values have at most ``bytes_max`` bytes, unless the first change alone has more.
         """
-        query = f"SELECT key, value, lease, mod_revision FROM keys WHERE key >= ? AND {_PENDING} ORDER BY key"
+        query = f"SELECT key, value, mod_revision FROM keys WHERE key >= ? AND {_PENDING} ORDER BY key"
         changes: list[Change] = []
         size = 0
         for change in map(Change._make, self._database.execute(f"{query} LIMIT ?", (start, keys_max))):

@@ -26,7 +26,7 @@ _ACTIONS: Final = {Group.CREATE: "create", Group.UPDATE: "update", Group.DELETE:
 #: Why the keys of a group are left as they are, for the line of one key and for the summary.
 _REASONS: Final = {
     Group.CHANGED: ("changed after revision {baseline}", "changed after revision {baseline}"),
-    Group.LEASE_GONE: ("lease {lease:016x} is gone", "whose lease is gone"),
+    Group.LEASED: ("belongs to lease {lease:016x}", "with a lease"),
     Group.TOO_LARGE: ("too large", "too large for --max-request-bytes of the client or the server"),
 }
 
@@ -109,7 +109,6 @@ class _Procedure:
             self._client, self._reader, self._plan, baseline=self._baseline, preview_revision=preview_revision
         )
         async with in_background(tracker.run):
-            await self._check_leases()
             if self._baseline < preview_revision:
                 await tracker.catch_up()  # only the watch knows the keys that were deleted in between
             self._planned_key_count = self._plan.count(*_ACTIONS)
@@ -160,13 +159,6 @@ class _Procedure:
             self._plan.add_preview(page.kvs, self._baseline)
 
         await self._reader.scan(revision, on_page)
-
-    async def _check_leases(self) -> None:
-        leases = self._plan.pending_leases()
-        for checked, lease in enumerate(leases):
-            self._operator.progress(f"Checking leases: {checked} of {len(leases)}")
-            if not await self._reader.has_lease(lease):
-                self._plan.mark_lease_gone(lease)
 
     # Writing.
 

@@ -80,11 +80,6 @@ class Reader:
         result = await self.retry(partial(self._client.get, self.start, count_only=True))
         return result.header.revision
 
-    async def has_lease(self, lease: int) -> bool:
-        """Return whether a lease exists and has not expired."""
-        state = await self.retry(partial(self._client.lease_time_to_live, lease))
-        return state.ttl >= 0
-
     async def is_compacted(self, revision: int) -> bool:
         """Return whether a past revision can no longer be read."""
         try:

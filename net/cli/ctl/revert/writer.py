@@ -87,7 +87,7 @@ class Writer:
                 self._plan.mark_in_doubt(change.key)
             raise
         except TercetError as error:
-            if not await self._try_to_remove_cause(error, changes):
+            if not self._try_to_remove_cause(error, changes):
                 raise
             return None
         if not result.succeeded:
@@ -97,7 +97,7 @@ class Writer:
         self.written += len(changes)
         return result.header.revision
 
-    async def _try_to_remove_cause(self, error: TercetError, changes: list[Change]) -> bool:
+    def _try_to_remove_cause(self, error: TercetError, changes: list[Change]) -> bool:
         """Lower a limit or drop keys after a rejection. Return False if the next attempt would not differ."""
         if error == rpc_errors.TOO_MANY_OPERATIONS and len(changes) > 1:
             self._keys_max = len(changes) // 2
@@ -105,8 +105,6 @@ class Writer:
         if is_too_large(error):
             self._reduce_size(changes)
             return True
-        if error == rpc_errors.LEASE_NOT_FOUND:
-            return await self._mark_lost_leases(changes)
         return False
 
     def _has_any_key_changed(self, changes: list[Change]) -> bool:
@@ -118,14 +116,6 @@ class Writer:
             self._plan.mark_too_large(changes[0].key)
         else:
             self._bytes_max = sum(change.size for change in changes) // 2
-
-    async def _mark_lost_leases(self, changes: list[Change]) -> bool:
-        """Record the leases that have expired since the preview. Return whether there are any."""
-        leases = sorted({change.lease for change in changes if change.lease})
-        lost = [lease for lease in leases if not await self._reader.has_lease(lease)]
-        for lease in lost:
-            self._plan.mark_lease_gone(lease)
-        return bool(lost)
 
     async def _undo_overwrites(self, changes: list[Change], revision: int) -> None:
         """Wait for the events of the transaction at ``revision``, and delete what it should not have created.
@@ -150,4 +140,4 @@ class Writer:
 def _operation(change: Change) -> Put | Delete:
     if change.value is None:
         return Delete(change.key)
-    return Put(change.key, change.value, change.lease)
+    return Put(change.key, change.value)

@@ -184,7 +184,7 @@ def test_preview_lists_each_change_and_the_result_equals_the_revision() -> None:
         before = await scenario.fill(2)
         await scenario.app.delete(b"app/\xff\n")
         await scenario.app.delete(b"app/empty")
-        await scenario.app.put(b"app/leased", b"same")
+        await scenario.app.put(b"app/001", b"new")
         await scenario.app.put(b"app/000", b"new")
         await scenario.app.put(b"app/later", b"")
         await scenario.app.put(b"app0", b"outside")
@@ -194,7 +194,7 @@ def test_preview_lists_each_change_and_the_result_equals_the_revision() -> None:
             'create "app/empty"',
             r'create "app/\xff\n"',
             'update "app/000"',
-            'update "app/leased"',
+            'update "app/001"',
             'delete "app/later"',
             'Reverting the prefix "app/" to revision 6 (5 keys) will:',
             "  create 2 keys",
@@ -357,22 +357,27 @@ def test_failed_guard_without_an_event_ends_the_command() -> None:
     in_scenario(test)
 
 
-@pytest.mark.parametrize("expires_at_prompt", [False, True])
-def test_key_whose_lease_is_gone_is_reported_and_not_restored(expires_at_prompt: bool) -> None:
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_leased_keys_are_listed_and_never_written(from_snapshot: bool) -> None:
     async def test(scenario: Scenario) -> None:
-        lease = await scenario.app.lease_grant(600)
-        await scenario.app.put(b"app/lock", b"", lease=lease.id)
+        app = scenario.app
+        lease = (await app.lease_grant(600)).id
+        for key in (b"app/released", b"app/detached", b"app/updated", b"app/same"):
+            await app.put(key, b"old", lease=lease)
+        await app.put(b"app/attached", b"old")
         before = await scenario.fill(1)
-        await scenario.lose_prefix()
-        if expires_at_prompt:
-            run = await scenario.revert(before, Run(lambda: scenario.app.lease_revoke(lease.id)))
-        else:
-            await scenario.app.lease_revoke(lease.id)
-            run = await scenario.revert(before)
-            assert "  leave 1 key whose lease is gone" in run.lines
+        snapshot = await scenario.snapshot() if from_snapshot else b""
+        await app.delete(b"app/000")
+        await app.delete(b"app/released")
+        await app.put(b"app/detached", b"old")
+        for key in (b"app/acquired", b"app/attached", b"app/updated"):
+            await app.put(key, b"new", lease=lease)
+        run = await scenario.revert(before, snapshot=snapshot)
+        assert [event.kv.key for event in await scenario.events_after(run.baseline)] == [b"app/000"]
         assert run.status == INCOMPLETE
-        assert f'leave "app/lock": lease {lease.id:016x} is gone' in run.lines
-        assert list(await scenario.content()) == [b"app/000"]
+        assert "  leave 5 keys with a lease" in run.lines
+        for name in ("acquired", "attached", "detached", "released", "updated"):
+            assert f'leave "app/{name}": belongs to lease {lease:016x}' in run.lines
 
     in_scenario(test)
 
