@@ -2,11 +2,12 @@
 
 This module owns the process-level concerns: signals, garbage collector settings, stderr and exit statuses.
 SIGTERM or SIGINT shuts the member down gracefully with status 0; a second signal exits immediately. A startup
-failure prints a one-line error and exits with status 1.
+failure prints a one-line error and exits with status 1. A fatal signal prints the stacks of all threads.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import os
 import platform
@@ -32,7 +33,13 @@ from tercet.core.errors import TercetError
 from .common.address import read_url
 from .common.command_hints import command
 from .common.exception_groups import only_leaf
-from .common.portable import UnsupportedPlatform, lock_memory, raise_open_files_limit, unix_family
+from .common.portable import (
+    UnsupportedPlatform,
+    lock_memory,
+    raise_open_files_limit,
+    signals_named,
+    unix_family,
+)
 from .config import MemberConfig
 from .connection_limits import ConnectionLimiter
 from .dial import listen
@@ -60,6 +67,7 @@ SWITCH_SECONDS: Final = 0.0002  # Fixed: time on this host's CPU.
 
 FAIL_POINT_CONNECTIONS: Final = 8
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_STDERR: Final = 2
 
 
 def version_text(reported: str) -> str:
@@ -103,6 +111,7 @@ def _run(
     player: Callable[[], Player] | None,
 ) -> int:
     """Prepare the process for a member, run it, and return the exit status. Errors go to stderr."""
+    _print_stacks_on_fatal_signals()
     config = startup.config
     if config.seed == 0:  # none was given
         config = replace(config, seed=int.from_bytes(os.urandom(7), "big") | 1)  # never 0
@@ -128,6 +137,13 @@ def _run(
         metrics.registry.register(GcPauses())
     _log_start(world.probe, config, startup.warnings)
     return _run_until_exit(world, config, environment, arguments, player)
+
+
+def _print_stacks_on_fatal_signals() -> None:
+    """Print the stacks before a signal ends the process, such as SIGBUS for an unreadable backend page."""
+    faulthandler.enable(_STDERR)
+    for number in signals_named("QUIT"):
+        faulthandler.register(number, _STDERR, chain=True)  # as in etcd
 
 
 def _log_start(probe: Probe, config: MemberConfig, flag_warnings: Sequence[str]) -> None:

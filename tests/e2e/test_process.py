@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import resource
+import signal
 import socket
 import subprocess
 import sys
@@ -163,3 +165,41 @@ def test_force_new_cluster_recovers_from_a_single_survivor(tmp_path: Path) -> No
         assert survivor.http("/v3/kv/range", {"key": "YQ=="})["kvs"][0]["value"] == "Yw=="
         lost[0].start()  # no longer a member
         wait_until("the removed member exits", lambda: not lost[0].running())
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("number", "message"),
+    [(signal.SIGBUS, "Fatal Python error: Bus error"), (signal.SIGQUIT, "Current thread")],
+)
+def test_fatal_signal_prints_the_stacks(tmp_path: Path, number: signal.Signals, message: str) -> None:
+    # A shell starts a background job with SIGQUIT ignored, which the member would inherit.
+    previous_handler = signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+    try:
+        with Cluster(tmp_path) as cluster:
+            [member] = cluster.members
+            assert member.process is not None
+            resource.prlimit(member.process.pid, resource.RLIMIT_CORE, (0, 0))
+            assert member.stop(number) == -number
+    finally:
+        signal.signal(signal.SIGQUIT, previous_handler)
+    assert message in member.log
+    assert "in run_command_line" in member.log
+
+
+EMBEDDING_PROGRAM = """
+import faulthandler, signal, sys, tercet, trio
+
+async def main():
+    url = "http://127.0.0.1:0"
+    async with tercet.member(data_dir=sys.argv[1], listen_peer_urls=url, listen_client_urls=url):
+        print(faulthandler.is_enabled(), faulthandler.unregister(signal.SIGQUIT))
+
+trio.run(main)
+"""
+
+
+@pytest.mark.costly
+def test_embedded_member_leaves_fatal_signals_to_its_program(tmp_path: Path) -> None:
+    command = [sys.executable, "-E", "-c", EMBEDDING_PROGRAM, str(tmp_path / "data")]
+    assert subprocess.check_output(command, text=True, timeout=TIMEOUT) == "False False\n"
