@@ -4,6 +4,8 @@ A change is logged when this member applies an entry that it has proposed. That 
 proposed the entry, and whether or not a client still waits. The record of the request only adds the user and
 the address. A request is logged at its end instead if no such entry was applied: it was rejected, it has
 timed out, or another member proposes its entry, as for the commands of state machines.
+
+Anyone can send requests that are rejected. Each gets one short line, within a budget (``audit_queue``).
 """
 
 from __future__ import annotations
@@ -17,9 +19,10 @@ import msgspec
 from tercet.core.command import ApplyResult, Command
 from tercet.core.mvcc.compare import Branch
 from tercet.core.raft.types import Entry
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.v2.values import Expiry
 from tercet.core.wire.proto import machines_pb2
+from tercet.net.client.rpc.errors import rpc_error
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.telemetry.request_record import RequestRecord
@@ -37,6 +40,7 @@ from .summary import (
     changed_keys,
     read_command,
     result_of,
+    shortened,
     summarize,
     summarize_command,
 )
@@ -49,6 +53,10 @@ LINE_BYTES_MAX: Final = 96 << 10
 _KEYS_BYTES: Final = 32 << 10
 #: The number of proposals whose clients are remembered after their requests have ended without a result.
 _LATE_MAX: Final = 50_000
+#: The line of a rejected request keeps this much JSON of its keys, and as much of its details.
+_REJECTED_FIELD_BYTES: Final = 512
+#: If its first key alone has more, it keeps this many characters of it.
+_REJECTED_KEY_CHARACTERS: Final = 40
 
 _PUT: Final = "/etcdserverpb.KV/Put"
 _TXN: Final = "/etcdserverpb.KV/Txn"
@@ -101,11 +109,16 @@ class AuditLog:
             record.is_audited = True
         if command.kind == Command.V2_EXPIRE and result.error is None:
             command = self._without_refreshed_keys(command)
-        user = user or command.user[:NAME_CHARACTERS_MAX]
+        user = user or shortened(command.user)
         line = self._new_line(user, address, result.revision, result_of("", result.error))
         line.replayed = result.sequence < self._node.first_sequence  # proposed before the last restart
         # The size is an estimate: until they are encoded, the lines keep both the command and its result.
-        self.queue.add_lazily(_entry_lines(line, command, result), held_bytes=2 * len(entry.data))
+        held_bytes = 2 * len(entry.data)
+        lines = _entry_lines(line, command, result)
+        if result.error is None:
+            self.queue.add_lazily(lines, held_bytes)
+        else:
+            self.queue.add_rejected(_as_short_line(lines), held_bytes, is_anonymous=not user)
 
     def _client_of(self, record: RequestRecord | None, sequence: int) -> tuple[str, str]:
         """Return the user and the address behind an applied proposal; both are "" if they are unknown.
@@ -158,7 +171,14 @@ class AuditLog:
         revision = self._node.machine.revision
         line = self._new_line(user, record.remote, revision, result_of(path, error))
         lines = self._request_lines(line, path, record.message, response)
-        self.queue.add_lazily(lines, held_bytes=len(record.message) + sum(map(len, response)))
+        held_bytes = len(record.message) + sum(map(len, response))
+        is_anonymous = not user or path == AUTHENTICATE  # a failed login can claim any name
+        is_rejected = error is not None and isinstance(rpc_error(error.code, error.message), RpcRejected)
+        # A client without credentials must not get long lines by letting its requests time out.
+        if is_rejected or (is_anonymous and self._node.machine.auth.enabled):
+            self.queue.add_rejected(_as_short_line(lines), held_bytes, is_anonymous=is_anonymous)
+        else:
+            self.queue.add_lazily(lines, held_bytes)
 
     def _remember_client(self, record: RequestRecord, user: str) -> None:
         """Keep the client of an ended request for ``on_applied``. Beyond ``_LATE_MAX``, forget the oldest."""
@@ -180,6 +200,27 @@ class AuditLog:
         if response and path in (_CALL, _CALL_MANY):
             line.result = _result_of_commands(path, b"".join(response))
         yield from _complete_and_split(line, summary, [key for key in summary.keys if key.is_write])
+
+
+def _as_short_line(parts: Iterator[Line]) -> Iterator[Line]:
+    """Yield the beginning of a request's first line, if it has one, and mark any omission."""
+    line = next(parts, None)
+    if line is None:
+        return
+    keys = line.keys
+    while len(msgspec.json.encode(keys)) > _REJECTED_FIELD_BYTES:
+        keys = keys[: len(keys) // 2]
+    if len(keys) < len(line.keys) or next(parts, None) is not None:
+        line.truncated = True
+    if line.keys and not keys:
+        first = line.keys[0]
+        range_end = first.range_end and shortened(first.range_end, _REJECTED_KEY_CHARACTERS)
+        keys = [Key(shortened(first.key, _REJECTED_KEY_CHARACTERS), first.action, range_end)]
+    line.keys = keys
+    if len(msgspec.json.encode(line.details)) > _REJECTED_FIELD_BYTES:
+        line.details = None
+        line.truncated = True
+    yield line
 
 
 def _result_of_commands(path: str, response: bytes) -> str:
@@ -214,7 +255,9 @@ def _entry_lines(line: Line, command: LoggedCommand, result: ApplyResult) -> Ite
 def _complete_and_split(line: Line, summary: Summary, keys: Iterable[Key]) -> Iterator[Line]:
     """Add the operation and the keys to a line, and yield it in parts of about ``_KEYS_BYTES`` each."""
     details: dict[str, Any] | None = summary.details or None
-    line = msgspec.structs.replace(line, operation=summary.operation, details=details)
+    line = msgspec.structs.replace(
+        line, operation=summary.operation, details=details, truncated=summary.is_truncated
+    )
     keys_bytes = 0
     for key in keys:
         key_bytes = len(msgspec.json.encode(key)) + 1

@@ -3,6 +3,9 @@
 One task encodes lines in batches, and another waits for the file, so that neither a request nor the encoding
 ever waits for the disk. A failed write is retried. While the queue is full, new lines are dropped, and a line
 with their number takes their place.
+
+Rejected requests must displace no change, from the queue or from the rotated files. They have two budgets:
+one for anonymous clients, and one for users, so that the former cannot hide what the latter have attempted.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import groupby, islice
 from typing import Any, Final
@@ -32,6 +36,13 @@ UNWRITTEN_BYTES_MAX: Final = 16 << 20
 #: Limits on the requests that wait for the encoding. Only an overloaded event loop reaches them.
 _UNENCODED_MAX: Final = 100_000
 _UNENCODED_BYTES_MAX: Final = 128 << 20
+#: The size of a budget for the lines of rejected requests, and the rate at which it is refilled.
+REJECTED_BURST_BYTES: Final = 256 << 10
+REJECTED_BYTES_PER_SECOND: Final = 256
+#: Limit on the requests of one budget that wait for the encoding, and the overhead of each.
+_REJECTED_HELD_BYTES_MAX: Final = 16 << 20
+_REQUEST_OVERHEAD_BYTES: Final = 1 << 10
+_OMITTED_SECONDS: Final = 1.0  # between two counts of omitted requests. Fixed: only decides what is logged.
 _LINES_PER_STEP: Final = 512
 #: A write takes no further lines once it has this size.
 _WRITE_BYTES: Final = 256 << 10
@@ -54,7 +65,26 @@ class Line(msgspec.Struct, omit_defaults=True, gc=False):
     details: dict[str, Any] | None = None
     part: int = 1
     replayed: bool = False
+    truncated: bool = False
     dropped: int = 0
+
+
+@dataclass(slots=True)
+class _Budget:
+    """A token bucket for the lines of rejected requests."""
+
+    refilled_at: float
+    available_bytes: float
+    held_bytes: int = 0  # by its requests that wait for the encoding
+
+    def try_spend(self, size: int, now: float) -> bool:
+        refill = (now - self.refilled_at) * REJECTED_BYTES_PER_SECOND
+        self.refilled_at = now
+        self.available_bytes = min(self.available_bytes + refill, REJECTED_BURST_BYTES)
+        if size > self.available_bytes:
+            return False
+        self.available_bytes -= size
+        return True
 
 
 class AuditQueue:
@@ -77,6 +107,10 @@ class AuditQueue:
         self._unwritten_bytes = 0
         self._dropped_total = 0
         self._dropped_unreported = 0
+        self._anonymous_budget = _Budget(world.clock.monotonic(), REJECTED_BURST_BYTES)
+        self._user_budget = _Budget(world.clock.monotonic(), REJECTED_BURST_BYTES)
+        self._omitted = 0  # the rejected requests beyond the budgets that no line has counted yet
+        self._report_omitted_at = 0.0
         self._encoder_waker = Waker()
         self._writer_waker = Waker()
         world.probe.add_source(lambda: [Sample("tercet_audit_lines_dropped_total", self._dropped_total)])
@@ -109,6 +143,27 @@ class AuditQueue:
         self._unencoded_bytes += held_bytes
         self.add(lines)
 
+    def add_rejected(self, lines: Iterator[Line], held_bytes: int, *, is_anonymous: bool) -> None:
+        """Like ``add_lazily``, for a rejected request. Beyond its budget, it is only counted."""
+        budget = self._anonymous_budget if is_anonymous else self._user_budget
+        if budget.held_bytes > _REJECTED_HELD_BYTES_MAX:
+            self._count_omitted()
+            return
+        budget.held_bytes += held_bytes + _REQUEST_OVERHEAD_BYTES
+        self.add(self._within_budget(lines, budget))
+
+    def _within_budget(self, lines: Iterator[Line], budget: _Budget) -> Iterator[Line]:
+        for line in lines:
+            if budget.try_spend(len(self._encode_lines([line])), self._world.clock.monotonic()):
+                yield line
+            else:
+                self._count_omitted()
+
+    def _count_omitted(self) -> None:
+        if not self._omitted:
+            self._report_omitted_at = self._world.clock.monotonic() + _OMITTED_SECONDS
+        self._omitted += 1
+
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[None]:
         """Write lines while the block runs, and for up to ``FLUSH_SECONDS`` after it, even if cancelled.
@@ -132,27 +187,33 @@ class AuditQueue:
         """Wait up to ``FLUSH_SECONDS`` until all lines are written. Otherwise log how many are lost."""
         clock = self._world.clock
         with clock.timeout(FLUSH_SECONDS) as waiting:
-            while self._unencoded or self._is_encoding or self._unwritten:
+            while self._unencoded or self._is_encoding or self._unwritten or self._omitted:
                 await clock.sleep(_POLL_SECONDS)
         if not waiting.cancelled_caught:
             return
         unwritten = sum(data.count(b"\n") for data in self._unwritten)
-        dropped = len(self._unencoded) + unwritten + self._dropped_unreported
+        dropped = len(self._unencoded) + unwritten + self._dropped_unreported + self._omitted
         message = "stopping before the audit log is written; check its disk"
         self._world.probe.log("error", message, path=self._path, dropped=dropped)
 
     async def _encode_batches(self) -> None:
         """Encode all queued lines, pause so that the next batch can grow, and repeat until cancelled."""
         while True:
-            if not self._unencoded:
+            if not self._unencoded and not self._omitted:
                 await self._encoder_waker.sleep()
             batch = self._unencoded
             self._unencoded = []
             self._unencoded_bytes = 0
+            self._anonymous_budget.held_bytes = 0
+            self._user_budget.held_bytes = 0
             self._is_encoding = True
             await self._world.budget.run(self._encode(batch))
             self._is_encoding = False
             del batch  # an idle member must not keep its last requests
+            is_count_due = self._omitted and self._world.clock.monotonic() >= self._report_omitted_at
+            if is_count_due and self._unwritten_bytes < UNWRITTEN_BYTES_MAX:
+                self._mark_gap(self._omitted, "too many rejected requests")
+                self._omitted = 0
             await self._world.clock.sleep(_PAUSE_SECONDS)
 
     def _encode(self, batch: list[Any]) -> Steps[None]:
@@ -205,9 +266,8 @@ class AuditQueue:
         self._dropped_unreported += count
         self._writer_waker.wake()
 
-    def _report_dropped(self) -> None:
+    def _mark_gap(self, count: int, reason: str) -> None:
         """Queue the line that marks a gap, with the number of lines that are missing."""
-        result = "the audit log could not keep up, and lines are missing here"
         line = Line(
             self.timestamp(),
             user="",
@@ -215,10 +275,9 @@ class AuditQueue:
             operation="Dropped",
             keys=[],
             revision=0,
-            result=result,
-            dropped=self._dropped_unreported,
+            result=reason,
+            dropped=count,
         )
-        self._dropped_unreported = 0
         self._add_unwritten(self._encode_lines([line]))
 
     async def _write_batches(self, file: LogFile) -> None:
@@ -227,7 +286,9 @@ class AuditQueue:
         is_failing = False
         while True:
             if self._dropped_unreported and self._unwritten_bytes < UNWRITTEN_BYTES_MAX:
-                self._report_dropped()
+                reason = "the audit log could not keep up, and lines are missing here"
+                self._mark_gap(self._dropped_unreported, reason)
+                self._dropped_unreported = 0
             if not self._unwritten:
                 await self._writer_waker.sleep()
                 continue

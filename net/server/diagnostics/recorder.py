@@ -27,10 +27,10 @@ from .audit import AuditLog
 from .summary import (
     AUTHENTICATE,
     HTTP,
-    NAME_CHARACTERS_MAX,
     READ_METHODS,
     read_command,
     result_of,
+    shortened,
     summarize,
     summarize_command,
 )
@@ -201,7 +201,7 @@ class RequestRecorder:
             took=_format_duration(seconds),
             **{"expected-duration": _format_duration(self._config.warning_apply_duration)},
             operation=summary.operation,
-            user=command.user[:NAME_CHARACTERS_MAX],
+            user=shortened(command.user),
             request=summary.text(),
             index=entry.index,
         )
@@ -214,9 +214,7 @@ class RequestRecorder:
 
     def _user_of(self, record: RequestRecord) -> str:
         """Return the user, also of a request that ended before its authentication, or while auth is off."""
-        if record.user:
-            return record.user[:NAME_CHARACTERS_MAX]
-        return self._name_of(record.metadata, record.client_common_name)[:NAME_CHARACTERS_MAX]
+        return shortened(record.user or self._name_of(record.metadata, record.client_common_name))
 
     def _log_request(
         self, level: str, record: RequestRecord, response_bytes: int, **extra_fields: object

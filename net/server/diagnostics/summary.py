@@ -28,8 +28,8 @@ from tercet.core.wire.services import METHODS
 
 __all__ = [
     "AUTHENTICATE", "HTTP", "MACHINES", "NAME_CHARACTERS_MAX", "READ_METHODS", "UNAUDITED_COMMANDS", "Key",
-    "LoggedCommand", "Summary", "changed_keys", "key_of", "read_command", "result_of", "summarize",
-    "summarize_command",
+    "LoggedCommand", "Summary", "changed_keys", "key_of", "read_command", "result_of", "shortened",
+    "summarize", "summarize_command",
 ]  # fmt: skip
 
 #: A longer key or range end is truncated.
@@ -137,6 +137,7 @@ class Summary(NamedTuple):
     keys: list[Key]
     details: dict[str, Any]  # its other fields
     is_change: bool = True  # False if the request shows that it only reads
+    is_truncated: bool = False  # the request may have further keys
 
     def text(self) -> str:
         """Return one line in the style of etcd's log: ``key:"a/" range_end:"a0"``."""
@@ -148,9 +149,9 @@ class Summary(NamedTuple):
 
     def _key_text(self, key: Key) -> str:
         """Describe one key. A transaction also shows what it does with each: ``put:<key:"a">``."""
-        fields = f"key:{_quoted(key.key[:NAME_CHARACTERS_MAX])}"
+        fields = f"key:{_quoted(shortened(key.key))}"
         if key.range_end is not None:
-            fields += f" range_end:{_quoted(key.range_end[:NAME_CHARACTERS_MAX])}"
+            fields += f" range_end:{_quoted(shortened(key.range_end))}"
         return f"{key.action}:<{fields}>" if self.operation == "Txn" else fields
 
 
@@ -181,6 +182,11 @@ def _describe_bytes(data: bytes) -> tuple[str, str | None, int | None]:
         return data.decode(errors="backslashreplace"), b64encode(data).decode(), size
 
 
+def shortened(text: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:
+    """Return the text, or its first ``characters_max`` characters followed by "..." if it has more."""
+    return text if len(text) <= characters_max else f"{text[:characters_max]}..."
+
+
 def _quoted(value: object) -> str:
     return msgspec.json.encode(value).decode()
 
@@ -192,7 +198,7 @@ def result_of(path: str, error: RpcError | None) -> str:
     # The code of a state machine writes its own errors, which can quote its arguments and its state.
     if path.startswith(MACHINES) and error not in _CONSTANT_ERRORS:
         return error.code.name
-    return error.message[:NAME_CHARACTERS_MAX]
+    return shortened(error.message)
 
 
 def summarize(path: str, message: bytes) -> Summary:
@@ -204,7 +210,7 @@ def summarize(path: str, message: bytes) -> Summary:
     if url_path.startswith(_V2_KEYS):
         action = "delete" if operation == "V2Delete" else "put"
         return Summary(operation, [key_of(action, message[len(_V2_KEYS) :])], {})
-    return Summary(operation, [], {"path": url_path[:NAME_CHARACTERS_MAX]})
+    return Summary(operation, [], {"path": shortened(url_path)})
 
 
 def read_command(entry: Entry) -> LoggedCommand | None:
@@ -242,7 +248,7 @@ def summarize_command(command: LoggedCommand) -> Summary:
 def _summarize_v2_write(write: Write) -> Summary:
     operation = f"V2{write.method.title()}"
     if write.secret:  # a user or a role
-        return Summary(operation, [], {"path": write.path[:NAME_CHARACTERS_MAX]})
+        return Summary(operation, [], {"path": shortened(write.path)})
     key = key_of("delete" if write.method == "DELETE" else "put", write.path.encode())
     return Summary(operation, [key], {"recursive": True} if write.recursive else {})
 
@@ -275,7 +281,8 @@ def _summarize_txn(operation: str, request: rpc.TxnRequest) -> Summary:
     items = list(islice(_requested_keys(request), _OPERATIONS_MAX))
     keys = [key for key in items if key is not None]
     is_cut_off = len(items) == _OPERATIONS_MAX  # the rest may contain a write
-    return Summary(operation, keys, {}, is_change=is_cut_off or any(key.is_write for key in keys))
+    is_change = is_cut_off or any(key.is_write for key in keys)
+    return Summary(operation, keys, {}, is_change=is_change, is_truncated=is_cut_off)
 
 
 def _requested_keys(request: rpc.TxnRequest) -> Iterator[Key | None]:
@@ -328,6 +335,8 @@ def _details_of(request: Message) -> dict[str, Any]:
             continue
         if field.is_repeated:
             details[field.name] = [_shown(item) for item in value[:_LIST_ITEMS_MAX]]
+            if len(value) > _LIST_ITEMS_MAX:
+                details[field.name].append(f"... {len(value) - _LIST_ITEMS_MAX} more")
         elif field.name in _HEXADECIMAL_FIELDS:
             details[field.name] = _hexadecimal(value)
         elif field.enum_type is not None and value in field.enum_type.values_by_number:
@@ -342,8 +351,8 @@ def _shown(value: object) -> object:
     if isinstance(value, Message):
         return _details_of(value)
     if isinstance(value, bytes):
-        return value[:NAME_CHARACTERS_MAX].decode(errors="backslashreplace")
-    return value[:NAME_CHARACTERS_MAX] if isinstance(value, str) else value
+        return shortened(value[:KEY_BYTES_MAX].decode(errors="backslashreplace"))
+    return shortened(value) if isinstance(value, str) else value
 
 
 def _hexadecimal(number: int) -> str:

@@ -116,7 +116,9 @@ def _error_of(response: Response) -> RpcError | None:
     """Return the status of a failure. Its body can quote values."""
     if response.status < HTTPStatus.BAD_REQUEST:
         return None
-    return RpcError(Status.UNKNOWN, f"{response.status} {HTTPStatus(response.status).phrase}")
+    is_rejected = response.status < HTTPStatus.INTERNAL_SERVER_ERROR
+    code = Status.FAILED_PRECONDITION if is_rejected else Status.UNKNOWN
+    return RpcError(code, f"{response.status} {HTTPStatus(response.status).phrase}")
 
 
 def _is_under(path: str, prefix: str) -> bool:

@@ -414,3 +414,60 @@ def test_lines_that_a_failing_disk_loses_are_counted(fault: str, monkeypatch: py
         assert Sample("tercet_audit_lines_dropped_total", gap["dropped"]) in samples
 
     audited(test)
+
+
+def test_rejected_request_has_one_short_line_that_marks_each_omission() -> None:
+    async def test(sim: SimWorld, client: RpcClient, audit: Audit) -> None:
+        long_puts = [put(b"%03d" % number + b"\1" * 4000, lease=1) for number in range(20)]
+        # Validation rejects the duplicate keys. The others fail when they are applied, for their lease.
+        for operations in (long_puts * 2, long_puts, [put(b"k")] * 2000, [put(b"k", lease=1)]):
+            await send(client, "/etcdserverpb.KV/Txn", rpc.TxnRequest(success=operations))
+        await send(client, "/etcdserverpb.Auth/UserDelete", rpc.AuthUserDeleteRequest(name="n" * 300))
+        await send(client, "/etcdserverpb.Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["u"] * 6))
+        *txns, deletion, addition = await audit.new_lines()
+        assert [line.get("truncated") for line in txns] == [True, True, True, None]
+        assert all(line["keys"] for line in txns)
+        assert deletion["details"] == {"name": "n" * 256 + "..."}
+        assert addition["details"]["peerURLs"][-1] == "... 2 more"
+        assert max(map(len, audit.text().splitlines())) < 1000
+
+    audited(test)
+
+
+@pytest.mark.parametrize("limit", ["REJECTED_BURST_BYTES", "_REJECTED_HELD_BYTES_MAX"])
+def test_anonymous_flood_is_counted_and_hides_no_user(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_queue, limit, 1000)
+
+    async def test(sim: SimWorld, client: RpcClient, audit: Audit) -> None:
+        await make_users(client)
+        await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+        await audit.new_lines()
+        async with user(sim, "app", "alice", *client.endpoints) as alice:
+            await alice.log_in()
+            for _ in range(20):
+                await send(client, "/etcdserverpb.KV/Put", rpc.PutRequest(key=b"k"))
+                await send(client, "/etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest(name="root"))
+            await alice.put(b"a/1", b"")
+            with pytest.raises(RpcError):
+                await alice.put(b"b", b"")
+        await sim.sleep(1.5)
+        lines = await audit.new_lines()
+        assert len(lines) < 25
+        assert sum(line.get("dropped", 1) for line in lines) == 42
+        assert [line["keys"][0]["key"] for line in lines if line["user"] == "alice"] == ["a/1", "b"]
+        await send(client, "/etcdserverpb.KV/Put", rpc.PutRequest(key=b"k"))
+        assert columns(await audit.new_lines(), "operation") == [("Put",)]
+
+    audited(test)
+
+
+def test_member_counts_the_omitted_requests_before_it_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_queue, "REJECTED_BURST_BYTES", 0)
+
+    async def test(setting: ClusterEnv) -> None:
+        async with tercet.member("embedded", audit_log=PATH) as db:
+            await send(db._client, "/etcdserverpb.KV/Put", rpc.PutRequest())
+        lines = await Audit(setting.sim, "app").new_lines()
+        assert columns(lines, "operation", "dropped") == [("Dropped", 1)]
+
+    with_cluster(test)
