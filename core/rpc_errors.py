@@ -56,6 +56,7 @@ __all__ = [
     "PERMISSION_NOT_GRANTED",
     "REQUEST_TOO_LARGE",
     "RESPONSE_DISCARDED",
+    "RESPONSE_EXCEEDS_MEMORY",
     "ROLE_EMPTY",
     "ROLE_EXISTS",
     "ROLE_NOT_FOUND",
@@ -167,6 +168,11 @@ PEER_URL_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: Peer URLs
 REQUEST_TOO_LARGE = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: request is too large")
 TOO_MANY_REQUESTS = RpcRejected(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 #: The member has ended a Snapshot or Hash call to protect its quota.
+RESPONSE_EXCEEDS_MEMORY = RpcRejected(
+    Status.RESOURCE_EXHAUSTED,
+    "etcdserver: the response does not fit in the member's memory limit: "
+    "paginate the request with a limit, or use RangeStream",
+)
 SNAPSHOT_TOO_SLOW = RpcRejected(
     Status.RESOURCE_EXHAUSTED,
     "etcdserver: the snapshot was read too slowly, and the space that it retains would exceed the quota: "

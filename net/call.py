@@ -14,7 +14,10 @@ __all__ = ["Client", "Methods", "StreamCall", "StreamHandler", "UnaryCall", "Una
 
 
 class Client(Protocol):
-    """One client connection. Hashable."""
+    """One client connection. Hashable.
+
+    If it copies a whole response in the member's process, ``response_copies`` counts the copies.
+    """
 
     @property
     def is_behind(self) -> bool:

@@ -6,7 +6,7 @@ reserved for responses that are being built. A producer reserves memory before i
 - A stream waits while the streams of its connection hold ``CONNECTION_BYTES``. Unary responses have their own
   limit (``Client.is_behind``), so that large ranges do not delay the events of a watch.
 - Unless the response is small, it also waits while the member would exceed ``MEMBER_BYTES``.
-- One account at a time is exempt from the member's limit, so that a response of any size can be built.
+- One account at a time is exempt from the member's limit, so that a larger response can be built.
 
 A client on a slow link must not make the others wait. While a producer waits for the member's limit, the
 bytes of clients that are reading become ``slow``: they count against ``SLOW_BYTES`` instead.
@@ -81,8 +81,10 @@ class _Waiter(NamedTuple):
 class ResponseMemory:
     """The accounts of one member. ``run`` must be running while producers may wait."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_free_memory: Callable[[int], bool] = lambda _: True) -> None:
         """Start without accounts. Each account registers itself while it holds memory."""
+        #: Returns whether the host lets the process allocate this many more bytes. It reads files.
+        self.has_free_memory = has_free_memory
         #: The bytes of all accounts.
         self.total = 0
         #: The part of ``total`` that the member's limits apply to: all but the slow bytes.

@@ -65,6 +65,7 @@ __all__ = [
     "read_at",
     "read_hidden",
     "receive_datagram",
+    "release_free_memory",
     "require_native_threads",
     "require_unix",
     "reuse_address",
@@ -594,6 +595,15 @@ def lock_memory() -> None:
     status = ctypes.CDLL(None, use_errno=True).mlockall(mcl_current | mcl_future | mcl_onfault)
     if status != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def release_free_memory() -> None:
+    """Return to the kernel the freed memory that glibc keeps for reuse. Without glibc, do nothing."""
+    import ctypes  # slow to import
+
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "malloc_trim"):
+        libc.malloc_trim(ctypes.c_size_t(0))
 
 
 def limit_file_size(pid: int, size: int | None) -> None:

@@ -28,6 +28,7 @@ class Safeguard(StrEnum):
     WRITE_BACKLOG = "write-backlog"
     STALE_SNAPSHOT = "stale-snapshot"
     DEFRAG_LOCK = "defrag-lock"
+    RESPONSE_MEMORY = "response-memory"
 
     def is_enabled(self, environment: Mapping[str, str]) -> bool:
         """Return whether the check applies. A program validates the variable when it starts."""

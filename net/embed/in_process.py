@@ -64,6 +64,7 @@ class LocalChannel(GrpcChannel):
     """A channel that dispatches calls to ``methods``. Their handlers run in ``tasks``."""
 
     is_behind = False  # responses are handed to the caller without buffering
+    response_copies = 3  # the client joins the parts, parses them, and extracts the values
 
     def __init__(self, world: World, methods: Methods, tasks: ShieldedTasks) -> None:
         super().__init__(world.clock)

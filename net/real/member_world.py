@@ -11,10 +11,13 @@ from pathlib import Path
 from prometheus_client import ProcessCollector
 
 from ..common import portable
+from ..common.safeguards import Safeguard
 from ..config import MemberConfig
+from ..response_memory import ResponseMemory
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
+from .cgroup import has_free_memory
 from .disk import working_directory
 from .log_file import RealLogFile
 from .user_code import WALL_FACTOR, ThreadedUserCode
@@ -55,6 +58,11 @@ def member_world(
     world = replace(
         world, open_log=lambda _, path: RealLogFile(str(directory / path), config.audit_log_rotation)
     )
+
+    def may_allocate(size: int) -> bool:
+        return not Safeguard.RESPONSE_MEMORY.is_enabled(world.environment) or has_free_memory(size)
+
+    world = replace(world, response_memory=ResponseMemory(may_allocate))
     if config.enable_distributed_tracing:
         world = _with_spans(world, config, owns_process=owns_process)
     if config.machines:

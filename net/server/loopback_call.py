@@ -36,6 +36,7 @@ class CallbackCall:
     )  # fmt: skip
 
     deadline = None
+    response_copies = 1  # the caller joins the parts
 
     def __init__(
         self, message: bytes, metadata: Mapping[str, str], done: Callable[[CallbackCall], None],

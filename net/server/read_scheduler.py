@@ -23,7 +23,7 @@ import trio
 
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
-from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError, RpcRejected, Status
+from tercet.core.rpc_errors import RESPONSE_EXCEEDS_MEMORY, TOO_MANY_REQUESTS, RpcError, RpcRejected, Status
 
 from ..call import Client, UnaryCall
 from ..common.fairness import Shares
@@ -46,6 +46,9 @@ ITERATION_BYTES: Final = 4 << 20
 #: bounds those.
 QUEUED_BYTES_MAX: Final = 64 << 20
 _SMALL_BYTES: Final = 1024
+#: Whenever a response has grown by ``MEMORY_CHECK_BYTES``, the host must have ``MEMORY_RESERVE_BYTES`` free.
+MEMORY_CHECK_BYTES: Final = 4 << 20
+MEMORY_RESERVE_BYTES: Final = 16 << 20
 
 
 class _Job(NamedTuple):
@@ -79,11 +82,13 @@ class _AwaitedCall:
 class _ReadAttempt:
     """One attempt to build a response in steps. See ``ReadScheduler.start_read`` for the arguments."""
 
-    __slots__ = ("_current", "_steps", "built_bytes", "response")
+    __slots__ = ("_current", "_steps", "built_bytes", "checked_bytes", "response")
 
     def __init__(self, current: Callable[[], Machine], begin: Callable[[Machine], Steps[Response]]) -> None:
         #: The size of what the steps have built so far.
         self.built_bytes = 0
+        #: That size at the last check of the host's memory.
+        self.checked_bytes = 0
         #: None until the last step has run.
         self.response: Response | None = None
         self._current = current
@@ -193,7 +198,7 @@ class ReadScheduler:
         """Build and send a response in steps, and reserve memory as it grows. See ``start_read``.
 
         Raises:
-            RpcError: The response exceeds ``bytes_max``, or the client's connection has been closed.
+            RpcError: The response exceeds ``bytes_max`` or the free memory, or the connection is closed.
         """
         account = account_of(call.client)
         reserved_bytes = 0
@@ -202,6 +207,9 @@ class ReadScheduler:
             while not account.is_closed:
                 attempt.run_step()
                 built_bytes = attempt.built_bytes
+                if built_bytes - attempt.checked_bytes >= MEMORY_CHECK_BYTES:
+                    self._check_free_memory(call.client, built_bytes)
+                    attempt.checked_bytes = built_bytes
                 needs_more_memory = built_bytes > SMALL_BYTES and built_bytes > reserved_bytes
                 if needs_more_memory:
                     if built_bytes > bytes_max:
@@ -231,6 +239,12 @@ class ReadScheduler:
             attempt.discard()
             if reserved_bytes:
                 account.add(-reserved_bytes)
+
+    def _check_free_memory(self, client: Client, built_bytes: int) -> None:
+        """Raise ``RpcError`` if a response that keeps growing could make the kernel kill the process."""
+        copies = getattr(client, "response_copies", 0)
+        if not self._memory.has_free_memory(MEMORY_RESERVE_BYTES + copies * built_bytes):
+            raise RESPONSE_EXCEEDS_MEMORY.with_traceback(None)
 
     def _wait_for_memory(self, client: Client, size: int) -> Steps[None]:
         """Pause a job until ``size`` bytes are reserved for its client, or the connection is closed."""

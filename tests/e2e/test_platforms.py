@@ -82,6 +82,7 @@ ALLOWED |= {
 }
 #: These name a file of a simulated host, or tolerate its absence.
 ALLOWED |= {
+    "net/real/cgroup.py: /proc",
     "sim/host_os/commands/output.py: os.open",
     "sim/host_os/fs/procfs.py: /proc",
     "sim/host_os/native_threads.py: /proc",

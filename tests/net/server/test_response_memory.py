@@ -16,6 +16,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net import response_memory
 from tercet.net.client.rpc import Get, Put, WatchCancelled, open_client
 from tercet.net.response_memory import Account, ResponseMemory
+from tercet.net.server import read_scheduler
 from tercet.net.server.loopback_call import CallbackCall
 from tercet.net.server.services import kv, range_stream, watch, watch_hub, write_responses
 from tercet.net.world import Connection
@@ -384,5 +385,31 @@ def test_slow_readers_beyond_their_limit_keep_counting_against_the_member() -> N
             await member.world.clock.sleep(0.5)
         assert sorted(reader.slow for reader in readers) == [0, size, size]
         assert (memory.counted, memory.evictions) == (11 * size, 0)
+
+    on_member(test)
+
+
+def test_large_response_is_rejected_only_while_the_host_lacks_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_scheduler, "MEMORY_CHECK_BYTES", 10 * VALUE)
+
+    async def test(member: Member) -> None:
+        client = member.client
+        everything = Get(b"k/", range_end=b"k0")
+        member.memory.has_free_memory = lambda _: False
+        with pytest.raises(RpcError, match="paginate"):
+            await client.get(b"k/", range_end=b"k0", limit=100)
+        with pytest.raises(RpcError, match="paginate"):
+            await client.txn([], [everything])
+        with pytest.raises(OutcomeUnknown, match="was applied"):
+            await client.txn([], [Put(b"k/new", b""), everything])
+        assert member.memory.total == 0
+        assert len((await client.get(b"k/", range_end=b"k0", limit=5)).kvs) == 5
+        member.memory.has_free_memory = lambda size: size <= read_scheduler.MEMORY_RESERVE_BYTES
+        assert len((await client.get(b"k/", range_end=b"k0", limit=100)).kvs) == KEYS + 1
+        gateway = await member.send(REQUESTS["json-range"]())  # it needs room for a copy too
+        status_line = b""
+        while b"\n" not in status_line:
+            status_line += await gateway.receive(100)
+        assert status_line.startswith(b"HTTP/1.1 429")
 
     on_member(test)

@@ -30,10 +30,11 @@ Result = TypeVar("Result")
 
 
 def is_too_large(error: TercetError) -> bool:
-    """Return whether etcd or gRPC has rejected a message for its size."""
+    """Return whether the server or gRPC has rejected a message for its size."""
     if not isinstance(error, RpcError):
         return False
-    return error == rpc_errors.REQUEST_TOO_LARGE or "message larger than max" in error.message
+    size_errors = (rpc_errors.REQUEST_TOO_LARGE, rpc_errors.RESPONSE_EXCEEDS_MEMORY)
+    return error in size_errors or "message larger than max" in error.message
 
 
 def _is_transient(error: TercetError) -> bool:
