@@ -63,6 +63,7 @@ __all__ = [
     "ROLE_NOT_GRANTED",
     "ROOT_ROLE_MISSING",
     "ROOT_USER_MISSING",
+    "SNAPSHOT_CORRUPT",
     "SNAPSHOT_TOO_SLOW",
     "STALE_WRITES",
     "STOPPED",
@@ -172,6 +173,10 @@ RESPONSE_EXCEEDS_MEMORY = RpcRejected(
     Status.RESOURCE_EXHAUSTED,
     "etcdserver: the response does not fit in the member's memory limit: "
     "paginate the request with a limit, or use RangeStream",
+)
+SNAPSHOT_CORRUPT = RpcRejected(
+    Status.DATA_LOSS,
+    "etcdserver: this member is corrupt (alarm CORRUPT): save the snapshot from another member",
 )
 SNAPSHOT_TOO_SLOW = RpcRejected(
     Status.RESOURCE_EXHAUSTED,

@@ -27,6 +27,7 @@ class Safeguard(StrEnum):
     UNSTARTED_VOTER = "unstarted-voter"
     WRITE_BACKLOG = "write-backlog"
     STALE_SNAPSHOT = "stale-snapshot"
+    CORRUPT_SNAPSHOT = "corrupt-snapshot"
     DEFRAG_LOCK = "defrag-lock"
     RESPONSE_MEMORY = "response-memory"
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tercet.net.common.safeguards import VARIABLE
+
 from tests.support.e2e.console_page import click, expect, expect_text, put, visit
 from tests.support.e2e.etcd_servers import cluster_of, etcd_case
 from tests.support.e2e.processes import (
@@ -54,6 +56,24 @@ def test_save_without_a_quorum_fails_and_keeps_the_earlier_file(server: str, tmp
         assert file.read_bytes() == earlier
         stale = save(member, file, "--allow-stale", *CTL_TIMEOUT_FLAGS)
         assert stale.stdout.splitlines()[-1].startswith(f"Revision {revision}, possibly stale"), stale.stderr
+
+
+def test_corrupt_member_is_saved_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "a.db"
+    with Cluster(tmp_path / "members") as cluster:
+        [member] = cluster.members
+        member_id = member.status()["header"]["member_id"]
+        member.http(
+            "/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "CORRUPT", "memberID": member_id}
+        )
+        monkeypatch.setenv(VARIABLE, "stale-snapshot")
+        failed = save(member, file, *CTL_TIMEOUT_FLAGS)
+        assert failed.returncode == 5
+        assert "this member is corrupt" in failed.stderr
+        assert not list(tmp_path.glob("a.db*"))
+        assert save(member, file, "--allow-stale", *CTL_TIMEOUT_FLAGS).returncode == 0
+        monkeypatch.setenv(VARIABLE, "corrupt-snapshot")
+        assert save(member, file, *CTL_TIMEOUT_FLAGS).returncode == 0
 
 
 @pytest.mark.needs("chromium")

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.snapshot import HASH_BYTES, snapshot_revision
-from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER, RpcError, Status
+from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER, SNAPSHOT_CORRUPT, RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.services import SNAPSHOT_MODE
+from tercet.core.wire.services import SNAPSHOT_INTACT, SNAPSHOT_MODE
 from tercet.net.common.safeguards import Safeguard
 
 from .calls import error_text
@@ -51,16 +51,19 @@ class Download(NamedTuple):
     revision: int
 
 
-async def download_snapshot(client: RpcClient, file: SnapshotFile, *, allow_stale: bool) -> Download:
+async def download_snapshot(
+    client: RpcClient, file: SnapshotFile, *, allow_stale: bool, allow_corrupt: bool = False
+) -> Download:
     """Write a snapshot of the client's only endpoint to ``file``. The caller discards the file on an error.
 
     Args:
         client: An open, authenticated client.
         file: The destination.
         allow_stale: Accept the member's state without a quorum's confirmation.
+        allow_corrupt: Accept the state of a Tercet member that a CORRUPT alarm names.
 
     Raises:
-        Failure: The snapshot may be stale, the member stopped sending it, or it is damaged.
+        Failure: The snapshot may be stale or corrupt, the member stopped sending it, or it is damaged.
         TercetError: The member is unreachable, or it rejected or ended the call.
     """
     # The snapshot must have at least this revision. A learner rejects the read, which gives None. If it is a
@@ -69,12 +72,18 @@ async def download_snapshot(client: RpcClient, file: SnapshotFile, *, allow_stal
     with client.opening("the snapshot stream"):
         connection = await client.connection()
     mode = "stale" if allow_stale else "current"
-    call = connection.start(_PATH, (*client.metadata, (SNAPSHOT_MODE, mode)))
+    intact = "false" if allow_corrupt else "true"
+    call = connection.start(_PATH, (*client.metadata, (SNAPSHOT_MODE, mode), (SNAPSHOT_INTACT, intact)))
     try:
         call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
         if revision_min is None:
             revision_min = await _receive_confirmation(client, call)
         size, version = await _receive_file(client, call, file)
+    except RpcError as error:
+        if error != SNAPSHOT_CORRUPT:
+            raise
+        advice = f"to save it anyway, pass --allow-stale or set {Safeguard.CORRUPT_SNAPSHOT.override}"
+        raise Failure(INTERRUPTED, f"{error}; {advice}") from None
     finally:
         call.cancel()
     try:

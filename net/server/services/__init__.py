@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 
 from tercet.net.auth.authenticator import Authenticator
@@ -40,7 +38,7 @@ from .maintenance import MaintenanceService
 from .metrics import service_samples
 from .range_stream import RangeStreamService
 from .reflection import ReflectionService
-from .snapshots import SnapshotService, confirm_revision, open_view
+from .snapshots import SnapshotService
 from .state_machines import MachineService
 from .traffic import TrafficService
 from .watch import WatchService
@@ -181,7 +179,7 @@ class Services:
             ClusterService(world, parts, self._leader, config),
             self._maintenance,
             DowngradeService(node),
-            SnapshotService(world, partial(open_view, parts), partial(confirm_revision, node)),
+            SnapshotService(world, parts),
             TrafficService(world, parts, self.traffic),
             ClusterHealthService(self.health_monitor),
             self._health,

@@ -7,19 +7,20 @@ A call that is so slow that its view endangers the quota fails (``net.storage.vi
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
+from tercet.core.alarms import Alarm
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import DatabaseHash, Export
-from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW, TOO_MANY_REQUESTS
+from tercet.core.rpc_errors import SNAPSHOT_CORRUPT, SNAPSHOT_TOO_SLOW, TOO_MANY_REQUESTS
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.services import SNAPSHOT_MODE
+from tercet.core.wire.services import SNAPSHOT_INTACT, SNAPSHOT_MODE
 
 from ...common.fairness import Shares
 from ...node.future import wait_for
@@ -36,8 +37,6 @@ __all__ = [
     "VIEWS_MAX",
     "SnapshotService",
     "SnapshotView",
-    "confirm_revision",
-    "open_view",
 ]
 
 #: Bytes per snapshot message, as in etcd.
@@ -86,13 +85,13 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         self._view.close()
 
 
-async def open_view(parts: MemberParts) -> SnapshotView:
+async def _open_view(parts: MemberParts) -> SnapshotView:
     """Return a view that includes every entry applied so far, and possibly later ones."""
     await parts.committer.wait_saved(parts.node.machine.applied_index)
     return SnapshotView(parts)
 
 
-async def confirm_revision(node: Node) -> int:
+async def _confirm_revision(node: Node) -> int:
     """Wait until the node has applied every acknowledged write, and return its revision.
 
     Raises:
@@ -119,23 +118,12 @@ def _messages_in_steps(view: SnapshotView) -> Iterator[list[rpc.SnapshotResponse
         yield messages
 
 
-OpenView: TypeAlias = Callable[[], Awaitable[SnapshotView]]
-
-
 class SnapshotService:
-    """The two Maintenance methods that read the entire state.
+    """The two Maintenance methods that read the entire state."""
 
-    Args:
-        open_view: Returns a view that includes every entry applied at the time of the call.
-        confirm_revision: See the function of that name.
-    """
-
-    def __init__(
-        self, world: World, open_view: OpenView, confirm_revision: Callable[[], Awaitable[int]]
-    ) -> None:
+    def __init__(self, world: World, parts: MemberParts) -> None:
         self._world = world
-        self._open_view = open_view
-        self._confirm_revision = confirm_revision
+        self._parts = parts
         self._views = Shares()  # by connection
 
     @contextmanager
@@ -164,14 +152,19 @@ class SnapshotService:
         """
         clock = self._world.clock
         started = clock.monotonic()
+        node = self._parts.node
+        must_be_intact = caller.call.metadata.get(SNAPSHOT_INTACT) == "true"
         mode = caller.call.metadata.get(SNAPSHOT_MODE)
         if mode == "current":
-            header = rpc.ResponseHeader(revision=await self._confirm_revision())
+            header = rpc.ResponseHeader(revision=await _confirm_revision(node))
             await caller.send(rpc.SnapshotResponse(header=header).SerializeToString())
         sent_at = started
-        with self._counting_view(account_of(caller.call)), await self._open_view() as view:
+        with self._counting_view(account_of(caller.call)), await _open_view(self._parts) as view:
             next_messages = partial(next, _messages_in_steps(view), None)  # returns None after the last step
             while (messages := await self._world.budget.call(next_messages)) is not None:
+                # Check at each step, because the alarm may be raised during a long download.
+                if must_be_intact and Alarm(node.member_id, rpc.CORRUPT) in node.machine.alarms:
+                    raise SNAPSHOT_CORRUPT.with_traceback(None)
                 # Show progress with an empty message, but only to a client that has set ``SNAPSHOT_MODE``.
                 # etcd's clients may take a message without remaining bytes for the last one.
                 if not messages and mode and clock.monotonic() - sent_at >= PROGRESS_SECONDS:
@@ -185,7 +178,7 @@ class SnapshotService:
     async def hash(self, request: rpc.HashRequest, caller: Caller) -> Reply:
         """Respond with the hash that etcd computes for a database with the same entries."""
         started = self._world.clock.monotonic()
-        with self._counting_view(account_of(caller.call.client)), await self._open_view() as view:
+        with self._counting_view(account_of(caller.call.client)), await _open_view(self._parts) as view:
             caller.recheck()
             database_hash = DatabaseHash(view.buckets)
             await self._world.budget.run(database_hash.compute())

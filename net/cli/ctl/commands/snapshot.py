@@ -49,8 +49,11 @@ def save(context: Context) -> None:
         )
     timeout_seconds = max(settings.command_timeout, 0.0) if "command-timeout" in context.chosen else math.inf
     allow_stale = context.flag("allow-stale") or not Safeguard.STALE_SNAPSHOT.is_enabled(context.environment)
+    allow_corrupt = context.flag("allow-stale") or not Safeguard.CORRUPT_SNAPSHOT.is_enabled(
+        context.environment
+    )
     try:
-        download = context.run(_save, settings, path, timeout_seconds, allow_stale)
+        download = context.run(_save, settings, path, timeout_seconds, allow_stale, allow_corrupt)
     except Failure as failure:
         has_login_failed = failure.status == BAD_CONNECTION and settings.login is not None
         if has_login_failed and allow_stale:
@@ -64,16 +67,18 @@ def save(context: Context) -> None:
         write(f"Revision {download.revision}, possibly stale: the cluster may have later writes\n")
 
 
-async def _save(settings: Settings, path: str, timeout_seconds: float, allow_stale: bool) -> Download:
+async def _save(
+    settings: Settings, path: str, timeout_seconds: float, allow_stale: bool, allow_corrupt: bool
+) -> Download:
     """Save a snapshot to a file within ``timeout_seconds``."""
     from ..connect import world
 
     with world().clock.timeout(timeout_seconds):
-        return await _fetch(settings, path, allow_stale)
+        return await _fetch(settings, path, allow_stale, allow_corrupt)
     raise Failure(ERROR, DEADLINE)
 
 
-async def _fetch(settings: Settings, path: str, allow_stale: bool) -> Download:
+async def _fetch(settings: Settings, path: str, allow_stale: bool, allow_corrupt: bool) -> Download:
     """Download a snapshot to ``path``, which appears only once it is verified. Log each step."""
     from ..connect import connect
     from ..files import PartFile
@@ -86,7 +91,9 @@ async def _fetch(settings: Settings, path: str, allow_stale: bool) -> Download:
         started = time.monotonic()
         async with connect(settings) as client:
             log("info", "fetching snapshot", endpoint=endpoint)
-            download = await download_snapshot(client, file, allow_stale=allow_stale)
+            download = await download_snapshot(
+                client, file, allow_stale=allow_stale, allow_corrupt=allow_corrupt
+            )
         took = round(time.monotonic() - started, 6)
         log("info", "fetched snapshot", endpoint=endpoint, size=size_text(download.size), took=took)
         file.finish()

@@ -134,7 +134,11 @@ function memberCard(member, status) {
 async function saveSnapshot() {
   const parts = [];
   // See `SNAPSHOT_MODE` in core/wire/services.py.
-  const headers = { "Grpc-Metadata-tercet-snapshot": "current", "Grpc-Metadata-hasleader": "true" };
+  const headers = {
+    "Grpc-Metadata-tercet-snapshot": "current",
+    "Grpc-Metadata-tercet-snapshot-intact": "true",
+    "Grpc-Metadata-hasleader": "true",
+  };
   try {
     for await (const { blob } of callStreaming("maintenance/snapshot", {}, headers)) {
       if (blob) parts.push(new Blob([arrayOf(bytesOf(blob))]));

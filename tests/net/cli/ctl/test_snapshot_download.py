@@ -194,7 +194,10 @@ def test_save_works_with_auth_and_an_alarm_after_a_compacted_deletion(alarm: rpc
         world = env.sim.world_for("app")
         async with open_client(world, env.cluster.endpoints, login=("root", "secret")) as root:
             await root.log_in()
-            assert (await download_snapshot(root, MemoryFile(), allow_stale=False)).revision == revision
+            download = await download_snapshot(
+                root, MemoryFile(), allow_stale=False, allow_corrupt=alarm == rpc.CORRUPT
+            )
+            assert download.revision == revision
 
     with_cluster(test, expects=["corruption alarm"] if alarm == rpc.CORRUPT else [])
 
@@ -268,3 +271,22 @@ def test_damaged_stream_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Export, "chunks_in_steps", without_hash)
     with_cluster(test)
+
+
+def test_only_the_member_that_a_corrupt_alarm_names_is_rejected() -> None:
+    async def test(env: ClusterEnv) -> None:
+        async def change_alarm(action: str, member_id: int) -> None:
+            async with client_of(env, "n1") as admin:
+                request = rpc.AlarmRequest(action=action, memberID=member_id, alarm=rpc.CORRUPT)  # type: ignore[arg-type]
+                await admin.call("/etcdserverpb.Maintenance/Alarm", request, bytes)
+
+        corrupt_id = env.cluster.nodes["n2"].member_id
+        await change_alarm("ACTIVATE", 0)
+        await change_alarm("ACTIVATE", corrupt_id)
+        with pytest.raises(Failure, match="this member is corrupt"):
+            await save(env, "n2", MemoryFile())
+        await save(env, "n3", MemoryFile())
+        await change_alarm("DEACTIVATE", corrupt_id)
+        await save(env, "n2", MemoryFile())
+
+    with_cluster(test, members=3, expects=["corruption alarm"])
