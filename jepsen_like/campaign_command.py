@@ -46,7 +46,7 @@ from .checkers.verdict import EXIT_CODES, Status
 from .mutations.listing import list_mutations_callback
 from .real.external_cluster import parse_endpoints, require_observable, run_observing
 from .real.processes import NeverStarted
-from .real.runner import require_supported, run_against
+from .real.runner import power_cut_warning, require_supported, run_against
 from .real.shrink import TRIES, shrink_on_processes
 from .workloads.registry import parse_workloads, require_workloads, workload_names
 from .workloads.user import load_workload
@@ -135,6 +135,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
             require_observable(self.plan(0))
         elif self.against:
             require_supported(self.plan(0))
+            _warn_if_only_killing(self.plan(0))
 
     def _require_valid_faults(self) -> None:
         """Raise ``ValueError`` if ``--faults`` or a workload file has a fault that a run cannot inject."""
@@ -547,7 +548,14 @@ def _load_trusted_plan(folder: Path, trusted: tuple[str, ...]) -> Plan:
         _require_loadable(plan.workloads)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+    _warn_if_only_killing(plan)
     return plan
+
+
+def _warn_if_only_killing(plan: Plan) -> None:
+    warning = power_cut_warning(plan)
+    if warning:
+        click.echo(warning, err=True)
 
 
 @campaign.command("shrink", short_help="Minimize a failing run.")

@@ -61,7 +61,7 @@ class ProcessDisk:
         Returns:
             False if the member has no WAL, so that nothing was damaged.
         """
-        wal_files = sorted((self._cluster.directory / self._name).rglob("*.wal"))
+        wal_files = sorted(self._cluster.data_directory(self._name).rglob("*.wal"))
         sizes = {path: _written_bytes(path) for path in wal_files}
         written_files = [path for path in wal_files if sizes[path] > 1]
         if not written_files:

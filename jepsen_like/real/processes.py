@@ -26,6 +26,7 @@ from ..workloads.registry import WORKLOADS, is_limited
 from .key_diff import differing_keys
 from .panics import Panic, find_panic
 from .port_reservation import HOST, held_ports
+from .volatile_disk import DIE_WITH_PARENT, VolatileDisk
 
 __all__ = ["TOKEN", "ClusterFailed", "Diverged", "NeverStarted", "ProcessCluster", "require_whole_api"]
 
@@ -90,13 +91,22 @@ class ProcessCluster:
     Args:
         flags: Arguments for every member.
         program: The command to run, which must accept etcd's flags. Empty: Tercet.
+        volatile: Whether each member gets a ``VolatileDisk``, which ``cut_power`` needs.
     """
 
     def __init__(
-        self, directory: Path, size: int, flags: Sequence[str] = (), program: Sequence[str] = ()
+        self,
+        directory: Path,
+        size: int,
+        flags: Sequence[str] = (),
+        program: Sequence[str] = (),
+        *,
+        volatile: bool = False,
     ) -> None:
         """Reserve the members' ports. No process runs until ``start`` is called."""
         self.directory = directory
+        self._is_volatile = volatile
+        self._disks: dict[str, VolatileDisk] = {}
         self.names: tuple[str, ...] = ()
         self._port_reservations = ExitStack()
         self.client_ports: dict[str, int] = {}
@@ -122,6 +132,8 @@ class ProcessCluster:
             if process.poll() is None:
                 process.kill()
                 process.wait()
+        for disk in self._disks.values():
+            disk.close()
         self._port_reservations.close()
 
     def add(self, name: str) -> None:
@@ -129,6 +141,14 @@ class ProcessCluster:
         self.client_ports[name], self.peer_ports[name] = held_ports(2, self._port_reservations)
         self.advertised[name] = self.peer_ports[name]
         self.names = (*self.names, name)
+
+    def data_directory(self, name: str) -> Path:
+        """Return a member's data directory. Block until its disk is mounted, or raise ``OSError``."""
+        if not self._is_volatile:
+            return self.directory / name
+        if name not in self._disks:
+            self._disks[name] = VolatileDisk(self.directory)
+        return self._disks[name].wait_mounted() / name
 
     def url(self, name: str) -> str:
         """Return a member's client URL."""
@@ -154,7 +174,7 @@ class ProcessCluster:
         peer_urls = {member: self.peer_url(member) for member in cluster}
         identity = member_flags(
             name,
-            self.directory / name,
+            self.data_directory(name),
             self.url(name),
             self.peer_url(name),
             peer_urls,
@@ -163,6 +183,8 @@ class ProcessCluster:
         )
         state = "existing" if existing else "new"
         argv = [*self.program, *identity, "--initial-cluster-state", state, *self._flags, *flags]
+        if self._is_volatile:
+            argv = [*DIE_WITH_PARENT, *argv]
         log_path = self.log_path(name)
         self._latest_output_offsets[name] = log_path.stat().st_size if log_path.exists() else 0
         self.processes[name] = spawn(argv, log_path, environment())
@@ -180,13 +202,27 @@ class ProcessCluster:
         """Send a signal to a member. None means SIGKILL."""
         self.processes[name].send_signal(signal_number or signal.SIGKILL)
 
+    async def sync_disks(self) -> None:
+        """Make everything on the volatile disks durable."""
+        for disk in self._disks.values():
+            await trio.run_process(["sync", "--file-system", disk.wait_mounted()])
+
+    def cut_power(self, name: str, seed: int) -> None:
+        """Send SIGKILL to a member, and cut the power of its disk if that is volatile."""
+        self.kill(name)
+        if name in self._disks:
+            self._disks[name].cut_power(seed)
+
     def reap(self, name: str) -> None:
         """Block until a killed process has exited, which takes milliseconds."""
         self.processes[name].wait()
 
     def wipe(self, name: str) -> None:
         """Delete the data directory of a stopped member."""
-        shutil.rmtree(self.directory / name, ignore_errors=True)
+        if name in self._disks:
+            self._disks.pop(name).close()  # a power cut could bring deleted files back
+        else:
+            shutil.rmtree(self.directory / name, ignore_errors=True)
 
     async def wait_exited(self, name: str, seconds: float = _TIMEOUT_SECONDS) -> int:
         """Return a process's exit status once it has exited. Raise ``ClusterFailed`` after ``seconds``."""

@@ -52,12 +52,14 @@ from .fault_atlas import ProcessFaultAtlas
 from .load import RealClientContext, longest_write_gap_ms
 from .logs import member_events, parse_log
 from .processes import ClusterFailed, Diverged, NeverStarted, ProcessCluster, require_whole_api
+from .volatile_disk import why_no_power_cuts
 from .world import Members, Processes
 
 __all__ = [
     "SUPPORTED_FAULTS",
     "RealRun",
     "parse_program",
+    "power_cut_warning",
     "require_supported",
     "run_against",
     "run_plan_on_processes",
@@ -66,6 +68,7 @@ __all__ = [
 #: The kinds in ``sim.faults.catalog.KINDS`` that can be injected into processes on one host. docs/faults.md
 #: explains why the others cannot.
 SUPPORTED_FAULTS: Final = tuple(name for name, kind in KINDS.items() if Trait.REAL in kind.traits)
+_POWER_CUTS: Final = frozenset({"power-cut", "power-cut-all"})
 _BACKGROUND_WORKLOAD: Final = "heavy-writes"  # keeps members busy while they are killed
 #: ``MemberConfig`` fields for which every etcd has a flag. Feature workloads may need only these.
 _ETCD_OPTIONS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})
@@ -117,6 +120,34 @@ def require_supported(plan: Plan) -> None:
     if not _supports_options(parse_program(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
         raise ValueError(f"--workload {names} needs members with {flags}")
+
+
+def power_cut_warning(plan: Plan) -> str | None:
+    """Return a warning if the plan may have real power cuts that this host cannot inject, or else None."""
+    if not plan.against or not _may_cut_power(plan) or why_no_power_cuts() is None:
+        return None
+    return (
+        f"warning: members are only killed, and lose no unsynced writes: {why_no_power_cuts()}. "
+        "Power cuts need Linux, root, libfuse and mkfs.ext4."
+    )
+
+
+def _may_cut_power(plan: Plan) -> bool:
+    if plan.schedule is None:
+        return not _POWER_CUTS.isdisjoint(_supported_kinds(plan))
+    return any(fault.kind in _POWER_CUTS for fault in plan.schedule)
+
+
+def _with_kills_for_power_cuts(plan: Plan) -> Plan:
+    """Replace each power cut with kills, so that no result claims a fault that did not happen."""
+    schedule = []
+    for fault in plan.schedule or ():
+        if fault.kind in _POWER_CUTS:
+            for name in fault.targets or member_names(plan.nodes):
+                schedule.append(Fault(fault.at, "kill", fault.duration, (name,)))
+        else:
+            schedule.append(fault)
+    return msgspec.structs.replace(plan, schedule=tuple(schedule))
 
 
 def run_against(
@@ -177,7 +208,7 @@ def _schedule_for(plan: Plan, workloads: tuple[str, ...]) -> Schedule:
 
 
 def _generate_schedule(plan: Plan) -> Schedule:
-    """Generate a schedule as for the simulator. With all faults, add kills, the most realistic fault here."""
+    """Generate a schedule as for the simulator. With all faults, add kills and a power cut."""
     kinds = _supported_kinds(plan)
     nodes = member_names(plan.nodes)
     schedule = generate_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
@@ -190,7 +221,10 @@ def _generate_schedule(plan: Plan) -> Schedule:
         down_ms = rng.randint(*_DOWN_MS_RANGE)
         target = rng.choice((LEADER, *nodes))
         kills.append(Fault(start_ms, "kill", down_ms, (target,)))
-    return tuple(sorted((*schedule, *kills)))
+    # Replication hides the writes that a minority loses. In the second half, there are writes to lose.
+    cut_ms = round(plan.seconds * rng.uniform(500, 900))
+    power_cut = Fault(cut_ms, "power-cut-all", rng.randint(*_DOWN_MS_RANGE))
+    return tuple(sorted((*schedule, *kills, power_cut)))
 
 
 def _pick_feature(seed: int, program: Sequence[str]) -> str:
@@ -219,6 +253,8 @@ def _member_flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
 
 def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_progress) -> RealRun:
     """Run and check a fully specified plan. Raise ``NeverStarted`` if the members do not start."""
+    if _may_cut_power(plan) and why_no_power_cuts():
+        plan = _with_kills_for_power_cuts(plan)
     workload = workload_for(plan)
     began_seconds = time.monotonic()
     began_cpu_seconds = time.process_time()
@@ -226,7 +262,11 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
     with (
         tempfile.TemporaryDirectory(prefix="tercet-") as directory,
         ProcessCluster(
-            Path(directory), plan.nodes, _member_flags(plan, workload), parse_program(plan.against)
+            Path(directory),
+            plan.nodes,
+            _member_flags(plan, workload),
+            parse_program(plan.against),
+            volatile=_may_cut_power(plan),
         ) as cluster,
     ):
         trio.run(run.main, cluster)
@@ -285,6 +325,9 @@ class _Run:
                 self.progress(f"starting {self.plan.nodes} members")
                 await members.start()
                 await self._probe_server(cluster)
+                # Otherwise a server that never syncs would lose its first start, and the run
+                # would report unreadable files instead of the clients' lost writes.
+                await cluster.sync_disks()
                 await self._run_faults()
                 await self._check_final_state(cluster)
             except NeverStarted as error:

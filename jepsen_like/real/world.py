@@ -19,6 +19,7 @@ from tercet.core.errors import TercetError
 from tercet.net.client.rpc import RpcClient
 from tercet.net.real.world import real_world
 from tercet.net.world import World
+from tercet.sim.engine.seeds import stream
 from tercet.sim.timeline import PanicEvent
 from tercet.sim.violation import Checker, Violation
 
@@ -77,6 +78,7 @@ class Processes:
         self.failures: list[Violation] = []  # unexpected exits of members
         self.panics: list[PanicEvent] = []  # of those exits whose output shows a cause
         self.seed = seed
+        self._power_cut_rng = stream(seed, "against/power-cuts")
         self._explained_exits: dict[str, None] = {}  # members that were killed, or whose exit is recorded
         self._programs: dict[str, trio.CancelScope] = {}
 
@@ -119,15 +121,22 @@ class Processes:
             return True
         if name not in self.processes.running():
             return False
-        self._explained_exits[name] = None
         self.processes.kill(name)
-        self.processes.reap(name)
-        self.host(name).paused = False
+        self._reap(name)
         return True
 
     def crash(self, name: str, mode: str | None = None) -> bool:
-        """Like ``kill``. ``mode`` is ignored: a power loss cannot be injected."""
-        return self.kill(name)
+        """Like ``kill``, but a volatile disk also loses power, unless ``mode`` is "keep"."""
+        if mode == "keep" or name not in self.processes.running():
+            return self.kill(name)
+        self.processes.cut_power(name, self._power_cut_rng.getrandbits(32))
+        self._reap(name)
+        return True
+
+    def _reap(self, name: str) -> None:
+        self._explained_exits[name] = None
+        self.processes.reap(name)
+        self.host(name).paused = False
 
     def restart(self, name: str) -> bool:
         """Restart a member. Return False if it is running, was removed, or is out of service."""

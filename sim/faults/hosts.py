@@ -108,7 +108,7 @@ class Hosts(Protocol):
         """Kill a host's program. Return False if it was not running."""
 
     def crash(self, name: str, mode: str | None = None) -> bool:
-        """Cut a host's power, or kill its program if the host is real. Return False if nothing happened."""
+        """Cut a host's power. Return False if nothing happened."""
 
     def restart(self, name: str) -> object:
         """Start a host's program again, unless it is running or the host is out of service."""

@@ -266,16 +266,16 @@ def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     return partial(_restart, context, name) if was_running else None
 
 
-@fault_kind("power-cut", "crash", "one", Trait.LOCAL)
-def _power_cut(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+@fault_kind("power-cut", "crash", "one", Trait.REAL | Trait.LOCAL)
+def _power_cut(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power. Unsynced writes survive fully, not at all, as a torn prefix or as random sectors."""
     name = targets[0]
     has_crashed = context.sim.crash(name)
     return partial(_restart, context, name) if has_crashed else None
 
 
-@fault_kind("power-cut-all", "crash", "all", Trait.LOCAL)
-def _power_cut_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+@fault_kind("power-cut-all", "crash", "all", Trait.REAL | Trait.LOCAL)
+def _power_cut_all(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power of all members simultaneously."""
     down = []
     for name in context.nodes:
