@@ -50,6 +50,8 @@ __all__ = [
     "NOT_SUPPORTED_FOR_LEARNER",
     "NO_LEADER",
     "NO_SPACE",
+    "PAUSED",
+    "PAUSED_READ",
     "PEER_URL_EXISTS",
     "PERMISSION_DENIED",
     "PERMISSION_NOT_GIVEN",
@@ -187,6 +189,12 @@ SNAPSHOT_TOO_SLOW = RpcRejected(
 NOT_PROPOSED = RpcRejected(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 #: The member has restarted and has not yet applied everything that it may have acknowledged before.
 NOT_READY = RpcRejected(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
+#: The member accepts no entries (``net.node.fitness``). The write was not proposed.
+PAUSED = RpcRejected(Status.UNAVAILABLE, "etcdserver: member is paused by a full or slow disk; use another")
+#: The same for a read, which may be a later step of a request that has already written, such as Lock.
+PAUSED_READ = RpcUnknown(
+    Status.UNAVAILABLE, "etcdserver: member is paused and lacks recent writes; use another"
+)
 NO_LEADER = RpcRejected(Status.UNAVAILABLE, "etcdserver: no leader")
 NOT_LEADER = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: not leader")
 LEADER_CHANGED = RpcRejected(Status.UNAVAILABLE, "etcdserver: leader changed")

@@ -72,7 +72,6 @@ from .startup.recovery import RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
-from .storage.disk_space import SpaceAlarm
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
 from .tls.context import peer_client_tls
@@ -310,7 +309,6 @@ class _Member:
         self, world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
     ) -> None:
         """Create the components that act on timers. They also register the peer calls that they serve."""
-        self._space_alarm = SpaceAlarm(world, node, self._committer.space, self._committer.unsaved_bytes)
         self._compactor = Compactor(
             world, node, config.data_dir, config.auto_compaction_mode, config.auto_compaction_retention
         )
@@ -527,7 +525,7 @@ class _Member:
         """Start the tasks of the components. None of them accepts a connection."""
         nursery.start_soon(self.node.run)
         nursery.start_soon(self._committer.run)
-        nursery.start_soon(self._space_alarm.run)
+        nursery.start_soon(self._committer.space.run, self.node)
         nursery.start_soon(self._compactor.run)
         nursery.start_soon(self._corruption.run)
         nursery.start_soon(self._snapshots.run)

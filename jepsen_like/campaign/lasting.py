@@ -190,7 +190,7 @@ def _slow_backend(rng: random.Random, members: tuple[str, ...]) -> Conditions:
         faults=(fault,),
         bounds=Bounds(read_seconds=bound, write_seconds=bound, excused_members=1),
         load=_STEADY_LOAD,
-        knobs={**_SMALL_BUFFERS, "net.node.persist.STALL_TIMEOUTS": 1},
+        knobs={**_SMALL_BUFFERS, "net.node.fitness.STALL_TIMEOUTS": 1},
     )
 
 

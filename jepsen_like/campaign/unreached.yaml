@@ -94,7 +94,6 @@ net/node/peer_calls.py:
   PeerCalls.serve: All members run one build, so they know the same calls.
 net/node/persist.py:
   Persister.enqueue: Every record of a member has a hard state.
-  DiskMonitor.stall_message: No workload reads the health endpoints.
   SnapshotInstaller.run: A WAL write must still be pending when an installation begins, which few runs draw.
 net/node/proposal_queue.py:
   proposer_of: No member proposes a malformed command.

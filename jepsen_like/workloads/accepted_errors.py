@@ -42,7 +42,7 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
     ErrorCause.UNAVAILABLE: (
         errors.LEADER_CHANGED, errors.NO_LEADER, errors.NOT_CAPABLE, errors.NOT_LEADER,
         errors.NOT_PROPOSED, errors.NOT_READY, errors.TIMEOUT_WAIT_APPLIED, errors.TOO_MANY_REQUESTS,
-        errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
+        errors.PAUSED, errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
         # A client that is bound to a new member reaches it before its promotion.
         errors.NOT_SUPPORTED_FOR_LEARNER,
     ),
@@ -109,8 +109,7 @@ def _periods_without_space(result: Result) -> list[tuple[float, float]]:
     """Return the start and the end, in ns, of each period in which a fault justifies NOSPACE.
 
     The fault ``database-full`` justifies it from its start until the cluster has recovered, because a member
-    that lags may still have the alarm. A full disk justifies it throughout the run, because no operator
-    disarms that alarm.
+    that lags may still have the alarm. A full disk justifies it throughout the run.
     """
     periods: list[tuple[float, float]] = []
     for event in result.timeline:

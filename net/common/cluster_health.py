@@ -3,7 +3,7 @@
 ``tercet top``, ``tercet cluster``, the console and the metrics behind the alerts all show its result, and
 ``sim.faults.health_drill`` compares that result with the truth.
 
-A voter *counts* if it responds, is in contact with the current leader, keeps up, and is connected to all
+A voter *counts* if it responds, is fit, keeps up with the current leader, and is connected to all
 other voters that count. The cluster tolerates as many failures as it has such voters beyond a quorum. The
 last condition matters when the leader is among the failures, because the others must then elect a new one.
 
@@ -20,7 +20,10 @@ from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 
 from .quorum_advice import LOST_QUORUM_ADVICE
 
-__all__ = ["Health", "State", "assess"]
+__all__ = ["BEHIND", "Health", "State", "assess"]
+
+#: The problem of a member that lacks entries, or has not applied them, for too long.
+BEHIND = "does not keep up with the log"
 
 
 class State(StrEnum):
@@ -28,7 +31,9 @@ class State(StrEnum):
 
     HEALTHY = "healthy"  # all voters count
     DEGRADED = "degraded"  # some voters do not count
+    SLOW = "slow"  # writes depend on a voter that is unfit or behind, and may or may not succeed
     ALARM = "alarm"  # the cluster commits entries, but an alarm blocks writes
+    NO_SPACE = "no_space"  # members reject the writes that need disk space
     STALLED = "stalled"  # the leader is in contact with a quorum, but commits nothing
     NO_LEADER = "no_leader"  # a quorum may be connected, but follows no leader
     QUORUM_LOST = "quorum_lost"  # no quorum is connected
@@ -108,20 +113,29 @@ class _Assessment:
         leader = newest_leader_view.leader
         leader_report = self._reports.get(leader, MemberReport())
         problems = {voter: self._problem(voter, in_contact, leader_report) for voter in self._voters}
+        keeping_up = sum(not problem for problem in problems.values())
         self._exclude_disconnected(problems)
         if self._newest.alarms:
             alarms = " and ".join(sorted(set(self._newest.alarms)))
             state = State.ALARM
             tolerated = -1
             headline = f"Writes are blocked by alarm {alarms}: fix the cause and disarm it."
+        elif leader_report.is_cluster_full:
+            state = State.NO_SPACE
+            tolerated = -1
+            headline = "Writes are blocked: no quorum has disk space. Free some, or delete keys and compact."
         elif leader_report.is_commit_stalled:
             state = State.STALLED
             tolerated = -1
             headline = f"Writes are stalled: the leader {self._name(leader)} cannot commit its entries."
+        elif keeping_up < self._quorum:
+            state = State.SLOW
+            tolerated = -1
+            headline = f"Writes are slow or stalled: {keeping_up} of {len(self._voters)} voters keep up."
         else:
             counted = sum(not problem for problem in problems.values())
             state = State.HEALTHY if counted == len(self._voters) else State.DEGRADED
-            # A slow voter that does not count may still complete the quorum.
+            # A voter that reaches only the leader does not count, but still completes the quorum.
             tolerated = max(0, counted - self._quorum)
             headline = _describe_tolerance(len(self._voters), counted, tolerated)
         sentences = [f"{self._name(voter)} {problem}." for voter, problem in problems.items() if problem]
@@ -149,12 +163,12 @@ class _Assessment:
         report = self._reports.get(voter)
         if report is None:
             return "does not respond"
-        if report.is_disk_stalled:  # first, because a member that cannot save a new term reports no leader
-            return "has a stalled disk"
+        if report.problem:  # first, because a member that cannot save a new term reports no leader
+            return report.problem
         if voter not in in_contact:
             return "is not in contact with the leader"
-        if report.is_behind or voter in leader_report.lagging:
-            return "does not keep up with the log"
+        if voter in leader_report.lagging:
+            return BEHIND
         return ""
 
     def _are_connected(self, first: int, second: int) -> bool:

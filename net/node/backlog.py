@@ -12,18 +12,13 @@ of a new leader. The leader bounds those entries instead: it counts them before 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
-
-from msgspec.structs import replace
 
 from tercet.core.raft import RaftState
 from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
-from tercet.core.raft.types import Entry, HeartbeatReply, Message
+from tercet.core.raft.types import Entry
 
-from .persist import STALL_TIMEOUTS
-
-__all__ = ["UNSAVED_BYTES_MAX", "Backlog", "mark_paused"]
+__all__ = ["UNSAVED_BYTES_MAX", "Backlog"]
 
 #: The backlog is full from this size until it has shrunk to half of it. The entries of one loop iteration may
 #: exceed it, so an entry of any size is accepted eventually.
@@ -35,10 +30,9 @@ class Backlog:
 
     Args:
         state: The state at startup, when the backend has exactly the applied entries.
-        peer_timeout: See ``MemberConfig.peer_timeout``.
     """
 
-    def __init__(self, state: RaftState, peer_timeout: float) -> None:
+    def __init__(self, state: RaftState) -> None:
         """Start with the entries that the recovered log has beyond the applied index."""
         #: Whether this member is too far behind with its own work to accept entries.
         self.is_full = False
@@ -47,9 +41,6 @@ class Backlog:
         self._saved_index = state.applied_index
         # Running totals of the entries' sizes: position i holds the total up to index ``_saved_index + i``.
         self._totals = [0]
-        self._stall_seconds = STALL_TIMEOUTS * peer_timeout
-        self._full_seconds = 0.0  # since the backlog became full, or ``tick`` last returned True
-        self._installing_seconds = 0.0  # of the snapshot that is being installed
         self.add(state.log.entries(state.applied_index + 1, state.log.last_index))
         self.update(state, kept_bytes=0)
 
@@ -57,13 +48,6 @@ class Backlog:
     def size_bytes(self) -> int:
         """The size of all entries that the backend lacks, committed or not."""
         return self._totals[-1] - self._totals[0]
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether the leader should send no entries and no snapshot to this member."""
-        # The core ignores entries while it installs a snapshot, and the leader would repeat them after every
-        # heartbeat. Loading a large snapshot takes minutes.
-        return self.is_full or self._installing_seconds >= self._stall_seconds
 
     def add(self, entries: tuple[Entry, ...]) -> None:
         """Record entries that the log has gained. They replace those from the first one's index on."""
@@ -109,38 +93,3 @@ class Backlog:
         durable_total = self._totals[state.persisted_index - self._saved_index]
         committed_total = self._totals[state.commit_index - self._saved_index]
         return durable_total - committed_total
-
-    def tick(self, state: RaftState) -> bool:
-        """Advance one tick. Return True if this member is the leader and should transfer its leadership.
-
-        A leader with a full backlog stops the writes of all members, whereas a follower stops only its own.
-        """
-        seconds = state.config.tick_ms / 1000
-        if state.installing is None:
-            self._installing_seconds = 0.0
-        else:
-            self._installing_seconds += seconds
-        if self.is_full:
-            self._full_seconds += seconds
-        else:
-            self._full_seconds = 0.0
-        should_transfer = self._full_seconds >= self._stall_seconds and _has_successor(state)
-        if should_transfer:
-            self._full_seconds = 0.0  # if the transfer fails, wait as long again before the next one
-        return should_transfer
-
-
-def _has_successor(state: RaftState) -> bool:
-    """Return whether this member leads another voter that accepts entries."""
-    if state.leadership is None:
-        return False
-    other_voters = set(state.configuration.voters) - {state.config.node_id}
-    return any(peer.node_id in other_voters and not peer.is_paused for peer in state.leadership.progress)
-
-
-def mark_paused(messages: Iterable[Message]) -> list[Message]:
-    """Return ``messages`` with ``is_paused`` set in the heartbeat responses."""
-    return [
-        replace(message, is_paused=True) if type(message) is HeartbeatReply else message
-        for message in messages
-    ]

@@ -13,6 +13,9 @@ __all__ = ["Outbox", "Snapshots"]
 class Outbox(Protocol):
     """The part of ``net.peers.transport.Peers`` that the loop uses."""
 
+    #: The monotonic time at which a peer last reported that it is still receiving a large message.
+    slow_transfer_at: float
+
     def send(self, messages: list[Message]) -> list[Message]:
         """Send on a best-effort basis (Raft retransmits). Return the messages that were not sent."""
 

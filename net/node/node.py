@@ -9,7 +9,8 @@ responds, and flushes each client connection once. Under load, one frame, fsync 
 The loop never waits for the disk. The core receives ``Persisted`` only after fsync has returned, and it hands
 out an entry to apply only once the entry is both committed and durable on this member.
 
-A member that cannot save its entries fast enough accepts no further ones (``net.node.backlog``).
+A member that cannot save its entries fast enough accepts no further ones (``net.node.backlog``). Neither
+does one that is unfit while the others can do without it (``net.node.fitness``).
 
 An unexpected exception ends ``run`` and stops the member. Missed ticks (a paused process) are dropped, except
 on a leader that serves lease reads.
@@ -39,6 +40,8 @@ from tercet.core.raft.types import (
     Effects,
     Event,
     HardState,
+    HeartbeatReply,
+    HeartbeatRequest,
     Message,
     Persisted,
     ProposeRequest,
@@ -61,15 +64,15 @@ from ..telemetry.metrics import histogram_of
 from ..work_budget import WorkBudget
 from ..world import World
 from .apply import Applier, Subscriber, V2Subscriber
-from .backlog import Backlog, mark_paused
+from .backlog import Backlog
 from .commit_notify import CommitNotifier
+from .fitness import NEAR_FULL_BYTES, Fitness
 from .future import wait_applied
 from .interfaces import Outbox, Snapshots
 from .leader_change import LeaderChange
 from .observer import ApplyObserver
-from .pace import PaceMonitor
 from .pending import Done, PendingProposals, ProposalObserver
-from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
+from .persist import LogStorage, Persister, SnapshotInstaller, WalBatch
 from .proposal_queue import ProposalQueue
 from .read_index import Done as ReadDone
 from .read_index import ReadIndexQueue
@@ -86,8 +89,7 @@ UNCOMMITTED_LIMIT_RULE: Final = "propose/uncommitted-limit"
 _SEQUENCE_BITS: Final = 40
 #: A limit on the size of proposals that even an empty one exceeds.
 _REJECT_ALL: Final = -1
-#: As the target of a leadership transfer: the most up-to-date voter.
-_BEST_VOTER: Final = 0
+_HEARTBEATS: Final = frozenset({HeartbeatRequest, HeartbeatReply})
 
 
 @dataclass(slots=True, kw_only=True)
@@ -173,8 +175,6 @@ class Node:
         self.unavailable_machines: dict[str, str] = {}
         #: Returns the state machines whose state the classes of this member cannot read, with the causes.
         self.unreadable_machines: Callable[[], dict[str, str]] = dict
-        #: Returns whether this member holds back writes because its backend is behind (``WriteQueue``).
-        self.holds_back_writes: Callable[[], bool] = lambda: False
 
     def _init_listeners(self) -> None:
         """Create the lists to which other components append their callbacks."""
@@ -223,9 +223,8 @@ class Node:
         self._waker = world.new_waker()
         self._persister = Persister(storage, self._waker, self._on_durable)
         self._installer = SnapshotInstaller(world.clock, self._persister)
-        self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, peer_timeout)
-        self.backlog = Backlog(self._state, peer_timeout)
-        self.pace = PaceMonitor(self._state, peer_timeout)
+        self.backlog = Backlog(self._state)
+        self.fitness = Fitness(world, self._state, self._persister, self.backlog, self._outbox, peer_timeout)
 
     def _init_loop(self) -> None:
         """Set the state that the loop carries from one iteration to the next. Times are monotonic."""
@@ -346,7 +345,7 @@ class Node:
                 done(error)
                 return
         # ``_proposal_bytes_max`` is normally the request size limit. It is ``_REJECT_ALL`` on a member that
-        # has stopped, is a learner, or has too many entries to apply, so one comparison checks all of that.
+        # has stopped or paused, is a learner, or has too many entries to apply: one comparison checks all.
         is_allowed = size <= self._proposal_bytes_max or self._is_exempt_from_apply_gap(size, client)
         is_admitted = is_allowed and pending.sizes.admits(client, self.limits.waiting_bytes, size)
         if not is_admitted:
@@ -371,7 +370,7 @@ class Node:
         if client is None or client in self._pending.sizes:
             return False
         # ``_proposal_bytes_max`` rejects a proposal for these reasons too, and no client is exempt from them.
-        if self._stopped or self.is_learner or size > self.limits.max_request_bytes:
+        if self._rejection(size) != rpc_errors.TOO_MANY_REQUESTS:
             return False
         return self._state.commit_index <= self._applier.applied_index + 2 * self.limits.apply_gap
 
@@ -381,7 +380,9 @@ class Node:
             return rpc_errors.REQUEST_TOO_LARGE
         if self._stopped:
             return rpc_errors.STOPPED
-        return self.limits.learner_error if self.is_learner else rpc_errors.TOO_MANY_REQUESTS
+        if self.is_learner:
+            return self.limits.learner_error
+        return rpc_errors.PAUSED if self.fitness.rejects_requests else rpc_errors.TOO_MANY_REQUESTS
 
     def propose_change(
         self,
@@ -513,10 +514,19 @@ class Node:
 
     def mark_saved(self, index: int) -> None:
         """Record that the backend has committed the state after the entry at ``index``."""
-        had_room = self.backlog.has_room
+        had_room = self.backlog.has_room and not self.fitness.is_paused
         self.backlog.mark_saved(index)
         self._update_backlog()
         if not had_room or self._applier.has_work:  # proposals or entries may have waited for this commit
+            self._waker.wake()
+
+    def set_disk_room(self, room_bytes: float, reserve_room_bytes: float) -> None:
+        """Record a measurement of the disks. See the attributes of ``Fitness`` with these names."""
+        was_paused = self.fitness.is_paused
+        self.fitness.room_bytes = room_bytes
+        self.fitness.reserve_room_bytes = reserve_room_bytes
+        self.fitness.update(self._state)
+        if was_paused:  # proposals may have waited for space
             self._waker.wake()
 
     # Main loop.
@@ -621,7 +631,9 @@ class Node:
 
     def _may_propose(self) -> bool:
         """Return whether queued proposals can be forwarded to a leader, or appended to this leader's log."""
-        return self.backlog.has_room if self.role == Role.LEADER else self.leader_id != 0
+        if self.role == Role.LEADER:
+            return self.backlog.has_room and not self.fitness.is_paused
+        return self.leader_id != 0
 
     def _iterate(self) -> None:
         """Step the core with all queued input, and then execute the effects of those steps together."""
@@ -635,13 +647,7 @@ class Node:
         if self._durable_batches:
             self._process_durable()
         if self._inbox:
-            inbox = self._inbox
-            self._inbox = []
-            for message in inbox:
-                if self.backlog.has_room:
-                    self._step(Receive(message))
-                else:
-                    self._receive_without_room(message)
+            self._process_inbox()
         if self._driver_events:
             self._process_driver_events()
         if self._proposals.ready and self._may_propose():
@@ -662,11 +668,26 @@ class Node:
             if is_snapshot and not self._installer.pending:
                 self._snapshots.forget()
 
+    def _process_inbox(self) -> None:
+        """Step the core with the messages from peers, except for the entries that this member cannot take."""
+        inbox = self._inbox
+        self._inbox = []
+        fitness = self.fitness
+        for message in inbox:
+            is_near_full = fitness.room_bytes < NEAR_FULL_BYTES
+            if is_near_full or type(message) in _HEARTBEATS:
+                fitness.observe(message, self._state)
+            if self.backlog.has_room and not fitness.is_paused:
+                self._step(Receive(message))
+            else:
+                self._receive_without_room(message)
+
     def _receive_without_room(self, message: Message) -> None:
-        """Pass a peer's message to the core, unless it would extend the backlog, which has no room."""
-        # Drop entries only if the backlog is also full. Otherwise uncommitted entries take up its room, and
-        # it may need a further entry, such as the no-op of a new leader, to commit them.
-        if type(message) is AppendRequest and self.backlog.is_full and message.entries:
+        """Pass a peer's message to the core, unless it would extend the backlog."""
+        # If the backlog is not full, uncommitted entries take up its room. It may need a further entry, such
+        # as the no-op of a new leader, to commit them.
+        drops_entries = self.backlog.is_full or self.fitness.is_paused
+        if type(message) is AppendRequest and drops_entries and message.entries:
             return  # as if it were lost: the leader sends the entries again
         if type(message) is ProposeRequest and self.role == Role.LEADER:
             self._proposals.defer(message, self._now)  # the follower never sends a proposal again
@@ -679,6 +700,8 @@ class Node:
         backlog.update(self._state, self.machine.counters.unsaved_kept_bytes)
         if backlog.is_full and not was_full:
             self._world.probe.count("tercet_backlog_full_total")
+        if self.fitness.room_bytes < NEAR_FULL_BYTES:
+            self.fitness.update(self._state)
 
     def _execute_effects(self) -> None:
         """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
@@ -696,13 +719,15 @@ class Node:
             self._send_now()
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
         is_behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
-        rejects_proposals = is_behind or self.is_learner
+        rejects_proposals = is_behind or self.is_learner or self.fitness.rejects_requests
         self._proposal_bytes_max = _REJECT_ALL if rejects_proposals else self.limits.max_request_bytes
         if self._unreported_soft_state is not None:
             self._notify_soft_state()
         if self.leader_change.is_in_progress:
             self.failed_proposals += self.leader_change.advance(self._state, self._now)
         self._reads.release(applier.applied_index)
+        if self.fitness.rejects_requests:
+            self._reads.fail_confirmed(rpc_errors.PAUSED_READ)
         self._flush_responses()
 
     def _apply(self) -> None:
@@ -798,8 +823,8 @@ class Node:
         self._outgoing = []
         if any(type(message) is SnapshotRequest for message in messages):
             messages = self._divert_snapshots(messages)
-        if self.backlog.is_paused:
-            messages = mark_paused(messages)
+        if self.fitness.affects_messages or self.backlog.is_full:
+            messages = self.fitness.adjust(messages)
         unsent = self._outbox.send(messages)
         for message in unsent:
             if isinstance(message, ProposeRequest):
@@ -875,7 +900,9 @@ class Node:
             if next_tick_at <= now:  # more than one tick late: drop the missed ticks
                 next_tick_at = now + self._tick_seconds
             self._tick_due = True
-            self._tick_monitors()
+            successor = self.fitness.tick(self._state)
+            if successor:
+                self.transfer_leadership(successor)
             self._waker.wake()
 
     def _report_late_heartbeat(self, late_seconds: float) -> None:
@@ -883,20 +910,6 @@ class Node:
         has_followers = len(self._state.configuration.members) > 1
         if has_followers:
             self._warnings.on_late_heartbeat(late_seconds, self._tick_seconds)
-
-    def _tick_monitors(self) -> None:
-        """Advance the monitors by one tick. A leader whose disk hangs or is too slow hands over."""
-        self.pace.tick(self._state)
-        is_disk_stalled = self.disk_monitor.tick()
-        if is_disk_stalled and self.role == Role.LEADER:
-            self.post_event(TransferLeader(_BEST_VOTER))
-        should_transfer = self.backlog.tick(self._state)
-        if should_transfer:
-            self._world.probe.log(
-                "warn", "transferring leadership because the disk does not keep up with the writes",
-                unsaved_bytes=self.backlog.size_bytes,
-            )  # fmt: skip
-            self.post_event(TransferLeader(_BEST_VOTER))
 
     def _tick_by_clock(self) -> None:
         """Deliver every elapsed tick before serving reads, because the leader lease is counted in ticks.

@@ -1,7 +1,7 @@
-"""Track whether a member keeps up with the log and, on a leader, whether the other members do.
+"""Track whether a leader commits its entries, and whether the other members keep up with it.
 
-The results feed the health reports (``net.server.health_monitor``) and have no effect on Raft. Time is
-counted in ticks, so that a member that was paused does not blame the others.
+The results feed the leader's fitness and its health report (``net.server.health_monitor``). Time is counted
+in ticks, so that a member that was paused does not blame the others.
 """
 
 from __future__ import annotations
@@ -11,15 +11,13 @@ from collections import deque
 
 from tercet.core.raft import RaftState
 
-from .persist import STALL_TIMEOUTS
-
 __all__ = ["PaceMonitor"]
 
 
 class PaceMonitor:
     """Samples a member's Raft state at every tick.
 
-    A member keeps up if it has the entries that were committed ``STALL_TIMEOUTS`` peer timeouts ago. The
+    A member keeps up if it has the entries that were committed ``stall_timeouts`` peer timeouts ago. The
     limit is a time, because any number of entries is too many for an idle cluster and too few for a busy one.
 
     Args:
@@ -27,12 +25,12 @@ class PaceMonitor:
         peer_timeout: See ``MemberConfig.peer_timeout``.
     """
 
-    def __init__(self, state: RaftState, peer_timeout: float) -> None:
+    def __init__(self, state: RaftState, peer_timeout: float, stall_timeouts: int) -> None:
         self._timeout_ticks = math.ceil(1000 * peer_timeout / state.config.tick_ms)
-        self._stall_ticks = STALL_TIMEOUTS * self._timeout_ticks
+        self._stall_ticks = stall_timeouts * self._timeout_ticks
         self._commits = deque([state.commit_index], self._stall_ticks)  # at the latest ticks, oldest first
         self._silent_ticks: dict[int, int] = {}  # on a leader: since each member last counted as active
-        self._waiting_ticks = 0  # on a leader: for which it has had entries to commit, and committed none
+        self.waiting_ticks = 0  # on a leader: for which it has had entries to commit, and committed none
 
     def tick(self, state: RaftState) -> None:
         """Sample the commit index. On a leader, count the ticks without a response and without a commit."""
@@ -40,30 +38,25 @@ class PaceMonitor:
         self._commits.append(state.commit_index)
         if state.leadership is None:
             self._silent_ticks.clear()
-            self._waiting_ticks = 0
+            self.waiting_ticks = 0
             return
         self._silent_ticks = {
             peer.node_id: 0 if peer.active else self._silent_ticks_of(peer.node_id) + 1
             for peer in state.leadership.progress
         }
         is_waiting = not has_committed and state.commit_index < state.log.last_index
-        self._waiting_ticks = self._waiting_ticks + 1 if is_waiting else 0
+        self.waiting_ticks = self.waiting_ticks + 1 if is_waiting else 0
 
     def _silent_ticks_of(self, member_id: int) -> int:
         """Return the ticks since a member was last active. One that never was has already timed out."""
         return self._silent_ticks.get(member_id, self._timeout_ticks)
-
-    @property
-    def due_index(self) -> int:
-        """The index that a member that keeps up has reached."""
-        return self._commits[0]
 
     def is_commit_stalled(self, state: RaftState) -> bool:
         """Return whether this member leads, and has waited too long to commit an entry."""
         # A stall can end between two ticks. A client whose write has just succeeded must not be told of it.
         if state.leadership is None or self._has_committed_since_tick(state):
             return False
-        return self._waiting_ticks >= self._stall_ticks
+        return self.waiting_ticks >= self._stall_ticks
 
     def _has_committed_since_tick(self, state: RaftState) -> bool:
         return state.commit_index != self._commits[-1]
@@ -85,4 +78,5 @@ class PaceMonitor:
         """Return the members whose logs do not keep up with this leader; none on another member."""
         if state.leadership is None:
             return []
-        return [peer.node_id for peer in state.leadership.progress if peer.match_index < self.due_index]
+        due_index = self._commits[0]
+        return [peer.node_id for peer in state.leadership.progress if peer.match_index < due_index]

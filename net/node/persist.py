@@ -7,7 +7,7 @@ segment takes several disk operations, so a separate task writes the rare batch 
 Invariant: a held message is sent only when everything queued before it is durable. A follower's
 AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
 
-``DiskMonitor`` detects a stalled write, and ``SnapshotInstaller`` pauses writes while the log is replaced.
+``SnapshotInstaller`` pauses writes while the log is replaced.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import trio
 
 from tercet.core.raft.types import Entry, HardState, Message, SnapshotMeta
 
-from ..world import Clock, IoWaker, Probe
+from ..world import Clock, IoWaker
 
-__all__ = ["DiskMonitor", "LogStorage", "Persister", "SnapshotInstaller", "WalBatch"]
+__all__ = ["LogStorage", "Persister", "SnapshotInstaller", "WalBatch"]
 
 
 class LogStorage(Protocol):
@@ -129,58 +129,6 @@ class Persister:
         assert batch is not None
         self.writing = None
         self._on_durable(batch)
-
-
-#: Warn when a write is pending for this many peer timeouts, and again each time the duration doubles.
-STALL_TIMEOUTS: Final = 3
-
-
-class DiskMonitor:
-    """Monitors the WAL writes of one member.
-
-    A disk error stops the member, but a hung disk does not. Heartbeats do not depend on the disk, so
-    followers would keep following a leader that cannot respond to its clients. etcd's leader blocks on the
-    disk before it sends again and is therefore replaced; Tercet's leader steps down explicitly.
-
-    Time is counted in ticks, so a paused process is not mistaken for a stalled disk.
-    """
-
-    def __init__(self, probe: Probe, persister: Persister, tick_seconds: float, peer_timeout: float) -> None:
-        self._probe = probe
-        self._persister = persister
-        self._tick_seconds = tick_seconds
-        self._stall_seconds = STALL_TIMEOUTS * peer_timeout
-        self._write_at_last_tick: WalBatch | None = None
-        self._next_warning_seconds = self._stall_seconds
-        #: Seconds for which the current write has been pending.
-        self.stalled_seconds = 0.0
-
-    @property
-    def stall_message(self) -> str:
-        """A description of the stall, or "" if the disk is healthy."""
-        if self.stalled_seconds < self._stall_seconds:
-            return ""
-        return f"disk stalled: WAL write pending for {self.stalled_seconds:.0f}s"
-
-    def tick(self) -> bool:
-        """Advance one tick. Return True if the disk is stalled and a leader should step down.
-
-        During one stall, that happens together with each warning: at the limit, and each time the duration
-        doubles.
-        """
-        write = self._persister.writing
-        is_same_write_pending = write is not None and write is self._write_at_last_tick
-        if not is_same_write_pending:
-            self._write_at_last_tick = write
-            self.stalled_seconds = 0.0
-            self._next_warning_seconds = self._stall_seconds
-            return False
-        self.stalled_seconds += self._tick_seconds
-        if self.stalled_seconds < self._next_warning_seconds:
-            return False
-        self._next_warning_seconds *= 2
-        self._probe.log("warn", self.stall_message)
-        return True
 
 
 #: Interval at which to check whether the WAL writer is idle.

@@ -165,6 +165,14 @@ class ReadIndexQueue:
         for done in expired:
             done(error)
 
+    def fail_confirmed(self, error: RpcError) -> None:
+        """Fail the reads that only wait for entries to be applied. Call ``release`` first."""
+        confirmed = self._confirmed
+        self._confirmed = []
+        for _, readers in confirmed:
+            for done, _ in readers:
+                done(error)
+
     def fail_all(self, error: RpcError) -> None:
         """Fail all pending reads with ``error``, at shutdown."""
         self._rounds.clear()

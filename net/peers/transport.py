@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
@@ -234,6 +235,8 @@ class Peers:
         self._own_urls = own_urls if sum(map(len, own_urls)) <= OWN_URLS_BYTES_MAX else ()
         self.peers: dict[int, Peer] = {}
         self.sent = Traffic()
+        #: The monotonic time of the last unsolicited pong (``net.peers.pings``).
+        self.slow_transfer_at = -inf
         #: Called with the member ID when a connection is lost.
         self.on_lost: Callable[[int], None] = _ignore_lost
         #: Called with the member ID when the URL of a lost connection refuses the next one.
@@ -652,6 +655,8 @@ class Peers:
                     peer.finish_call(frame.number, frame)
                 elif isinstance(frame, Pong):
                     seconds = pings.on_pong(frame)
+                    if frame.read_bytes:
+                        self.slow_transfer_at = pings.alive_at
                     # The main connection's round trip includes the wait behind entries, as replication does.
                     if seconds is not None and channel is peer.channel:
                         self._record_round_trip(peer, seconds)

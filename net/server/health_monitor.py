@@ -17,6 +17,7 @@ from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsResponse
 from tercet.net.common.cluster_health import Health, assess
+from tercet.net.node.fitness import Problem
 from tercet.net.parts import MemberParts
 from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import Clock
@@ -46,7 +47,10 @@ class HealthMonitor:
     def own_report(self) -> MemberReport:
         """Return this member's report."""
         node = self._node
-        is_behind = node.applied_index < node.pace.due_index or node.backlog.is_paused
+        fitness = node.fitness
+        problem = fitness.problem
+        if problem is None and node.leader_id and not self._gate.is_open:
+            problem = Problem.BEHIND
         return MemberReport(
             member_id=node.member_id,
             term=node.durable_term,
@@ -55,11 +59,11 @@ class HealthMonitor:
             voters=[member.id for member in node.machine.members.voters()],
             alarms=[alarm.name for alarm in node.alarms],
             peers=[peer for peer in self._peer_ids() if node.connected_since(peer) is not None],
-            is_disk_stalled=bool(node.disk_monitor.stall_message),
-            is_behind=is_behind or not self._gate.is_open,
-            silent=node.pace.silent(node.state),
-            lagging=node.pace.lagging(node.state),
-            is_commit_stalled=node.pace.is_commit_stalled(node.state),
+            problem=problem or "",
+            is_cluster_full=node.is_leader and fitness.is_cluster_full,
+            silent=fitness.pace.silent(node.state),
+            lagging=fitness.pace.lagging(node.state),
+            is_commit_stalled=fitness.pace.is_commit_stalled(node.state),
         )
 
     async def gather(self) -> list[MemberReport]:

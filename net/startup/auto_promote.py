@@ -4,6 +4,7 @@ The learner polls the voters for their commit indexes and their connections. It 
 
 - it is connected in both directions to every live voter, and to a quorum. A voter is live if the learner, or
   a voter that responds to the learner, is connected to it;
+- it is fit (``net.node.fitness``);
 - it has applied all entries that were committed one election timeout ago.
 
 The period restarts whenever the learner is not healthy, a connection is replaced, a voter goes down or comes
@@ -199,7 +200,9 @@ class AutoPromoter:
             samples.popleft()
 
     def _check_lag(self) -> None:
-        """Raise ``_Unhealthy`` unless the entries that were committed an election timeout ago are applied."""
+        """Raise ``_Unhealthy`` if this member is unfit, or lacks entries that are an election timeout old."""
+        if problem := self._node.fitness.problem:
+            raise _Unhealthy(f"this member {problem}")
         polled_at, commit_index = self._commit_samples[0]
         is_old_enough = self._clock.monotonic() - polled_at >= self._election_timeout
         if is_old_enough and self._node.applied_index < commit_index:

@@ -77,8 +77,6 @@ _LOG_DISK_DIVISOR: Final = 8
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
 #: The same for followers that have paused (``net.node.backlog``). It includes the overhead of each entry.
 PAUSE_RETENTION_BYTES: Final = 64 << 20
-#: A commit that is not finished after this time is overdue. This depends only on the disk, not on peers.
-OVERDUE_SECONDS: Final = 0.5  # Fixed: it ends no wait.
 _POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
 #: A commit repacks at least this much, even if the file has no free pages.
@@ -133,14 +131,13 @@ class Committer:
         self._has_discarded_snapshot = False  # its file is closed, and ``run`` has yet to delete it
         self._wal_marks: deque[_WalMark] = deque()  # of the commits since the log base, oldest first
         quota_bytes = limits.quota_bytes or DEFAULT_QUOTA_BYTES
-        #: The free space on the disks. ``SpaceAlarm`` keeps it up to date.
+        #: The free space on the disks.
         self.space = SpaceMonitor(world, self._directory, storage.directory, self.sizes, quota_bytes)
         self._views = OpenViews(world.probe, self.sizes, quota_bytes, self.space.has_room_for_views)
         #: Called after each commit or copy, when the sizes may have changed and no commit is in progress.
         self.on_commit: list[Callable[[], None]] = []
         #: Set while writes wait for the next commit.
         self.is_urgent = False
-        self._commit_began_at: float | None = None  # None unless ``run`` is in a call of ``commit``
         self._awaited_index = 0  # the highest argument of ``wait_saved``
         self._compaction_waiters: list[Callable[[None], None]] = []
         self._compaction = CompactionRunner(world, limits.purge_records)
@@ -164,6 +161,7 @@ class Committer:
         """Set the node whose state is committed. Call this before ``run``."""
         self._node = node
         node.on_applied.append(self._wake)
+        self.space.report_to(node)
 
     def unsaved_bytes(self) -> int:
         """Estimate the bytes that were applied but not committed. Unless it is 0, a commit will follow."""
@@ -172,11 +170,6 @@ class Committer:
         if machine.applied_index == self.meta.index:
             return 0
         return self._storage.written_bytes - self._saved_wal_bytes + machine.counters.unsaved_kept_bytes
-
-    def is_overdue(self) -> bool:
-        """Return whether a commit has been running, or waiting for the lock, for ``OVERDUE_SECONDS``."""
-        began = self._commit_began_at
-        return began is not None and self._world.clock.monotonic() - began >= OVERDUE_SECONDS
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """Return snapshot metadata and a consistent view. The caller closes the view.
@@ -236,19 +229,15 @@ class Committer:
                 self._notify_compacted()
             await clock.sleep(pause_seconds)
             if clock.monotonic() >= commit_at:
-                await self._timed_commit()
+                node.fitness.backend_commit = object()
+                await self.commit()
+                node.fitness.backend_commit = None
                 commit_at = clock.monotonic() + self._commit_interval()
 
     async def _wait_for_more_entries(self) -> None:
         """Wait until ``_is_quiet`` no longer holds, but for at most ``QUIET_COMMIT_SECONDS``."""
         with self._world.clock.timeout(QUIET_COMMIT_SECONDS):
             await self._quiet_waker.sleep()
-
-    async def _timed_commit(self) -> None:
-        """Commit, and meanwhile let ``is_overdue`` see when the commit began."""
-        self._commit_began_at = self._world.clock.monotonic()
-        await self.commit()
-        self._commit_began_at = None
 
     def _wake(self) -> None:
         """Let ``run`` continue after a change to its work, unless that work can still wait."""
@@ -426,7 +415,7 @@ class Committer:
         finally:
             self.space.temporary_files.discard("copy")
         await stall(self._world, self._world.probe.point("committer.defragment.after"))
-        await self.space.measure()  # the operator may disarm the alarm and write immediately
+        await self.space.measure()  # the operator may write immediately
         async with self._busy:  # a commit may have begun after the last step
             self._after_size_change()
 
@@ -464,8 +453,8 @@ class Committer:
         """Return whether the callbacks of ``when_compacted`` are due."""
         if machine.purging:
             return False
-        # The operator disarms the alarm next. If the space were still in use, a write would raise it again.
-        if any(alarm.kind == rpc.NOSPACE for alarm in machine.alarms):
+        # The operator writes next, which would fail if the space were still in use.
+        if self._is_disk_full() or any(alarm.kind == rpc.NOSPACE for alarm in machine.alarms):
             return self.has_stored_compaction(machine.store.purged)
         return True
 
@@ -474,10 +463,12 @@ class Committer:
         return self.backend.size(), self.backend.size_in_use()
 
     def file_room(self) -> float:
-        """Return the bytes by which the backend's file may still grow. It is negative beyond its limit."""
-        return min(self.backend.size_limit() - self.backend.size(), self.space.room())
+        """Return the bytes by which the backend's file may grow within its memory map; negative beyond it."""
+        return self.backend.size_limit() - self.backend.size()
 
     def _after_size_change(self) -> None:
+        assert self._node is not None
+        self.space.report_to(self._node)
         self._views.enforce()
         for listener in self.on_commit:
             listener()
@@ -669,8 +660,8 @@ class Committer:
         """Return the index after which the log is a tail of ``catchup_entries``, or of ``TAIL_BYTES``."""
         base_index = self.meta.index - self._limits.catchup_entries
         if self._is_disk_full():
-            # ``_wal_marks`` does not cover the entries from before a restart, and the alarm stops the writes
-            # that would displace them.
+            # ``_wal_marks`` does not cover the entries from before a restart, and a full member takes no
+            # writes that would displace them.
             base_index = max(base_index, self._loaded_index)
         tail_bytes_max = TAIL_BYTES * self._log_scale()
         # Shorten the tail, one commit at a time, until it is within the limit in bytes.

@@ -154,9 +154,9 @@ class DefragTurns:
         return _IDLE
 
     async def _catches_up(self, index: int) -> bool:
-        """Return whether this member soon has applied the entry at ``index`` and accepts writes."""
+        """Return whether this member soon has applied the entry at ``index`` and is fit."""
         node = self._node
         with self._clock.timeout(node.limits.request_timeout * _CATCH_UP_SHARE) as scope:
-            while node.applied_index < index or node.holds_back_writes():
+            while node.applied_index < index or node.fitness.problem:
                 await self._clock.sleep(_POLL_SECONDS)
         return not scope.cancelled_caught

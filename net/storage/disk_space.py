@@ -1,9 +1,10 @@
-"""Raise the NOSPACE alarm before a member's own files fill its disk.
+"""Measure a member's disks, so that it stops growing before they are full.
 
 A write that fails on a full disk stops the member, and fails again at the next start. The quota alone does
 not prevent that: it counts no free pages, it can be larger than the disk, and only the member that receives a
 request checks it. Every member therefore measures its own disks, and keeps a *reserve* free for the writes in
-flight and for the deletions and compactions that recover from the alarm.
+flight and for the deletions and compactions that make room. A member without room is unfit
+(``net.node.fitness``).
 """
 
 from __future__ import annotations
@@ -13,15 +14,13 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final
 
-from tercet.core.machine import Alarm, Command
-from tercet.core.wire.proto import rpc_pb2 as rpc
-
-from ..common.wakeup import Waker
+from ..common.safeguards import Safeguard
+from ..node.fitness import NEAR_FULL_BYTES, Problem
 from ..node.node import Node
 from ..telemetry.metrics import Sample
 from ..world import DiskSpace, World
 
-__all__ = ["DISK_PER_QUOTA", "SpaceAlarm", "SpaceMonitor", "disk_room"]
+__all__ = ["DISK_PER_QUOTA", "SpaceMonitor", "disk_room"]
 
 #: The disk space that the backend and its copy need for an automatic defragmentation, per byte of quota.
 DISK_PER_QUOTA: Final = 3.5
@@ -30,11 +29,12 @@ _RESERVE_BYTES: Final = 16 << 20
 _RESERVE_DIVISOR: Final = 8
 #: The backend's disk also keeps the size in use divided by this. A deletion first adds a tombstone per key.
 _CLEANUP_DIVISOR: Final = 4
+#: A full member resumes when it has room for its reserve divided by this.
+_RESUME_DIVISOR: Final = 8
 #: The interval between measurements. It only has to follow other programs, so it depends on no timer.
 _POLL_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
-#: The interval while the room is below ``_NEAR_FULL_BYTES``.
+#: The interval while the room is below ``NEAR_FULL_BYTES``.
 _NEAR_FULL_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
-_NEAR_FULL_BYTES: Final = 512 << 20
 
 
 def disk_room(space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: int) -> float:
@@ -92,8 +92,32 @@ class SpaceMonitor:
         # The free space plus the backend's file, when no temporary file existed. Commits do not change it.
         self._free_plus_file_bytes = inf
         self._room_at_measurement = inf  # the limit that does not depend on the backend's sizes
-        #: Names for the copies of the backend that exist now. Their space returns, so it raises no alarm.
+        #: Names for the copies of the backend that exist now. Their space returns, so it counts as room.
         self.temporary_files: set[str] = set()
+
+    async def run(self, node: Node) -> None:
+        """Measure periodically and report to ``node``, until cancelled."""
+        while True:
+            await self.measure()
+            self.report_to(node)
+            is_near_full = self.room() < NEAR_FULL_BYTES
+            await self._world.clock.sleep(_NEAR_FULL_POLL_SECONDS if is_near_full else _POLL_SECONDS)
+
+    def report_to(self, node: Node) -> None:
+        """Pass the current room to ``node``, unless the operator has disabled that safeguard."""
+        if not Safeguard.DISK_RESERVE.is_enabled(self._world.environment):
+            return
+        room = self.room()
+        # A member at its limit would otherwise pause and resume with every write, and so would its successor.
+        if node.fitness.problem is Problem.NO_SPACE and self.backend_space is not None:
+            room -= _reserve(self.backend_space) // _RESUME_DIVISOR
+        spare_bytes = [inf]
+        if self.backend_space is not None:
+            spare_bytes.append(self.free_bytes() - _reserve(self.backend_space) // 2)
+        if self.wal_space is not None:
+            spare_bytes.append(self.wal_space.free_bytes - _reserve(self.wal_space) // 2)
+        # An entry takes space twice: in the WAL and in the backend.
+        node.set_disk_room(room, max(room, min(spare_bytes) / 2))
 
     async def measure(self) -> None:
         """Measure both disks. After an error, keep the previous result; a write will report a failed disk."""
@@ -123,7 +147,7 @@ class SpaceMonitor:
         return self._free_plus_file_bytes - file_bytes
 
     def room(self) -> float:
-        """Return the bytes that the member may still store. A negative result calls for the alarm."""
+        """Return the bytes that the member may still store. The result is negative if it is full."""
         return min(self._backend_room(), self._room_at_measurement)
 
     def has_room_for_views(self) -> bool:
@@ -152,7 +176,7 @@ class SpaceMonitor:
         needed_bytes = int(DISK_PER_QUOTA * self._quota_bytes)
         if self._free_plus_file_bytes < needed_bytes:
             self._world.probe.log(
-                "warn", "the disk is too small for the quota, so NOSPACE may be raised before the quota is "
+                "warn", "the disk is too small for the quota, so it may be full before the quota is "
                 "reached; enlarge the disk or lower --quota-backend-bytes",
                 path=self._backend_directory, available_bytes=self._free_plus_file_bytes,
                 needed_bytes=needed_bytes, quota_bytes=self._quota_bytes,
@@ -171,65 +195,3 @@ class SpaceMonitor:
         file_bytes, used_bytes = self._sizes()
         space = DiskSpace(self.backend_space.total_bytes, int(self._free_plus_file_bytes) - file_bytes)
         return disk_room(space, file_bytes, used_bytes, self._quota_bytes)
-
-
-class SpaceAlarm:
-    """Keeps a ``SpaceMonitor`` up to date, and raises this member's NOSPACE alarm when it has no room.
-
-    This does not depend on requests, which may all arrive through other members.
-
-    Args:
-        unsaved_bytes: Returns the bytes that the next backend commit will write.
-    """
-
-    def __init__(
-        self, world: World, node: Node, monitor: SpaceMonitor, unsaved_bytes: Callable[[], int]
-    ) -> None:
-        self._world = world
-        self._node = node
-        self._monitor = monitor
-        self._unsaved_bytes = unsaved_bytes
-        self._alarm = Alarm(node.member_id, rpc.NOSPACE)
-        self._is_near_full = False
-        self._is_proposing = False
-        self._waker = Waker()  # makes ``run`` measure now
-        node.on_applied.append(self._on_applied)
-
-    async def run(self) -> None:
-        """Measure periodically until cancelled."""
-        while True:
-            await self._monitor.measure()
-            if self._needs_alarm():
-                self._raise_alarm()
-            self._is_near_full = self._monitor.room() < _NEAR_FULL_BYTES
-            with self._world.clock.timeout(_NEAR_FULL_POLL_SECONDS if self._is_near_full else _POLL_SECONDS):
-                await self._waker.sleep()
-
-    def _on_applied(self) -> None:
-        # Measure first: the operator may have freed space just before this entry disarmed the alarm.
-        if self._is_near_full and self._needs_alarm():
-            self._waker.wake()
-
-    def _needs_alarm(self) -> bool:
-        if self._is_proposing or self._alarm in self._node.alarms:
-            return False
-        return self._monitor.room() < self._unsaved_bytes()
-
-    def _raise_alarm(self) -> None:
-        """Log the free space and propose this member's alarm, without waiting for the result."""
-        backend_space = self._monitor.backend_space
-        wal_space = self._monitor.wal_space
-        self._world.probe.log(
-            "warn", "the disk is nearly full; raising the NOSPACE alarm. Free disk space, or delete keys, "
-            "compact and defragment; then disarm the alarm",
-            data_free_bytes=None if backend_space is None else backend_space.free_bytes,
-            wal_free_bytes=None if wal_space is None else wal_space.free_bytes,
-        )  # fmt: skip
-        request = rpc.AlarmRequest(
-            action=rpc.AlarmRequest.ACTIVATE, memberID=self._node.member_id, alarm=rpc.NOSPACE
-        )
-        self._is_proposing = True
-        self._node.propose_internal(Command.ALARM, request.SerializeToString(), self._on_proposed)
-
-    def _on_proposed(self, _outcome: object) -> None:
-        self._is_proposing = False  # after a failure, the next measurement proposes it again

@@ -3,8 +3,9 @@
 The member that receives a request that would exceed the quota rejects it and raises a cluster-wide NOSPACE
 alarm. All members then reject growth until an operator frees space and disarms the alarm. Request costs are
 estimated as in etcd. Unlike in etcd, free pages do not count: the size is the bytes in use at the last commit
-plus the cost of requests admitted since. Far below the limit, no accounting is done. The limit is
-lower while the disk has less room than the quota (``disk_space``).
+plus the cost of requests admitted since. Far below the limit, no accounting is done.
+
+While no quorum has disk space (``net.node.fitness``), members reject the same requests, but raise no alarm.
 
 The v2 API has its own users and no alarms. Its writes stop at a share of the quota and raise no alarm, so a
 v2 client cannot stop the writes of v3 clients.
@@ -70,7 +71,7 @@ class Quota:
         self._admitted_bytes = 0
         self._size = self._counted_bytes()
         is_near_quota = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
-        self.near_limit = is_near_quota or self.has_alarm()
+        self.near_limit = is_near_quota or self.has_alarm() or self._member.fitness.is_cluster_full
 
     def has_alarm(self) -> bool:
         """Return whether any member's NOSPACE alarm is active, as of the last applied entry."""
@@ -78,15 +79,19 @@ class Quota:
 
     def _counted_bytes(self) -> float:
         """Return the committed bytes that count toward the limit."""
-        # Free pages can fill the disk or a limited memory map, which would stop the member.
+        # Free pages can fill a limited memory map, which would stop the member.
         _, used_bytes = self._database_size()
         return max(used_bytes, self.limit - self._file_room())
 
     def reject_if_full(self, cost: int, on_rejected: Callable[[RpcError], None]) -> bool:
-        """Return whether the request exceeds the quota; if so, call ``on_rejected`` once the alarm is raised.
+        """Return whether the request has no space; if so, call ``on_rejected``.
 
-        Requests with zero cost always pass, so that space can be freed.
+        If it exceeds the quota, the alarm is raised first. Requests with zero cost always pass, so that space
+        can be freed.
         """
+        if cost and self._member.fitness.is_cluster_full:
+            on_rejected(rpc_errors.NO_SPACE)
+            return True
         if not self.near_limit or cost == 0 or cost < self.room():
             self._admitted_bytes += cost
             return False
@@ -114,14 +119,20 @@ class Quota:
         size = self._counted_bytes() if self.near_limit else self._size
         return self.limit - size - self._admitted_bytes
 
+    def disk_room(self) -> float:
+        """Return the bytes that one request may take on this member's disks; 0 if the cluster is full."""
+        fitness = self._member.fitness
+        # It may use the reserve. Otherwise a leader with little room would reject it, but never become unfit.
+        return 0 if fitness.is_cluster_full else max(fitness.reserve_room_bytes, 0)
+
     def count(self, cost: int) -> None:
         """Count bytes that the caller has admitted."""
         self._admitted_bytes += cost
 
     def admit_v2(self, size: int) -> bool:
         """Return whether a v2 write of ``size`` bytes fits into the v2 API's share; if so, count it."""
-        # The alarm does not reject v2 entries, and it may come from another member whose disk is full.
-        if self.has_alarm():
+        # The alarm does not reject v2 entries.
+        if self.has_alarm() or self._member.fitness.is_cluster_full:
             return False
         cost = _RECORD_COST + 2 * size  # the node and its event
         _, committed_bytes = self._database_size()

@@ -433,7 +433,7 @@ class Storage:
         capacity = self._capacity
         space = await self._world.disk.space(self._directory)
         if space is not None:
-            # The log then takes the free space gradually, and NOSPACE is raised before an allocation fails.
+            # The log then takes the free space gradually, and the member pauses before an allocation fails.
             affordable_blocks = space.free_bytes // _FREE_SPACE_DIVISOR // _BLOCK_BYTES
             capacity = min(capacity, affordable_blocks * _BLOCK_BYTES)
         needed_blocks = math.ceil((HEADER_BYTES + record_bytes + _HARD_STATE_BYTES) / _BLOCK_BYTES)

@@ -45,8 +45,8 @@ groups:
         annotations:
           summary: "{{ $labels.member }} does not count toward the fault tolerance."
           description: >-
-            The voter is down, cut off from other voters, or does not keep up; `tercet top` shows which. Do not
-            restart another member until it counts again.
+            The voter is down, cut off from other voters, unfit, or does not keep up; `tercet top` shows which.
+            Do not restart another member until it counts again.
 
       - alert: TercetAlarmRaised
         expr: tercet_alarm_raised{job="tercet"} == 1
@@ -54,7 +54,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has an active {{ $labels.alarm }} alarm."
           description: >-
-            The cluster rejects writes. NOSPACE: the database has reached its quota, or the disk is nearly full; follow
+            The cluster rejects writes. NOSPACE: the database has reached its quota; follow
             the runbook "Recover from a NOSPACE alarm". CORRUPT: members have diverged; follow "Recovering from a
             CORRUPT alarm" in docs/operations.md.
 
@@ -89,7 +89,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B for its database."
           description: >-
-            The member needs 3.5 times its quota to defragment by itself, and may raise NOSPACE before it reaches the
+            The member needs 3.5 times its quota to defragment by itself, and may be full before it reaches the
             quota. Remove other files, enlarge the disk, or lower --quota-backend-bytes (runbook "Make room on a small
             disk").
 

@@ -64,7 +64,7 @@ BACKGROUND_TASKS: Final = frozenset({
     "CorruptionCheck.run", "Fanout.run", "Flusher.run", "Leader.run", "LeaderCalls.run", "LeaseExpirer.run",
     "LeaseService.run", "MachineService.run", "MaintenanceService.run", "Node._ticks", "Node.run",
     "Peers.run", "Persister.run", "PlainIoWaker._persist_each",
-    "Queries.run", "ReadScheduler.run", "RequestMemory.run", "SpaceAlarm.run",
+    "Queries.run", "ReadScheduler.run", "RequestMemory.run", "SpaceMonitor.run",
     "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
     "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
@@ -264,7 +264,8 @@ class _Member:
                 or node._tick_due
                 or node._commit_notifier
             )
-            can_propose = node._proposals.ready and (node.backlog.has_room or not node.is_leader)
+            has_room = node.backlog.has_room and not node.fitness.is_paused
+            can_propose = node._proposals.ready and (has_room or not node.is_leader)
             if has_input:
                 yield _in_component(Component.REPLICATION, "Node sleeps although it has input")
             if node.leader_id and can_propose:

@@ -49,7 +49,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "Node": "_inbox _driver_events _durable_batches _outgoing _unreported_soft_state _tick_due "
             "_may_skip_election_timeout machine.store._pins machine.purging",
     "Applier": "_queue _remaining_steps _events_to_free rejected",
-    "Backlog": "is_full is_paused",
+    "Backlog": "is_full",
     "CommitNotifier": "_held",
     "ForwardedProposals": "proposals changes _size_bytes",
     "LeaderChange": "is_in_progress _sent_sequences",
@@ -61,14 +61,13 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "Committer": "_busy _staging _has_discarded_snapshot _compaction_waiters _chunks._dirty "
     "_chunks.repacking",
     "DefragTurns": "_is_busy",
-    "DiskMonitor": "stalled_seconds",
+    "Fitness": "problem is_paused is_cluster_full _unapplied",
     "OpenViews": "_file_bytes_limits",
     "Persister": "_next writing paused",
     "PlainIoWaker": "_write",
     "SnapshotInstaller": "_pending",
     "SnapshotReceiver": "_partial _busy",
     "SnapshotSender": "_sending _transfer_slots",
-    "SpaceAlarm": "_is_proposing",
     "Storage": "_appending",
     # Connections and memory.
     "ClientServer": "_connections _awaiting_bytes _draining",

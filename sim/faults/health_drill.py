@@ -145,7 +145,7 @@ class _Drill:
         while self._sim.now < deadline:
             if await self._try_write(_REQUEST_TIMEOUTS * self._peer_timeout):
                 return ""
-            # A NOSPACE alarm that was raised after the statement does not make the statement false.
+            # Disks that have filled up after the statement do not make the statement false.
             if self._has_seen_no_space and not had_seen_no_space:
                 return ""
             await world.clock.sleep(self._peer_timeout / 2)
@@ -218,5 +218,7 @@ def _observers_reporting_outage(statements: dict[str, Health]) -> list[str]:
     return [
         observer
         for observer, health in statements.items()
-        if not health.accepts_writes and (health.state is not State.OUT_OF_REACH or observer == _TOP)
+        if not health.accepts_writes
+        and health.state is not State.SLOW
+        and (health.state is not State.OUT_OF_REACH or observer == _TOP)
     ]

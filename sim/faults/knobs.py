@@ -188,7 +188,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.server.services.write_responses.RESPONSE_BYTES_MAX": (1 << 20,),
     "core.mvcc.range_counts._RANGE_BYTES_MAX": (10,),
     "net.node.apply._FREED_EVENTS": (2,),
-    "net.node.persist.STALL_TIMEOUTS": (1,),
+    "net.node.fitness.STALL_TIMEOUTS": (1,),
     "net.server.machines.rollout.RETRY_SECONDS": (1,),
     "net.statemachine.call_log._LOGGED_MAX": (0,),
     "net.statemachine.requests.QUEUED_BYTES_MAX": (1 << 20,),
@@ -211,7 +211,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "core.mvcc.incremental.PAGE_KEYS": 0.4,
     "limits.request_timeout": 0.25,  # with the default, every client gives up before its member does
-    "net.node.persist.STALL_TIMEOUTS": 0.4,  # few faults stall a disk for the default 3 s
+    "net.node.fitness.STALL_TIMEOUTS": 0.4,  # few faults stall a disk for the default 3 s
     "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
     "net.peers.snapshot_send.ATTEMPTS_MAX": 0.5,  # a transfer rarely fails five times in a row
     "net.peers.snapshot_send.CHUNK_BYTES": 0.8,

@@ -295,7 +295,7 @@ class Nemesis:
         """Disarm a disk failure that has occurred, and let ``expects`` excuse the exit of its process."""
         host = self.sim.host(name)
         host.disarm(operation)
-        # A small disk reports its free space, so the member must raise NOSPACE before the disk is full.
+        # A small disk reports its free space, so the member must stop growing before the disk is full.
         must_survive = operation == "disk-full" and self._has_small_disk(name)
         if not must_survive:
             self._processes_with_disk_errors.append(host.process)

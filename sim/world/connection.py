@@ -302,7 +302,7 @@ class Pipe:
             self._start_retransmitting()
             return False
         # The segment is lost. Only a retransmission delivers it, and a sender without power makes none.
-        if link.cut or not link.target.up:
+        if link.cut or not link.target.up or 0 < link.mtu < len(self.in_flight[0].data):
             if self.orphaned:
                 self.kill()
                 return False
@@ -396,6 +396,9 @@ class Pipe:
         receiver = self.receiver
         while in_flight and in_flight[0].arrival <= now:
             segment = in_flight[0]
+            if 0 < self.link.mtu < len(segment.data):
+                self.engine.at(now, self._arrive)  # which loses it
+                break
             if receiver.gone:
                 in_flight.clear()
                 receiver.reset_peer()

@@ -74,6 +74,7 @@ class Link:
         "latency",
         "loss",
         "message_faults",
+        "mtu",
         "proxy",
         "retransmits_until",
         "source",
@@ -96,6 +97,7 @@ class Link:
         self.loss = 0.0  # probability that a segment must be retransmitted
         self.bytes_per_second = 0  # 0: no limit
         self.free_at = 0  # when a bandwidth-limited link has transmitted its backlog
+        self.mtu = 0  # a segment with more bytes is lost, also when it is retransmitted; 0: no limit
         self.split_rate = 0.0  # probability that a delivery is split in two
         self.cut = 0
         self.clogged = 0

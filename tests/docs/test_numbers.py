@@ -43,7 +43,7 @@ from tercet.net.discovery import catalog as dns_catalog
 from tercet.net.discovery import instance, zone
 from tercet.net.discovery import server as dns_server
 from tercet.net.flags import resolve
-from tercet.net.node import backlog, persist, proposal_queue, read_index
+from tercet.net.node import backlog, fitness, proposal_queue, read_index
 from tercet.net.node.node import Limits
 from tercet.net.peers import pings, snapshot_send, transport
 from tercet.net.peers import server as peer_server
@@ -211,8 +211,8 @@ def storage_phrases() -> list[str]:
         f"in batches of {size(replay.REPLAY_BYTES)}",
         f"once [{size(backlog.UNSAVED_BYTES_MAX)} are unsaved]",
         f"keeps a log of up to {size(committer.PAUSE_RETENTION_BYTES)} for it",
-        f"After {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)} (with the default timers)",
-        f"takes more than {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)}, the follower",
+        f"After {seconds(fitness.STALL_TIMEOUTS * MEMBER.peer_timeout)} (with the default timers)",
+        f"takes more than {seconds(fitness.STALL_TIMEOUTS * MEMBER.peer_timeout)}, the follower",
         f"the applied state | Every {milliseconds(committer.COMMIT_SECONDS)}",
         f"every {seconds(committer.QUIET_COMMIT_SECONDS)} while writes are few",
         f"Chunks of about {size(chunks.CHUNK_BYTES)}",
@@ -244,7 +244,7 @@ def storage_phrases() -> list[str]:
         f"The default is {size(quota.DEFAULT_QUOTA_BYTES)}",
         f"Allow {disk_space.DISK_PER_QUOTA} times the quota",
         f"or every {milliseconds(disk_space._NEAR_FULL_POLL_SECONDS)} when",
-        f"{size(disk_space._NEAR_FULL_BYTES)} of room is left",
+        f"{size(fitness.NEAR_FULL_BYTES)} of room is left",
         f"is {size(disk_space._RESERVE_BYTES)}, or 1/{disk_space._RESERVE_DIVISOR} of the disk",
         f"the reserve plus {1 / disk_space._CLEANUP_DIVISOR:.0%} of the size in use",
         f"when it takes 1/{committer._LOG_DISK_DIVISOR} of its disk",
@@ -257,7 +257,8 @@ def operations_phrases() -> list[str]:
     election = MEMBER.election_timeout_ms / 1000
     checkpoint_minutes = f"{MEMBER.lease_checkpoint_interval / 60:g} minutes"
     return [
-        f"commit that has already taken {milliseconds(committer.OVERDUE_SECONDS)}",
+        f"{fitness.FASTER_FACTOR} times as fast",
+        f"longest delay of the last {fitness._MEMORY_TIMEOUTS} peer timeouts",
         f"connected for {seconds(cluster.HEALTHY_SECONDS)}",
         f"once it has {cluster.READY_FRACTION:.0%} of the leader's log",
         f"healthy for {auto_promote.HEALTHY_ELECTION_TIMEOUTS} election timeouts "
@@ -266,13 +267,13 @@ def operations_phrases() -> list[str]:
         f"is {seconds(MEMBER.request_timeout - 2 * election)} plus two election timeouts",
         f"the election timeout, but at least {seconds(MemberConfig(election_timeout_ms=1).peer_timeout)}",
         f"at shutdown | {member.DRAIN_TIMEOUTS} peer timeouts",
-        f"(#a-disk-that-hangs) | {persist.STALL_TIMEOUTS} peer timeouts",
+        f"(#an-unfit-member) | {fitness.STALL_TIMEOUTS} peer timeouts",
         f"for its successor | {proposal_queue.RETENTION_TIMEOUTS} peer timeouts",
         f"not active yet | {machine_leader.WAIT_TIMEOUTS} peer timeouts",
         f"(#the-corruption-check) | {corruption_check._CATCH_UP_TIMEOUTS} peer timeouts",
         f"The request timeout, but at least {seconds(peer_members.FETCH_SECONDS)}",
         f"Both are at most {seconds(report_timeout.WAIT_SECONDS_MAX)}",
-        f"If a WAL write takes {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)}",
+        f"has been pending for {seconds(fitness.STALL_TIMEOUTS * MEMBER.peer_timeout)}",
         f"has stalled for {seconds(process.MISSED_PINGS * process.PING_SECONDS)}",
         f"output falls {size(log_queue.QUEUE_CHARACTERS_MAX)} behind",
         f"waits up to {seconds(log_queue.FLUSH_SECONDS)} for the queued records",

@@ -71,8 +71,8 @@ class MemberReport(_message.Message):
     VOTERS_FIELD_NUMBER: _builtins.int
     ALARMS_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
-    IS_DISK_STALLED_FIELD_NUMBER: _builtins.int
-    IS_BEHIND_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    IS_CLUSTER_FULL_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
     LAGGING_FIELD_NUMBER: _builtins.int
     IS_COMMIT_STALLED_FIELD_NUMBER: _builtins.int
@@ -81,9 +81,12 @@ class MemberReport(_message.Message):
     leader: _builtins.int
     """0 if it knows none"""
     applied_index: _builtins.int
-    is_disk_stalled: _builtins.bool
-    is_behind: _builtins.bool
-    """it does not apply or save entries as fast as it receives them"""
+    problem: _builtins.str
+    """why it is unfit, such as "has a stalled disk"; empty if it is fit"""
+    is_cluster_full: _builtins.bool
+    """Only a leader sets the remaining fields.
+    no quorum has disk space
+    """
     is_commit_stalled: _builtins.bool
     """it has entries to commit, but has committed none for some time"""
     @_builtins.property
@@ -100,9 +103,7 @@ class MemberReport(_message.Message):
 
     @_builtins.property
     def silent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Only a leader sets the remaining fields.
-        the members that do not respond to it
-        """
+        """the members that do not respond to it"""
 
     @_builtins.property
     def lagging(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -118,15 +119,15 @@ class MemberReport(_message.Message):
         voters: _abc.Iterable[_builtins.int] | None = ...,
         alarms: _abc.Iterable[_builtins.str] | None = ...,
         peers: _abc.Iterable[_builtins.int] | None = ...,
-        is_disk_stalled: _builtins.bool = ...,
-        is_behind: _builtins.bool = ...,
+        problem: _builtins.str = ...,
+        is_cluster_full: _builtins.bool = ...,
         silent: _abc.Iterable[_builtins.int] | None = ...,
         lagging: _abc.Iterable[_builtins.int] | None = ...,
         is_commit_stalled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "is_behind", b"is_behind", "is_commit_stalled", b"is_commit_stalled", "is_disk_stalled", b"is_disk_stalled", "lagging", b"lagging", "leader", b"leader", "member_id", b"member_id", "peers", b"peers", "silent", b"silent", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "lagging", b"lagging", "leader", b"leader", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import wants_token
-from tercet.net.common.cluster_health import Health, State, assess
+from tercet.net.common.cluster_health import BEHIND, Health, State, assess
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 from tercet.net.tls.settings import ClientTls
 
@@ -292,7 +292,7 @@ def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[Membe
             leader=state.leader,
             applied_index=state.raftAppliedIndex,
             alarms=[name for _, name in _alarms(state)],
-            is_behind=newest - state.raftAppliedIndex > _ETCD_LAG_MAX,
+            problem=BEHIND if newest - state.raftAppliedIndex > _ETCD_LAG_MAX else "",
         )
         for member_id, state in states.items()
     ]

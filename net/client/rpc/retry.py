@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
-from tercet.core.rpc_errors import LEADER_CHANGED, NOT_SUPPORTED_FOR_LEARNER, RpcError
+from tercet.core.rpc_errors import LEADER_CHANGED, NOT_SUPPORTED_FOR_LEARNER, PAUSED, RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
@@ -102,7 +102,7 @@ class RetryState:
         """
         if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
             self._unknown_write = error  # for ``check_definite``
-        if isinstance(error, NotProcessed):
+        if isinstance(error, NotProcessed) or (error == PAUSED and self.path.endswith(_WRITES)):
             # An earlier unknown outcome must not become definite.
             self.error_at_timeout = self._previous_error or error
             return RetryDecision(switch_endpoint=True)

@@ -1,7 +1,7 @@
 """The health checks behind ``/health``, ``/livez`` and ``/readyz``, with etcd's names.
 
-``/health`` requires no alarm, a leader, and a linearizable read. ``/livez`` checks only that the process can
-serve local reads. ``/readyz`` checks whether the member should receive traffic.
+``/health`` requires no alarm, a fit member, a leader, and a linearizable read. ``/livez`` checks only that
+the process can serve local reads. ``/readyz`` checks whether the member should receive traffic.
 
 Only ``/health`` also fails while a state machine cannot serve calls. That concerns all members at once,
 and they still serve keys, so it must neither restart them nor remove them from a Kubernetes service.
@@ -18,6 +18,7 @@ from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.common.tasks import in_background
 from tercet.net.config import MemberConfig
+from tercet.net.node.fitness import Problem
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
 from tercet.net.world import World
@@ -26,12 +27,11 @@ from ...node.startup_gate import StartupGate
 
 __all__ = ["ALARM_NAMES", "CHECKS", "HealthChecks", "health_body"]
 
-_BACKLOG_REASON: Final = "writes wait for an overdue backend commit; check this member's disk"
 ALARM_NAMES: Final = {1: "NOSPACE", 2: "CORRUPT"}
-#: The checks of each endpoint, in etcd's order. etcd has no ``write_backlog``.
+#: The checks of each endpoint, in etcd's order. etcd has no ``fitness``.
 CHECKS: Final = {
     "livez": ("serializable_read",),
-    "readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner", "write_backlog"),
+    "readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner", "fitness"),
 }
 
 
@@ -54,6 +54,10 @@ class HealthChecks:
                 return f"ALARM {name}"
         if serializable:
             return ""
+        if self._node.fitness.is_cluster_full and "NOSPACE" not in excluded:
+            return "NOSPACE: no quorum has disk space"
+        if reason := self._unfitness(world):
+            return f"UNFIT: {reason}"
         if not self._node.leader_id:
             return self._with_ignored_flag("RAFT NO LEADER")
         if reason := await self.linearizable_read(world):
@@ -77,21 +81,26 @@ class HealthChecks:
             return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms() else ""
         if name == "non_learner":
             return "not supported for learner" if self._node.is_learner else ""
-        if name == "write_backlog":
-            is_enabled = Safeguard.WRITE_BACKLOG.is_enabled(world.environment)
-            return _BACKLOG_REASON if is_enabled and self._node.holds_back_writes() else ""
+        if name == "fitness":
+            return self._unfitness(world)
         if endpoint == "readyz" and self._gate is not None and not self._gate.is_open:
             return NOT_READY.message
         return ""  # serializable_read: passes whenever the event loop is running
 
+    def _unfitness(self, world: World) -> str:
+        fitness = self._node.fitness
+        # If a load balancer removed all members of a full cluster, no client could read or delete keys.
+        is_needed = fitness.problem is Problem.NO_SPACE and not fitness.is_paused
+        if fitness.problem is None or is_needed or not Safeguard.FITNESS_CHECK.is_enabled(world.environment):
+            return ""
+        return f"this member {fitness.problem}"
+
     async def linearizable_read(self, world: World) -> str:
-        """Check that the disk is not stalled and that ReadIndex succeeds.
+        """Check that ReadIndex succeeds.
 
         As in etcd, the read may take as long as a client's, so that a slow member stays ready. A member
         without a leader fails after one peer timeout.
         """
-        if message := self._node.disk_monitor.stall_message:
-            return str(message)
         try:
             async with in_background(partial(self._time_out_without_leader, world)):
                 await wait_for(self._node.read_index)

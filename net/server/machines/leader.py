@@ -403,10 +403,11 @@ class Leader:
 
         requests, denied = self._take_requests(evaluator, now)
         activations = self._take_activations(evaluator) if rollout.activations else []
+        room_bytes = min(self._quota.room(), self._quota.disk_room())
         batch = Batch(
             time=rollout.clock.next_entry_time(evaluator.time, now),
             wall_clock=(rollout.clock.offset or 0.0) + now,
-            free_bytes=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
+            free_bytes=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else room_bytes,
             requests=requests,
             activations=activations,
         )
@@ -673,7 +674,9 @@ class Leader:
                     version=definition.schema.version,
                 )
         if batch.exceeds_quota and not self._has_alarm(rpc.NOSPACE):
-            self._quota.raise_alarm(lambda: None)
+            is_limited_by_disk = self._quota.disk_room() < self._quota.room()
+            if not is_limited_by_disk:
+                self._quota.raise_alarm(lambda: None)
 
     def _on_result(
         self, evaluator: Evaluator, parts: list[tuple[_Pending, bool]], has_attempt: bool,

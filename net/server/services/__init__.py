@@ -190,6 +190,7 @@ class Services:
     def _subscribe(self, parts: MemberParts, world: World) -> None:
         """Register for backend commits, snapshot installations and metric scrapes."""
         parts.committer.on_commit.append(self.quota.refresh)
+        parts.node.fitness.on_cluster_full.append(self.quota.refresh)
         parts.node.on_installed.append(self._on_snapshot_installed)
         world.probe.add_source(lambda: service_samples(self.watch.hub, self.leases))
         world.probe.add_source(self.health_monitor.samples)

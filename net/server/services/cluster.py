@@ -187,12 +187,12 @@ class ClusterService:
         return b""
 
     async def _promote_as_leader(self, payload: bytes) -> bytes:
-        """Promote a learner on the leader, provided that it has nearly caught up."""
+        """Promote a learner on the leader, provided that it is fit and has nearly caught up."""
         member_id = rpc.MemberPromoteRequest.FromString(payload).ID
         node = self._node
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        if self._is_far_behind(member_id):
+        if self._is_far_behind(member_id) or node.fitness.has_reported_unfit(member_id):
             raise rpc_errors.LEARNER_NOT_READY.with_traceback(None)
         other_voters = self._voters_except(member_id)  # the learner counts as one more started voter
         if self._has_strict_checks and not _is_quorum(

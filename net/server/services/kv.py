@@ -124,7 +124,9 @@ class KvService:
         request = _parse_put(call.message)
         if error := check_put(request):
             raise error.with_traceback(None)
-        quota_bytes = put_cost(request) if self._quota.near_limit else 0
+        # The disks may fill up while a write waits in the queue.
+        needs_cost = self._quota.near_limit or self._write_queue.credit <= 0
+        quota_bytes = put_cost(request) if needs_cost else 0
         self._write(call, _PUT, quota_bytes, kept_values=1 if request.ignore_value else 0)
 
     @callback("/etcdserverpb.KV/DeleteRange", access=Access.BY_REQUEST)
@@ -189,7 +191,7 @@ class KvService:
         """Validate a transaction. Raises ``RpcError`` if it is invalid."""
         summary = yield from check_txn(request, self._max_txn_ops)
         quota_bytes = 0
-        if summary.can_write and self._quota.near_limit:
+        if summary.can_write and (self._quota.near_limit or self._write_queue.credit <= 0):
             quota_bytes = yield from txn_cost(request, Pace())
         needs_permission_check = False
         if self._node.machine.auth.enabled:

@@ -154,7 +154,8 @@ class WatchService:
         """End the streams that require a leader if there is none for several election timeouts."""
         while True:
             await self.world.clock.sleep(self.election_timeout)
-            if self.member.leader_id:
+            # A paused member gets no events either, and the client should move to another one.
+            if self.member.leader_id and not self.member.fitness.is_paused:
                 self._leaderless_checks = 0
             else:
                 self._leaderless_checks += 1

@@ -83,16 +83,6 @@ class WriteQueue:
         self._waker = Waker()
         parts.committer.on_commit.append(self._on_commit)
         parts.node.on_stopped.append(lambda: self._fail_expired(inf, rpc_errors.STOPPED))
-        parts.node.holds_back_writes = self.holds_back_writes
-
-    def holds_back_writes(self) -> bool:
-        """Return whether a write that arrives now would wait for an overdue backend commit.
-
-        Under a bulk load, writes wait for most commits, but only briefly. That does not count.
-        """
-        if not self._committer.is_overdue():
-            return False
-        return self._committer.unsaved_bytes() >= BACKLOG_BYTES or self._node.backlog.is_full
 
     def admits(self, size: int) -> bool:
         """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it.

@@ -61,7 +61,9 @@ def _own_report(log: DecisionLog, monitor: HealthMonitor) -> Description:
     report = outcome.value
     if report is None:
         return
-    facts = [flag for flag in ("is_disk_stalled", "is_behind", "is_commit_stalled") if getattr(report, flag)]
+    facts = [flag for flag in ("is_cluster_full", "is_commit_stalled") if getattr(report, flag)]
+    if report.problem:
+        facts.append(report.problem)
     for field in ("peers", "silent", "lagging"):
         members = getattr(report, field)
         if members:

@@ -152,7 +152,7 @@ def _admission(log: DecisionLog, quota: Quota, cost: int, on_rejected: object) -
     if not cost:
         return
     size, used = quota._database_size()
-    disk_room = quota._file_room()
+    disk_room = min(quota._file_room(), quota.disk_room())
     exceeds_quota = 0 <= quota.limit < used + cost  # a negative limit disables the quota
     is_full = exceeds_quota or disk_room < cost
     is_rejected = outcome.value

@@ -52,8 +52,7 @@ def test_tolerance_is_the_number_of_voters_above_quorum(
         ({}, {"leader": 0, "term": 7}, "is not in contact with the leader"),  # campaigns without PreVote
         ({"silent": [3]}, {}, "is not in contact with the leader"),  # it receives, but cannot send
         ({"lagging": [3]}, {}, "does not keep up with the log"),
-        ({}, {"is_behind": True}, "does not keep up with the log"),
-        ({}, {"is_disk_stalled": True}, "has a stalled disk"),
+        ({}, {"problem": "has a stalled disk"}, "has a stalled disk"),
         ({}, {"peers": [1]}, "is not connected to n2"),
     ],
 )

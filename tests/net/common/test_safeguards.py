@@ -112,13 +112,15 @@ def test_repeated_force_flag_removes_healthy_peers_only_without_both_safeguards(
 
 
 @pytest.mark.costly
-def test_write_backlog_fails_readiness_only_with_its_safeguard() -> None:
+def test_unfit_member_fails_readiness_only_with_its_safeguard() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        node = cluster.nodes["n1"]
-        node.holds_back_writes = lambda: True
-        checks = HealthChecks(node, None)
-        assert await checks.run(sim.world_for("n1"), "readyz", "write_backlog")
-        sim.environment[VARIABLE] = "write-backlog"
-        assert not await checks.run(sim.world_for("n1"), "readyz", "write_backlog")
+        sim.host("n1").disk.commit_ns = 30_000_000_000
+        async with cluster.client("c1") as client:
+            await client.put(b"key", b"value")
+        await sim.sleep(5)
+        checks = HealthChecks(cluster.nodes["n1"], None)
+        assert await checks.run(sim.world_for("n1"), "readyz", "fitness")
+        sim.environment[VARIABLE] = "fitness-check"
+        assert not await checks.run(sim.world_for("n1"), "readyz", "fitness")
 
     in_unchecked_cluster(test, members=1)

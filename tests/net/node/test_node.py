@@ -181,6 +181,7 @@ def test_leader_without_connected_quorum_reports_connection_lost(
         bench.sent.since = dict.fromkeys(lost, None)
         bench.put(b"a")
         while not bench.outcomes:
+            bench.sent.slow_transfer_at = bench.world.clock.monotonic()  # so that it keeps leading
             for heartbeat in bench.sent.take(HeartbeatRequest):
                 bench.receive(HeartbeatReply(sender=heartbeat.to, to=1, term=heartbeat.term))
             await bench.world.clock.sleep(0.1)

@@ -137,7 +137,7 @@ def test_leader_whose_followers_store_nothing_is_stalled() -> None:
 
 def test_leader_is_not_stalled_from_the_moment_at_which_it_commits() -> None:
     async def test(harness: Harness) -> None:
-        harness.inject("no-appends", harness.first)
+        harness.inject("kill", harness.first)  # so the others cannot replace the leader
         harness.inject("no-appends", harness.last)
         harness.start_write()
         await harness.sim.sleep(4)

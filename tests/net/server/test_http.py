@@ -11,8 +11,10 @@ import trio
 
 from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import TIMEOUT
+from tercet.net.node.fitness import Problem
 from tercet.net.server.http.parser import BODY_BYTES_MAX, ProtocolError, RequestParser
 
+from tests.support.net.fitness import FakeFitness
 from tests.support.net.server.http_harness import Machine, Methods, Node
 from tests.support.net.server.http_requests import fetch, serving
 
@@ -43,9 +45,12 @@ async def test_version_and_unknown_paths() -> None:
     (Node(), "/readyz/nope", 404, b"404 page not found\n"),
     (Node(machine=Machine(alarms=(Alarm(1, 2),))), "/readyz", 503,
      b"[-]data_corruption failed: alarm activated: CORRUPT\n"
-     b"[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n[+]write_backlog ok\n\n"),
-    (Node(holds_back_writes=lambda: True), "/livez", 200, b"ok\n"),
-    (Node(holds_back_writes=lambda: True), "/readyz?exclude=write_backlog", 200, b"ok\n"),
+     b"[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n[+]fitness ok\n\n"),
+    (Node(fitness=FakeFitness(Problem.WAL)), "/livez", 200, b"ok\n"),
+    (Node(fitness=FakeFitness(Problem.WAL)), "/readyz?exclude=fitness", 200, b"ok\n"),
+    (Node(fitness=FakeFitness(Problem.NO_SPACE, is_paused=True)), "/readyz/fitness", 503,
+     b"[-]fitness failed: this member has a nearly full disk\n\n"),
+    (Node(fitness=FakeFitness(Problem.NO_SPACE, is_cluster_full=True)), "/readyz", 200, b"ok\n"),
     (Node(read_error=TIMEOUT), "/readyz?exclude=linearizable_read", 200, b"ok\n"),
 ])  # fmt: skip
 async def test_health(node: Node, path: str, status: int, body: bytes) -> None:

@@ -395,35 +395,16 @@ def test_readyz_fails_while_a_write_would_wait_for_the_disk() -> None:
             return response.status, response.body
 
         async with cluster.client("c1") as client:
-            async with cluster.parts["n1"].committer._busy:  # as during a slow commit
-                await client.put(b"k", bytes(BACKLOG))
-                with pytest.raises(RequestTimedOut):
-                    await client.put(b"k", bytes(2_000), timeout=2)
-                status, body = await readyz()
-                assert status == 503
-                assert body.count(b"[-]") == body.count(b"[-]write_backlog failed") == 1
-            await client.put(b"k", bytes(2_000))
-            assert await readyz() == (200, b"ok\n")
-
-    with patch.object(write_queue, "BACKLOG_BYTES", BACKLOG):
-        in_cluster(main, members=1)
-
-
-def test_member_holds_back_writes_only_with_a_backlog_and_an_overdue_commit() -> None:
-    async def main(sim: SimWorld, cluster: Cluster) -> None:
-        parts = cluster.parts["n1"]
-        async with cluster.client("c1") as client:
+            sim.host("n1").disk.commit_ns = 5_000_000_000
             await client.put(b"k", bytes(BACKLOG))
-            assert not parts.node.holds_back_writes()  # the commit is not overdue
-            await sim.sleep(2)
-            async with parts.committer._busy:  # as during a slow commit
-                await client.put(b"k", b"small")
-                await sim.sleep(2)
-                assert not parts.node.holds_back_writes()  # further writes would not wait
-                await client.put(b"k", bytes(BACKLOG))
-                assert parts.node.holds_back_writes()
-            await sim.sleep(0.5)
-            assert not parts.node.holds_back_writes()
+            with pytest.raises(RequestTimedOut):
+                await client.put(b"k", bytes(2_000), timeout=3.5)
+            status, body = await readyz()
+            assert status == 503
+            assert body.count(b"[-]") == body.count(b"[-]fitness failed") == 1
+            await client.put(b"k", bytes(2_000))
+            await sim.sleep(0.1)
+            assert await readyz() == (200, b"ok\n")
 
     with patch.object(write_queue, "BACKLOG_BYTES", BACKLOG):
         in_cluster(main, members=1)

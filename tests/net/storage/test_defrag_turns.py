@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.node.fitness import Problem
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
@@ -172,7 +173,7 @@ def test_next_member_waits_until_the_previous_one_has_caught_up_or_its_pause_has
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await make_due(sim, cluster, copy_seconds=1)
         busy = await first_busy_member(sim, cluster)
-        cluster.nodes[busy].holds_back_writes = lambda: True
+        cluster.nodes[busy].fitness._find_problem = lambda: Problem.BACKEND
         await sim.sleep(9)
         assert events(sim, cluster) == [(busy, _STARTED), (busy, _FINISHED)]
         await assert_all_take_turns(sim, cluster, 3)

@@ -1,4 +1,4 @@
-"""A member on a small disk raises NOSPACE, keeps running, and recovers without more space.
+"""A member on a small disk stops growing, keeps running, and recovers without more space.
 
 ``in_cluster`` fails a test in which a member exits.
 """
@@ -10,12 +10,13 @@ from collections.abc import Iterator
 import pytest
 
 from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.state_machines import call_machine
+from tercet.net.common.cluster_health import State
+from tercet.net.node.fitness import Problem
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.net.statemachine.definition import definition_of
@@ -57,8 +58,9 @@ async def restart(sim: SimWorld, cluster: Cluster, name: str = "n1") -> None:
     await sim.sleep(3)
 
 
-async def shrink_disk(sim: SimWorld, name: str = "n1") -> None:
-    sim.host(name).disk.capacity = _DISK_BYTES
+async def shrink_disk(sim: SimWorld, *names: str) -> None:
+    for name in names or ("n1",):
+        sim.host(name).disk.capacity = _DISK_BYTES
     await sim.sleep(1.1)  # until the next measurement
 
 
@@ -74,16 +76,23 @@ async def compact(client: RpcClient) -> None:
     await client.compact((await client.get(b"key")).header.revision, physical=True)
 
 
-async def disarm(client: RpcClient, cluster: Cluster, name: str = "n1") -> None:
-    request = rpc.AlarmRequest(
-        action=rpc.AlarmRequest.DEACTIVATE, memberID=cluster.nodes[name].member_id, alarm=rpc.NOSPACE
-    )
-    await client.call(_SERVICE + "Alarm", request, bytes)
-
-
-def has_alarm(cluster: Cluster, name: str = "n1") -> bool:
+def is_full(cluster: Cluster, name: str = "n1") -> bool:
     node = cluster.nodes[name]
-    return Alarm(node.member_id, rpc.NOSPACE) in node.alarms
+    assert not node.alarms
+    return node.fitness.problem is Problem.NO_SPACE
+
+
+def leave_little_space(sim: SimWorld, name: str) -> None:
+    """Let another program take a part of the reserve."""
+    disk = sim.host(name).disk
+    disk.capacity = _DISK_BYTES
+    file = disk.new_inode()
+    file.resize(_DISK_BYTES - disk.used() - 230_000, sim.engine.now)
+    disk.change_files({"/other": file})
+
+
+def return_space(sim: SimWorld, name: str) -> None:
+    sim.host(name).disk.change_files({"/other": None})
 
 
 def logged(sim: SimWorld, prefix: str, name: str = "n1") -> bool:
@@ -124,13 +133,13 @@ def test_full_member_restarts_and_accepts_writes_after_a_deletion(
             await fill(sim, client)
         await restart(sim, cluster)
         async with cluster.client("c2") as client:
-            assert has_alarm(cluster)
+            await fill(sim, client)  # the restart may have freed a part of the log
+            assert is_full(cluster)
             await client.delete(b"key", range_end=b"kez")
             await compact(client)
-            await disarm(client, cluster)
             await client.put(b"key", _VALUE)
         await sim.sleep(2)
-        assert not has_alarm(cluster)
+        assert not is_full(cluster)
 
     options = {"quota_backend_bytes": quota_bytes, "wal_segment_bytes": segment_bytes}
     in_cluster(test, members=1, auto_defrag=False, snapshot_count=10_000, **options)
@@ -138,7 +147,7 @@ def test_full_member_restarts_and_accepts_writes_after_a_deletion(
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("fragmented")
-def test_free_pages_raise_the_alarm_while_a_defragmentation_still_fits() -> None:
+def test_free_pages_stop_writes_while_a_defragmentation_still_fits() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await shrink_disk(sim)
         backend = cluster.parts["n1"].committer.backend
@@ -150,7 +159,6 @@ def test_free_pages_raise_the_alarm_while_a_defragmentation_still_fits() -> None
                     await sim.sleep(0.2)
             assert backend.size_in_use() < 0.8 * quota_bytes
             await client.call(_SERVICE + "Defragment", rpc.DefragmentRequest(), bytes)
-            await disarm(client, cluster)
             await client.put(b"key", _VALUE)
 
     quota_bytes = 800_000
@@ -160,76 +168,156 @@ def test_free_pages_raise_the_alarm_while_a_defragmentation_still_fits() -> None
 
 
 @pytest.mark.costly
-def test_follower_raises_the_alarm_and_rejected_puts_do_not_fill_its_log() -> None:
+@pytest.mark.parametrize("full_count", [2, 3])
+def test_cluster_without_a_quorum_with_room_rejects_puts_until_a_deletion(full_count: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        follower, leader = a_follower(cluster)
-        await shrink_disk(sim, follower)
-        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+        await shrink_disk(sim, *cluster.names[:full_count])
+        async with cluster.client("c1", (cluster.client_url("n3"),)) as client:
             await fill(sim, client)
             await sim.sleep(1.5)
-            assert has_alarm(cluster, follower)
-            index = cluster.nodes[leader].applied_index
+            await fill(sim, client)  # the truncation of the log may have made room
+            await sim.sleep(1.5)
+            index = cluster.nodes["n3"].applied_index
             with pytest.raises(RpcError, match="space exceeded"):
-                await client.put(b"key", _VALUE)
-            assert cluster.nodes[leader].applied_index == index
+                await client.lease_grant(10)
+            assert cluster.nodes["n3"].applied_index == index  # rejected writes do not fill the log
+            term = cluster.nodes["n3"].term
+            await sim.sleep(10)
+            assert cluster.nodes["n3"].term == term
+            assert (await cluster.services["n3"].health_monitor.health()).state is State.NO_SPACE
+            await client.delete(b"key", range_end=b"kez")
+            await compact(client)
+            await sim.sleep(1)
+            await client.put(b"key", _VALUE)
+
+    in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_one_full_member_sends_its_clients_to_the_others_and_resumes(is_leader: bool) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        full, other = a_follower(cluster)[:: -1 if is_leader else 1]
+        leave_little_space(sim, full)
+        await sim.sleep(3)
+        assert is_full(cluster, full)
+        assert cluster.leader() != full
+        urls = (cluster.client_url(full), cluster.client_url(other))
+        async with cluster.client("c1", urls, request_timeout=1) as client:
+            await client.put(b"key", _VALUE)
+        async with cluster.client("c2", urls, request_timeout=1) as client:
+            assert (await client.get(b"key")).kvs
+        assert cluster.nodes[full].applied_index < cluster.nodes[other].applied_index
+        return_space(sim, full)
+        await sim.sleep(1)
+        async with cluster.client("c3", urls[:1]) as client:
+            assert (await client.get(b"key")).kvs
 
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
 
 @pytest.mark.costly
-def test_v2_writes_stop_when_a_follower_is_full() -> None:
+@pytest.mark.parametrize("missed_puts", [0, 20])
+def test_full_member_that_is_needed_catches_up_only_if_that_fits(missed_puts: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        full, leader = a_follower(cluster)
+        leave_little_space(sim, full)
+        await sim.sleep(2)
+        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+            await client.put(b"key", b"small")
+            for number in range(missed_puts):
+                await client.put(b"key%d" % number, bytes(10_000))
+            cluster.shut_down(*set(cluster.names) - {full, leader})
+            await sim.sleep(10)
+            assert cluster.nodes[full].fitness.is_paused == bool(missed_puts)
+            if missed_puts:
+                return_space(sim, full)
+            assert (await client.delete(b"key")).deleted == 1
+
+    limits = {"max_append_bytes": 10_000}
+    in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES, snapshot_count=10_000, limits=limits)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_leader_stays_if_all_disks_fill_together(seed: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await shrink_disk(sim, *cluster.names)
+        term = cluster.nodes["n1"].term
+        for name in cluster.names:
+            leave_little_space(sim, name)
+        await sim.sleep(3)
+        assert cluster.nodes["n1"].fitness.is_cluster_full
+        assert cluster.nodes["n1"].term == term
+
+    in_cluster(test, members=5, seed=seed, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+def test_member_uses_its_reserve_without_the_safeguard() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "disk-reserve"
+        leave_little_space(sim, "n1")
+        await sim.sleep(2)
+        async with cluster.client("c1") as client:
+            await client.put(b"key", b"value")
+
+    in_cluster(test, members=1, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_full_learner_is_not_promoted() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            add = rpc.MemberAddRequest(peerURLs=[cluster.peer_url("n2")], isLearner=True)
+            added = await client.call(
+                "/etcdserverpb.Cluster/MemberAdd", add, rpc.MemberAddResponse.FromString
+            )
+            cluster.join("n2", ("n1", "n2"))
+            await sim.sleep(2)
+            leave_little_space(sim, "n2")
+            await sim.sleep(2)
+            promote = rpc.MemberPromoteRequest(ID=added.member.ID)
+            with pytest.raises(RpcError, match="in sync with leader"):
+                await client.call("/etcdserverpb.Cluster/MemberPromote", promote, bytes)
+            return_space(sim, "n2")
+            await sim.sleep(1)
+            await client.call("/etcdserverpb.Cluster/MemberPromote", promote, bytes)
+
+    in_cluster(test, members=1, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_v2_writes_stop_when_all_disks_are_full() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         follower, leader = a_follower(cluster)
-        await shrink_disk(sim, follower)
+        await shrink_disk(sim, *cluster.names)
         async with V2Client(sim.world_for("c1"), leader) as client:
             with pytest.raises(OutcomeUnknown, match="space exceeded"):
                 for number in range(100):
                     await client.request("PUT", f"/k{number}", value="x" * 20_000)
                     await sim.sleep(0.1)
-            assert has_alarm(cluster, follower)
+            assert is_full(cluster, follower)
             assert (await client.request("DELETE", "/k0")).status == 200
 
     in_cluster(test, enable_v2=True, wal_segment_bytes=_SEGMENT_BYTES)
 
 
 @pytest.mark.costly
-def test_state_machine_writes_stop_when_a_follower_is_full() -> None:
+def test_state_machine_writes_stop_when_all_disks_are_full() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         follower, leader = a_follower(cluster)
-        await shrink_disk(sim, follower)
+        await shrink_disk(sim, *cluster.names)
         async with cluster.client("c1", (cluster.client_url(leader),)) as client:
             with pytest.raises(TercetError, match="space exceeded"):
                 for number in range(_DISK_BYTES // len(_VALUE)):
                     await call_machine(client, Files.write, (number, _VALUE), {})
                     await sim.sleep(0.1)
-        assert has_alarm(cluster, follower)
+        assert is_full(cluster, follower)
 
     in_cluster(test, machines=(definition_of(Files),), wal_segment_bytes=_SEGMENT_BYTES)
 
 
-def test_alarm_follows_the_space_that_another_program_takes_and_returns() -> None:
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        disk = sim.host("n1").disk
-        await shrink_disk(sim)
-        file = disk.new_inode()
-        file.resize(_DISK_BYTES - disk.used() - 100_000, sim.engine.now)
-        disk.change_files({"/other": file})
-        await sim.sleep(0.5)
-        assert has_alarm(cluster)
-        async with cluster.client("c1") as client:
-            await disarm(client, cluster)
-            await sim.sleep(0.5)
-            assert has_alarm(cluster)
-            disk.change_files({"/other": None})
-            await disarm(client, cluster)
-            await sim.sleep(0.01)
-            await client.put(b"key", _VALUE)
-
-    in_cluster(test, members=1, wal_segment_bytes=_SEGMENT_BYTES)
-
-
 @pytest.mark.costly
-def test_open_view_is_revoked_before_it_raises_the_alarm() -> None:
+def test_open_view_is_revoked_before_it_fills_the_disk() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await shrink_disk(sim)
         async with cluster.client("c1") as client:
@@ -240,13 +328,13 @@ def test_open_view_is_revoked_before_it_raises_the_alarm() -> None:
                 await sim.sleep(0.2)
         with pytest.raises(ViewRevoked):
             view.buckets()
-        assert not has_alarm(cluster)
+        assert not is_full(cluster)
 
     in_cluster(test, members=1, auto_defrag=False, wal_segment_bytes=_SEGMENT_BYTES)
 
 
 @pytest.mark.costly
-def test_snapshot_that_does_not_fit_leaves_free_space_and_raises_no_alarm() -> None:
+def test_snapshot_that_does_not_fit_leaves_free_space() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         follower, leader = a_follower(cluster)
         disk = sim.host(follower).disk

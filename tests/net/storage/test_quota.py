@@ -14,6 +14,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_cost
 from tercet.net.world import World
 
+from tests.support.net.fitness import FakeFitness
 from tests.support.net.server.service_harness import FakeMember, ServiceHarness
 from tests.support.simulated_host import run_in_world
 
@@ -24,6 +25,7 @@ class Member:
     def __init__(self) -> None:
         self.member_id = 7
         self.machine = Machine()
+        self.fitness = FakeFitness()
         self.size = 20_000
         self.database_size: Callable[[], tuple[int, int]] = lambda: (self.size, self.size)
         self.proposed: list[rpc.AlarmRequest] = []

@@ -79,6 +79,7 @@ class FakeOutbox:
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
+        self.slow_transfer_at = float("-inf")
         self.cut = False  # if set, sends fail and the node is notified
         self.since: dict[int, float | None] = {}  # connection time by member; default: always
 

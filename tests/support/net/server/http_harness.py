@@ -19,6 +19,8 @@ from tercet.net.call import StreamCall, UnaryCall, UnaryTask
 from tercet.net.handler_errors import Http1Handler
 from tercet.net.world import Connection, World
 
+from tests.support.net.fitness import FakeFitness
+
 __all__ = ["Client", "Machine", "Methods", "Node", "Row", "serve_http"]
 
 
@@ -50,11 +52,6 @@ class Row:
 
 
 @dataclass
-class DiskMonitor:
-    stall_message: str = ""
-
-
-@dataclass
 class Node:
     """The part of ``net.node.node.Node`` that the HTTP handlers use."""
 
@@ -74,12 +71,11 @@ class Node:
     ignored_force_reason: str = ""
     unavailable_machines: dict[str, str] = field(default_factory=dict)
     unreadable_machines: Any = dict
-    holds_back_writes: Any = bool
     committer: Any = field(default_factory=lambda: SimpleNamespace(backend=SimpleNamespace(readers=int)))
     machine: Machine = field(default_factory=Machine)
     limits: Any = field(default_factory=lambda: SimpleNamespace(peer_timeout=1.0))
     read_error: Exception | None = None
-    disk_monitor: DiskMonitor = field(default_factory=DiskMonitor)
+    fitness: FakeFitness = field(default_factory=FakeFitness)
 
     @property
     def durable_term(self) -> int:

@@ -14,6 +14,8 @@ from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.wal import Storage
 
+from tests.support.net.fitness import FakeFitness
+
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 TERM = 1
 
@@ -47,6 +49,7 @@ class FakeNode:
         self.on_applied: list[Callable[[], None]] = []
         self.persisted = machine.applied_index
         self.members_index = 0
+        self.fitness = FakeFitness()
         self.backlog = SimpleNamespace(is_full=False)
         self.leadership: SimpleNamespace | None = None
 
@@ -60,6 +63,9 @@ class FakeNode:
 
     def post_event(self, event: Event) -> None:
         self.events.append(event)
+
+    def set_disk_room(self, room_bytes: float, reserve_room_bytes: float) -> None:
+        pass
 
     def mark_saved(self, index: int) -> None:
         pass

@@ -1,15 +1,18 @@
-"""Tests for stalled disks in simulated clusters: the member logs the stall and steps down."""
+"""An unfit member pauses and hands over, unless the others are no better. See also ``test_disk_space``."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 import trio
 
-from tercet.core.errors import OutcomeUnknown
+from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.net.common.cluster_health import State
 from tercet.net.dial import Dialer
 from tercet.net.http_client import http_request
+from tercet.net.node.fitness import Problem
 from tercet.net.server.http.health import HealthChecks
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -41,7 +44,7 @@ async def write_to_a_hung_disk(sim: SimWorld, cluster: Cluster, leader: str) -> 
 
 
 def stall_warnings(sim: SimWorld, name: str) -> list[str]:
-    return [line[2] for line in sim.host(name).lines if "disk stalled" in line[2]]
+    return [line[2] for line in sim.host(name).lines if "is unfit" in line[2]]
 
 
 @pytest.mark.costly
@@ -90,8 +93,8 @@ def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
         await write_to_a_hung_disk(sim, cluster, leader)
         await sim.sleep(8)
         reason = await checks.health(world, serializable=False, exclude=())
-        assert reason == "RANGE ERROR:disk stalled: WAL write pending for 8s"
-        assert stall_warnings(sim, leader) == [f"disk stalled: WAL write pending for {s}s" for s in (3, 6)]
+        assert reason == "UNFIT: this member has a stalled disk"
+        assert stall_warnings(sim, leader) == ["this member is unfit: it has a stalled disk"]
         sim.host(leader).disk.sync_latency_ns = 1_000_000
         await sim.sleep(60)
         assert await checks.health(world, serializable=False, exclude=()) == ""
@@ -132,5 +135,100 @@ def test_paused_process_is_not_reported_as_a_stalled_disk() -> None:
         sim.resume(leader)
         await sim.sleep(5)
         assert stall_warnings(sim, leader) == []
+
+    with_leader(test)
+
+
+def followers_of(cluster: Cluster, leader: str) -> list[str]:
+    return [name for name in cluster.names if name != leader]
+
+
+async def count_writes(sim: SimWorld, cluster: Cluster, name: str, seconds: float, size: int = 1) -> int:
+    """Write through one member for ``seconds``, and return the number of successes."""
+    successes = 0
+    end = sim.now + seconds
+    async with cluster.client("c1", (cluster.client_url(name),), request_timeout=20) as client:
+        while sim.now < end:
+            with suppress(TercetError):
+                await client.put(b"k", bytes(size))
+                successes += 1
+            await sim.sleep(0.5)
+    return successes
+
+
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.costly)])
+def test_leader_whose_entries_are_lost_is_replaced_in_one_election(size: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        followers = followers_of(cluster, leader)
+        for link in sim.network.links([leader], followers):
+            link.mtu = 1400
+        changes = cluster.nodes[followers[0]].leader_changes
+        assert await count_writes(sim, cluster, followers[0], 10, size=3000) >= 4
+        assert cluster.nodes[followers[0]].leader_changes == changes + 1
+        assert stall_warnings(sim, leader) == ["this member is unfit: it cannot replicate its entries"]
+        assert cluster.nodes[leader].fitness.problem is None
+
+    with_leader(test, size)
+
+
+@pytest.mark.costly
+def test_leader_whose_entries_are_lost_stays_if_the_others_are_no_quorum() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        stopped, follower = followers_of(cluster, leader)
+        cluster.shut_down(stopped)
+        sim.network.links([leader], [follower])[0].mtu = 1400
+        await count_writes(sim, cluster, leader, 10, size=3000)
+        assert stall_warnings(sim, leader) == []
+
+    with_leader(test)
+
+
+@pytest.mark.costly
+def test_leader_stays_while_a_large_entry_crosses_narrow_links() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        term = cluster.nodes[leader].term
+        for link in sim.network.links(cluster.names, cluster.names):
+            link.bytes_per_second = 30_000
+        assert await count_writes(sim, cluster, leader, 10, size=180_000) == 2
+        assert cluster.nodes[leader].term == term
+
+    with_leader(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("field", ["sync_latency_ns", "commit_ns"])
+@pytest.mark.parametrize("seconds", [2, 4, 12, 1000])
+def test_leadership_does_not_circle_if_all_disks_are_slow(field: str, seconds: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        node = cluster.nodes[leader]
+        term = node.term
+        revision = node.machine.revision
+        for name in cluster.names:
+            setattr(sim.host(name).disk, field, seconds * 10**9)
+        await count_writes(sim, cluster, leader, 60)
+        assert node.term == term
+        if seconds < 1000:
+            assert node.machine.revision > revision + 2
+        else:
+            health = await cluster.services[leader].health_monitor.health()
+            assert health.state in (State.SLOW, State.STALLED)
+
+    with_leader(test)
+
+
+@pytest.mark.costly
+def test_leader_with_a_hung_backend_pauses_and_resumes_when_it_is_needed() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        fitness = cluster.nodes[leader].fitness
+        sim.host(leader).disk.commit_ns = HUNG_NS
+        await count_writes(sim, cluster, followers_of(cluster, leader)[0], 6)
+        successor = cluster.leader()
+        assert successor not in (None, leader)
+        assert (fitness.problem, fitness.is_paused) == (Problem.BACKEND, True)
+        health = await cluster.services[successor].health_monitor.health()
+        assert health.summary.endswith(f"{leader} has a stalled backend.")
+        (third,) = set(cluster.names) - {leader, successor}
+        cluster.shut_down(third)
+        assert await count_writes(sim, cluster, successor, 6) >= 5
 
     with_leader(test)

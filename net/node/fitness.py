@@ -1,0 +1,376 @@
+"""One member's judgment of its own fitness, and what it does when it is unfit.
+
+A member's *delay* is the age of its oldest unfinished work: a WAL write, a backend commit, or committed
+entries to apply. A lack of disk space counts as the longest delay. The member is *unfit* while its delay is
+at least ``STALL_TIMEOUTS`` peer timeouts. ``/readyz``, the health report and promotion all use that judgment.
+
+Followers report their recent delay in heartbeat responses. The leader's heartbeats carry the *quorum delay*,
+which is that of the slowest voter in the fastest quorum. An unfit member acts only if others are
+``FASTER_FACTOR`` times as fast, so nothing happens if all members are equally slow or full:
+
+- If a quorum is that fast, the member pauses: it accepts no entries.
+- If another voter is that fast, a leader transfers its leadership.
+- If the other voters are a quorum, a leader whose entries do not reach them abstains until they have elected
+  another one. A transfer cannot help, because its target needs the whole log.
+
+If no quorum has disk space, no member pauses, and all reject the writes that need space (``Quota``).
+
+Pausing and abstaining only lose messages, so safety does not depend on them. Nothing is stored, so every
+effect ends with its cause. Time is counted in ticks, so a paused process is not mistaken for a stalled disk.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from enum import StrEnum
+from math import inf
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from tercet.core.raft import RaftState
+from tercet.core.raft.quorum import reached
+from tercet.core.raft.types import AppendRequest, HeartbeatReply, HeartbeatRequest, Message, VoteRequest
+
+from ..common import cluster_health
+from ..telemetry.repeated_warning import RepeatedWarning
+from ..world import World
+from .backlog import Backlog
+from .interfaces import Outbox
+from .pace import PaceMonitor
+from .persist import Persister
+
+__all__ = ["FASTER_FACTOR", "NEAR_FULL_BYTES", "STALL_TIMEOUTS", "Fitness", "Problem"]
+
+#: The delay, in peer timeouts, from which a member is unfit.
+STALL_TIMEOUTS: Final = 3
+FASTER_FACTOR: Final = 3
+#: Peer timeouts for which a member reports a delay that has ended. A slow disk has none between two writes.
+_MEMORY_TIMEOUTS: Final = 10
+#: Peer timeouts after which a leader ignores a follower's last report.
+_REPORT_TIMEOUTS: Final = 2
+#: Peer timeouts for which a former leader abstains at most: enough for three elections.
+_ABSTAIN_TIMEOUTS: Final = 6
+#: A leader waits this many times as long before it abstains again, unless an entry was committed meanwhile.
+_BACKOFF_FACTOR: Final = 16
+#: With less room on its disks, a member checks it for each message, and not only at each tick.
+NEAR_FULL_BYTES: Final = 512 << 20
+# Delays that stand for a full disk, and for a member that does not respond.
+_NO_SPACE: Final = 1 << 50
+_UNKNOWN: Final = 1 << 51
+
+
+class Problem(StrEnum):
+    """Why a member is unfit. Each value continues a sentence that begins with the member."""
+
+    NO_SPACE = "has a nearly full disk"
+    WAL = "has a stalled disk"
+    BACKEND = "has a stalled backend"
+    BEHIND = cluster_health.BEHIND
+    REPLICATION = "cannot replicate its entries"
+
+
+class _Report(NamedTuple):
+    delay_ms: int
+    received_ms: int
+
+
+class _Stopwatch:
+    """Measures for how long consecutive ticks have found the same operation pending."""
+
+    def __init__(self) -> None:
+        self._operation: object = None
+        self._since_ms = 0
+
+    def age_ms(self, operation: object, now_ms: int) -> int:
+        """Return the age of ``operation``, which is None or False if none is pending."""
+        if not operation or operation is not self._operation:
+            self._operation = operation
+            self._since_ms = now_ms
+        return now_ms - self._since_ms
+
+
+class Fitness:
+    """The fitness of one member. Its node calls ``tick``, ``observe`` and ``adjust``.
+
+    Args:
+        state: The state at startup.
+        peer_timeout: See ``MemberConfig.peer_timeout``.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        state: RaftState,
+        persister: Persister,
+        backlog: Backlog,
+        outbox: Outbox,
+        peer_timeout: float,
+    ) -> None:
+        """Start as a fit member of a fit cluster."""
+        self._world = world
+        self._persister = persister
+        self._backlog = backlog
+        self._outbox = outbox
+        self._timeout_ms = round(1000 * peer_timeout)
+        self._stall_ms = STALL_TIMEOUTS * self._timeout_ms
+        self._warnings = {
+            problem: RepeatedWarning(f"this member is unfit: it {problem}") for problem in Problem
+        }
+        self._no_space_warning = RepeatedWarning(
+            "no quorum has disk space; rejecting the writes that need some. Free disk space, or delete keys, "
+            "compact and defragment"
+        )
+        self.pace = PaceMonitor(state, peer_timeout, STALL_TIMEOUTS)
+
+        # Set by the storage.
+        #: Identifies the backend commit in progress; None if there is none.
+        self.backend_commit: object = None
+        #: The bytes of entries for which the disks have room besides their reserve, and with half of it.
+        self.room_bytes = inf
+        self.reserve_room_bytes = inf
+
+        # The judgment.
+        #: None if this member is fit.
+        self.problem: Problem | None = None
+        self.is_paused = False
+        #: Whether the pause has lasted for so long that requests should not wait for its end.
+        self.rejects_requests = False
+        #: Whether no quorum has disk space, as far as this member knows.
+        self.is_cluster_full = False
+        #: Called when ``is_cluster_full`` has changed.
+        self.on_cluster_full: list[Callable[[], None]] = []
+        #: Whether ``adjust`` may change a message.
+        self.affects_messages = False
+
+        self._now_ms = 0
+        self._wal = _Stopwatch()
+        self._backend = _Stopwatch()
+        self._full_backlog = _Stopwatch()
+        self._installation = _Stopwatch()
+        self._pause = _Stopwatch()
+        self._unapplied: deque[tuple[int, int]] = deque()  # commit indexes, each with the time of its tick
+        self._delays_ms: dict[Problem, int] = {}  # at the last tick; short ones are omitted
+        self._peak_ms = 0  # the longest recent one
+        self._peak_until_ms = 0
+        self._delay_ms = 0
+        self._quorum_delay_ms = 0
+        self._leader_commit = 0  # the highest commit index in a leader's AppendEntries
+        self._reports: dict[int, _Report] = {}  # on a leader, by member
+        self._leads_since_ms = 0
+        self._fit_until_ms = 0
+        self._next_transfer_ms = 0
+        self._abstains_until_ms = 0  # 0 unless it abstains
+        self._abstentions = 0  # since the commit index has last changed
+        self._abstained_at_index = 0
+
+    def tick(self, state: RaftState) -> int:
+        """Advance one tick. Return the voter to which this member should transfer its leadership, or 0."""
+        self._now_ms += state.config.tick_ms
+        self.pace.tick(state)
+        self._measure_delays(state)
+        self._update_abstention(state)
+        self.update(state)
+        if self.problem is not None:
+            self._warnings[self.problem].log(self._world, paused=self.is_paused, hint=self._advice())
+        if self.is_cluster_full:
+            self._no_space_warning.log(self._world)
+        return self._choose_successor(state)
+
+    def _advice(self) -> str:
+        if self.problem is Problem.NO_SPACE:
+            return "remove other files from its disks, or enlarge them"
+        if self.problem is Problem.REPLICATION:
+            return "check the network to its peers, including the MTU"
+        return f"work has been pending for {self._delay_ms // 1000}s; check its disks and its CPU"
+
+    def _measure_delays(self, state: RaftState) -> None:
+        """Set ``_delays_ms`` and ``_peak_ms``."""
+        now_ms = self._now_ms
+        delays_ms = {
+            Problem.WAL: self._wal.age_ms(self._persister.writing, now_ms),
+            Problem.BACKEND: self._backend.age_ms(self.backend_commit, now_ms),
+            Problem.BEHIND: max(
+                self._apply_delay_ms(state),
+                self._full_backlog.age_ms(self._backlog.is_full, now_ms),
+                self._installation.age_ms(state.installing, now_ms),
+            ),
+        }
+        # A shorter delay changes no decision, so the heartbeats of a healthy cluster need not carry it.
+        self._delays_ms = {
+            problem: delay_ms
+            for problem, delay_ms in delays_ms.items()
+            if FASTER_FACTOR * delay_ms > self._stall_ms
+        }
+        longest_ms = max(self._delays_ms.values(), default=0)
+        if now_ms >= self._peak_until_ms:
+            self._peak_ms = 0
+        if 2 * longest_ms > self._peak_ms:  # a similar delay confirms the peak
+            self._peak_ms = max(self._peak_ms, longest_ms)
+            self._peak_until_ms = now_ms + _MEMORY_TIMEOUTS * self._timeout_ms
+
+    def _apply_delay_ms(self, state: RaftState) -> int:
+        unapplied = self._unapplied
+        if not unapplied or unapplied[-1][0] < state.commit_index:
+            unapplied.append((state.commit_index, self._now_ms))
+        while unapplied and unapplied[0][0] <= state.applied_index:
+            unapplied.popleft()
+        return self._now_ms - unapplied[0][1] if unapplied else 0
+
+    def update(self, state: RaftState) -> None:
+        """Renew the judgment. Between ticks, only the disk space and the leader's heartbeats change it."""
+        had_problem = self.problem is not None
+        self.problem = self._find_problem()
+        if had_problem and self.problem is None:
+            self._world.probe.log("info", "this member is fit again")
+        if self.problem is None:
+            self._fit_until_ms = self._now_ms
+        lacks_space = self.problem is Problem.NO_SPACE
+        self._delay_ms = _NO_SPACE if lacks_space else max(self._delays_ms.values(), default=0)
+        self._update_quorum_delay(state)
+
+        # The core ignores entries while it installs a snapshot, and the leader would repeat them after every
+        # heartbeat. Loading a large snapshot takes minutes.
+        is_loading = self.problem is not None and state.installing is not None
+        # Member 3 has paused for an hour, and is needed when 2 fails. What it has missed would fill its disk.
+        cannot_catch_up = (
+            self._leader_commit > state.log.last_index and self._backlog.size_bytes > self.reserve_room_bytes
+        )
+        self.is_paused = self._is_slower_than(self._quorum_delay_ms) or is_loading or cannot_catch_up
+        # If all disks fill together, each member pauses until the next heartbeats show that.
+        self.rejects_requests = self._pause.age_ms(self.is_paused, self._now_ms) >= self._timeout_ms
+        self.affects_messages = bool(self.problem or self._peak_ms or self._quorum_delay_ms)
+
+        is_cluster_full = self._quorum_delay_ms == _NO_SPACE
+        if is_cluster_full != self.is_cluster_full:
+            self.is_cluster_full = is_cluster_full
+            for listener in self.on_cluster_full:
+                listener()
+
+    def _find_problem(self) -> Problem | None:
+        if self._backlog.size_bytes > self.room_bytes:
+            return Problem.NO_SPACE
+        for problem, delay_ms in self._delays_ms.items():
+            if delay_ms >= self._stall_ms:
+                return problem
+        return Problem.REPLICATION if self._abstains_until_ms else None
+
+    def _is_slower_than(self, other_delay_ms: int) -> bool:
+        return self._delay_ms >= max(self._stall_ms, FASTER_FACTOR * other_delay_ms)
+
+    @property
+    def _recent_delay_ms(self) -> int:
+        return max(self._delay_ms, self._peak_ms)
+
+    # Messages.
+
+    def observe(self, message: Message, state: RaftState) -> None:
+        """Record what a peer's message says about delays, before the core receives it."""
+        if message.term < state.current_term:
+            return
+        if type(message) is HeartbeatReply:
+            self._reports[message.sender] = _Report(message.delay_ms, self._now_ms)
+        elif type(message) is HeartbeatRequest:
+            if not message.quiet and message.quorum_delay_ms != self._quorum_delay_ms:
+                self._quorum_delay_ms = message.quorum_delay_ms
+                self.update(state)
+        elif type(message) is AppendRequest:
+            self._leader_commit = max(self._leader_commit, message.leader_commit)
+            self.update(state)
+
+    def adjust(self, messages: list[Message]) -> list[Message]:
+        """Return outgoing messages with the delays and the pause, without those of an abstaining member."""
+        adjusted = []
+        for message in messages:
+            # A former leader has the longest log, so it would often win the next election.
+            if self._abstains_until_ms and type(message) in (AppendRequest, HeartbeatRequest, VoteRequest):
+                continue
+            if type(message) is HeartbeatReply:
+                is_paused = self.is_paused or self._backlog.is_full
+                message = replace(message, is_paused=is_paused, delay_ms=self._recent_delay_ms)
+            elif type(message) is HeartbeatRequest:
+                message = replace(message, quorum_delay_ms=self._quorum_delay_ms)
+            adjusted.append(message)
+        return adjusted
+
+    # On a leader.
+
+    def has_reported_unfit(self, member_id: int) -> bool:
+        """Return whether a member has told this leader that it is unfit, or has recently been."""
+        return member_id in self._reports and self._reports[member_id].delay_ms >= self._stall_ms
+
+    def _update_quorum_delay(self, state: RaftState) -> None:
+        """Derive the quorum delay from the reports. It keeps its value while no quorum reports."""
+        if state.leadership is None:
+            self._reports.clear()
+            self._leads_since_ms = self._now_ms
+            return
+        # If the only full follower is the first to respond to a new leader, the cluster must not seem full.
+        is_new_leader = self._now_ms - self._leads_since_ms < self._timeout_ms
+        if is_new_leader and len(self._reports) < len(state.configuration.members) - 1:
+            return
+        delay_ms = self._fastest_quorum_ms(state, self._recent_delay_ms)
+        if delay_ms != _UNKNOWN:
+            self._quorum_delay_ms = delay_ms
+
+    def _delay_of(self, member_id: int) -> int:
+        report = self._reports.get(member_id)
+        if report is None or self._now_ms - report.received_ms > _REPORT_TIMEOUTS * self._timeout_ms:
+            return _UNKNOWN
+        return report.delay_ms
+
+    def _fastest_quorum_ms(self, state: RaftState, own_delay_ms: int) -> int:
+        delays_ms = [
+            own_delay_ms if member == state.config.node_id else self._delay_of(member)
+            for member in state.configuration.members
+        ]
+        # ``reached`` returns the highest value that a quorum has.
+        return -reached(state.configuration, [-delay_ms for delay_ms in delays_ms])
+
+    def _choose_successor(self, state: RaftState) -> int:
+        """Return the most up-to-date voter that is much faster than this unfit leader, or 0."""
+        if state.leadership is None:
+            self._next_transfer_ms = 0
+            return 0
+        if self.problem is None or self._now_ms < self._next_transfer_ms:
+            return 0
+        # If all disks fill together, the earlier reports are outdated. The others need a tick to notice.
+        informed_ms = self._fit_until_ms + 2 * state.config.tick_ms
+        candidates = [
+            (peer.match_index, -self._delay_of(peer.node_id), peer.node_id)
+            for peer in state.leadership.progress
+            if peer.node_id in state.configuration.voters
+            and self._is_slower_than(self._delay_of(peer.node_id))
+            and self._reports[peer.node_id].received_ms >= informed_ms
+        ]
+        if not candidates:
+            return 0
+        # A transfer blocks proposals, so one that fails must not be repeated immediately.
+        self._next_transfer_ms = self._now_ms + self._stall_ms + self._timeout_ms
+        *_, successor = max(candidates)
+        self._world.probe.log("warn", f"transferring leadership because this member {self.problem}")
+        return successor
+
+    def _update_abstention(self, state: RaftState) -> None:
+        """Begin to abstain if this leader cannot replicate. End that once another member leads."""
+        if state.commit_index != self._abstained_at_index:
+            self._abstentions = 0
+        if self._abstains_until_ms:
+            is_replaced = state.leader_id not in (0, state.config.node_id)
+            if is_replaced or self._now_ms >= self._abstains_until_ms:
+                self._abstains_until_ms = 0
+        elif self.pace.is_commit_stalled(state) and self._cannot_replicate(state):
+            self._abstains_until_ms = self._now_ms + _ABSTAIN_TIMEOUTS * self._timeout_ms
+            self._abstained_at_index = state.commit_index
+            self._abstentions += 1
+
+    def _cannot_replicate(self, state: RaftState) -> bool:
+        """Return whether the other voters are a quorum, and no slowness explains why nothing commits."""
+        # On a narrow link, one large entry can take longer than any limit, and would under any leader.
+        if self._world.clock.monotonic() - self._outbox.slow_transfer_at < self._stall_ms / 1000:
+            return False
+        expected_ms = self._stall_ms + FASTER_FACTOR * self._fastest_quorum_ms(state, _UNKNOWN)
+        # If the later leaders have committed nothing either, the fault is probably not this member's.
+        backoff: int = _BACKOFF_FACTOR**self._abstentions
+        return self.pace.waiting_ticks * state.config.tick_ms >= expected_ms * backoff
