@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
@@ -35,6 +36,8 @@ _BASE_SECONDS: Final = 0.5
 _ELECTION_SECONDS: Final = 1.0  # the default election timeout
 #: A leader notices the loss of its quorum within 2 timeouts, and each of 3 elections may take 2 more.
 _FAILOVER_SECONDS: Final = 8 * _ELECTION_SECONDS
+#: A leader notices after this time that its work does not finish.
+_STALL_SECONDS: Final = 3 * _ELECTION_SECONDS
 #: Longer than the fault phase of any run, including the health drill at its end.
 _UNTIL_HEALING_MS: Final = 600_000
 #: With these knobs, a few hundred kB reach the limits on a member's buffers.
@@ -62,11 +65,12 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     """A lasting fault with everything that its bounds assume.
 
     Attributes:
-        faults: They start with the clients. ``conditions_of`` makes them last until healing.
+        faults: ``conditions_of`` makes them last until healing.
         seconds: How long the bounds apply: enough for several rounds, and for one that exceeds its bound.
         load: The bulk writer, or None.
         knobs: Override those of the plan.
         options: ``MemberConfig`` fields for all members.
+        checks_health: Whether the run ends with the health drill, which needs all members to be voters.
     """
 
     faults: tuple[Fault, ...]
@@ -75,6 +79,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     load: BulkLoad | None = None
     knobs: Mapping[str, int] = {}
     options: Mapping[str, Any] = {}
+    checks_health: bool = True
 
     @property
     def entry_bytes(self) -> int:
@@ -200,8 +205,14 @@ def _small_disk(rng: random.Random, members: tuple[str, ...]) -> Conditions:
     kilobytes = round(rng.uniform(1.8, 1.9) * quota_bytes / 1000)
     return Conditions(
         faults=tuple(Fault(0, "small-disk", targets=(name,), amount=kilobytes) for name in members),
-        # Nothing is slow. A member may reject writes, but it must respond.
-        bounds=Bounds(read_seconds=_BASE_SECONDS, write_seconds=_BASE_SECONDS, may_be_full=True),
+        # A member may reject writes, but it must respond, unless it is full before a quorum is.
+        bounds=Bounds(
+            read_seconds=_BASE_SECONDS,
+            write_seconds=_BASE_SECONDS,
+            failover_seconds=_ELECTION_SECONDS,
+            excused_members=(len(members) - 1) // 2,
+            may_be_full=True,
+        ),
         seconds=10.0,
         load=BulkLoad(writers=1, keys=15, value_bytes=20_000, pause_seconds=0.15),
         knobs={
@@ -214,9 +225,38 @@ def _small_disk(rng: random.Random, members: tuple[str, ...]) -> Conditions:
     )
 
 
+def _unfit_member(kind: str, amount: int, rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The leader, a follower or a learner has a fault that keeps it from storing or sending entries."""
+    role = rng.choice(("leader", "leader", "follower", "learner"))
+    if role == "learner":
+        # Members accept a new one only after they have been connected for 4 s.
+        preparation = Fault(4500, "grow", amount=2)
+        target = member_names(len(members) + 1)[-1]
+    else:
+        preparation = Fault(0, "move-leader", targets=members[:1])
+        target = members[0] if role == "leader" else members[1]
+    bounds = Bounds(
+        read_seconds=_BASE_SECONDS,
+        write_seconds=_BASE_SECONDS,
+        failover_seconds=_STALL_SECONDS + _FAILOVER_SECONDS if role == "leader" else 0.0,
+        excused_members=0 if role == "learner" else 1,  # the rounds use only the voters
+    )
+    return Conditions(
+        faults=(preparation, Fault(preparation.at + 1000, kind, targets=(target,), amount=amount)),
+        bounds=bounds,
+        seconds=15.0,
+        load=_STEADY_LOAD,
+        # The WAL's preallocated segment makes the reserve larger than what ``full-disk`` leaves free.
+        knobs={**_SMALL_BUFFERS, "wal_segment_bytes": 2 << 20},
+        checks_health=role != "learner",
+    )
+
+
 #: The lasting faults by name, in the order in which a default campaign uses them.
 LASTING_FAULTS: Final[Mapping[str, _Generator]] = MappingProxyType({
     "slow-copy": _slow_copy,
+    "full-disk": partial(_unfit_member, "small-disk", 200),
+    "large-packet-loss": partial(_unfit_member, "mtu", 1400),
     "narrow-links": _narrow_links,
     "long-round-trips": _long_round_trips,
     "small-disk": _small_disk,
@@ -224,6 +264,8 @@ LASTING_FAULTS: Final[Mapping[str, _Generator]] = MappingProxyType({
     "member-down": _member_down,
     "slow-disk": _slow_disk,
     "blocked-direction": _blocked_direction,
+    "hung-backend": partial(_unfit_member, "slow-backend", 30_000),
+    "hung-wal": partial(_unfit_member, "slow-disk", 60_000),
 })  # fmt: skip
 
 

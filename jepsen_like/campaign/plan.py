@@ -292,7 +292,7 @@ def _simulate(
             drill=stream(plan.random_seed, "campaign/drill").random() < _DRILL_FRACTION,
             runbook=plan.runbook,
             # The health drill needs faults that all last until healing, so the schedule must be empty.
-            checks_health=conditions is not None and not plan.all_faults,
+            checks_health=conditions is not None and conditions.checks_health and not plan.all_faults,
             entry_bytes=None if conditions is None else conditions.entry_bytes,
             observer=None if recorder is None else recorder.observing,
         )

@@ -15,6 +15,7 @@ from tercet.core.errors import Corruption
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Message, ReadState
 from tercet.net.node.backlog import Backlog
+from tercet.net.node.fitness import Fitness
 from tercet.net.node.read_index import ReadIndexQueue
 from tercet.net.peers import transport
 from tercet.net.storage.committer import Committer
@@ -70,6 +71,14 @@ async def _measure_nothing(self: SpaceMonitor) -> None:
     pass
 
 
+def _slowest_member_ms(self: Fitness, state: RaftState, own_delay_ms: int) -> int:
+    return max(own_delay_ms, *(report.delay_ms for report in self._reports.values()))
+
+
+def _always_replicates(self: Fitness, state: RaftState) -> bool:
+    return False
+
+
 MUTATIONS = (
     Mutation(
         "slow-read-round-abandoned",
@@ -117,6 +126,22 @@ MUTATIONS = (
         "Only the bytes in use count toward the quota, even if free pages fill the disk.",
         "a fragmented backend on a disk that has no room for a copy",
         partial(replaced, SpaceMonitor, "measure", _measure_nothing),
+        world="simulated",
+    ),
+    Mutation(
+        "one-full-disk-stops-writes",
+        "outside test",
+        "All members reject writes while any member lacks disk space, even a learner.",
+        "a nearly full disk on one member",
+        partial(replaced, Fitness, "_fastest_quorum_ms", _slowest_member_ms),
+        world="simulated",
+    ),
+    Mutation(
+        "stuck-leader-stays",
+        "outside test",
+        "A leader whose heartbeats arrive keeps leading, although its entries do not arrive.",
+        "the loss of the leader's large packets",
+        partial(replaced, Fitness, "_cannot_replicate", _always_replicates),
         world="simulated",
     ),
 )

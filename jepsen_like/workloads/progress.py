@@ -45,7 +45,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         read_seconds: The bound for a linearizable read, a lease renewal and the creation of a watch.
         write_seconds: The bound for a put, and for its event to reach a watcher on the same member.
-        failover_seconds: The additional time for the first write, if the fault may depose the leader.
+        failover_seconds: The additional time for one of the rounds, if the fault may depose the leader.
         excused_members: How many members may miss the bound in one round.
         may_be_full: Whether a rejection with NOSPACE completes a write.
     """
@@ -97,6 +97,7 @@ class _ProgressCheck:
         self._prefix = feature.name().encode()
         self._clients: list[RpcClient] = []  # one for each member
         self._lease_id = 0  # of the lease that the rounds renew
+        self._failover_seconds_left = bounds.failover_seconds
 
     async def run(self, load: BulkLoad | None) -> None:
         """Run until cancelled. Raises ``Anomaly`` if a bound is exceeded."""
@@ -127,8 +128,7 @@ class _ProgressCheck:
     async def _run_rounds(self) -> None:
         """Grant a lease, and then run one round of each kind of request in turn, until cancelled."""
         bounds = self._bounds
-        first_seconds = bounds.failover_seconds + bounds.write_seconds
-        await self._run_round("lease grant", self._grant, first_seconds)
+        await self._run_round("lease grant", self._grant, bounds.write_seconds)
         rounds = (
             ("linearizable read", self._read, bounds.read_seconds),
             ("write", self._write, bounds.write_seconds),
@@ -147,6 +147,7 @@ class _ProgressCheck:
         feature = self._feature
         excused = self._bounds.excused_members
         began = feature.context.now()
+        seconds += self._failover_seconds_left
         # The members that have not completed the request, with their last error.
         pending = dict.fromkeys(self._clients, "no response")
 
@@ -171,6 +172,10 @@ class _ProgressCheck:
                     nursery.start_soon(complete, client)
         # If the faults have ended before the bound, this task is cancelled, and the round proves nothing.
         await trio.lowlevel.checkpoint_if_cancelled()
+        unused_seconds = seconds - (feature.context.now() - began) / 1e9
+        # The first round that exceeds its own bound has seen the failover.
+        if unused_seconds < self._failover_seconds_left:
+            self._failover_seconds_left = 0.0
         late = ", ".join(f"{_member_of(client)} ({error})" for client, error in pending.items())
         text = f"a {what} did not complete within {seconds:.3g} s on {late}"
         is_on_time = len(pending) <= excused

@@ -524,7 +524,7 @@ def _move_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[str,
     durations=(1000, 6000),
 )  # fmt: skip
 def _grow(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    """Add a voter, or add and promote a learner. Remove it at the end."""
+    """Add a voter, or add and promote a learner. Remove it at the end. With 2, it stays a learner."""
     return context.operate(Job(Operator.grow, reconfigures=True), fault, targets)
 
 
@@ -644,7 +644,7 @@ def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
     unit="kB", amounts=(80, 160), durations=(3000, 10000),
 )  # fmt: skip
 def _small_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
-    """Leave this much free space, and report it. The member must raise NOSPACE and keep running."""
+    """Leave this much free space, and report it. The member must keep running."""
     disk = context.sim.host(targets[0]).disk
     return context.overrides.put(disk, "capacity", disk.used() + fault.amount * 1000, default=None)
 
@@ -770,6 +770,15 @@ def _slow_backend(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
     return context.overrides.put(
         context.sim.host(targets[0]).disk, "commit_ns", fault.amount * _MS, default=0
     )
+
+
+@fault_kind("mtu", "narrow", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="bytes", amounts=(500, 1400))
+def _mtu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Lose the larger packets between a member and its peers, as a wrong MTU does. Heartbeats still pass."""
+    peers = nodes_except(context, targets)
+    network = context.sim.network
+    links = network.links(targets, peers) + network.links(peers, targets)
+    return _set_on_links(context, links, "mtu", fault.amount)
 
 
 @fault_kind("cut-link", "link", "pair", Trait.TESTBED)

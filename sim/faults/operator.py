@@ -258,14 +258,16 @@ class Operator(Generic[HostsT, ClusterT]):
             await _try_call(member, "Maintenance/MoveLeader", request)
 
     async def grow(self, client: RpcClient, task: Task) -> None:
-        """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
+        """Add a member, and remove it when the fault ends.
+
+        It joins as a learner unless ``amount`` is 0, and is promoted if ``amount`` is 1.
+        """
         name = self._new_name()
         earlier_members = self.cluster.names
-        is_learner = task.fault.amount == 1
-        if not await self._add_member(client, name, learner=is_learner):
+        if not await self._add_member(client, name, learner=task.fault.amount > 0):
             return
         while not task.ending:
-            if is_learner:
+            if task.fault.amount == 1:
                 await self._promote(client, name)
             await client.world.clock.sleep(_RETRY_SECONDS)
         # After the removal, a late MemberAdd would add a voter that never starts.

@@ -52,6 +52,22 @@ def test_planted_bug_is_found(mutation: str, name: str, violated: str) -> None:
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize(
+    ("mutation", "name", "seed", "target"),
+    [
+        pytest.param("one-full-disk-stops-writes", "full-disk", 3, "n4", id="learner"),
+        pytest.param("stuck-leader-stays", "large-packet-loss", 4, "n1", id="leader"),
+    ],
+)
+def test_unfit_member_must_not_stop_the_others(mutation: str, name: str, seed: int, target: str) -> None:
+    outcome, _ = run_plan(Plan(seed=seed, faults=f"lasting:{name}"))
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.plan.conditions.faults[-1].targets == (target,)
+    outcome, _ = run_plan(Plan(seed=seed, faults=f"lasting:{name}", mutation=mutation, fail_fast=True))
+    assert outcome.violations[0].property == PROGRESS
+
+
+@pytest.mark.costly
 def test_bounds_end_when_another_fault_begins() -> None:
     plan = resolve_plan(lasting_plan("slow-backend"))
     outcome, _ = run_plan(msgspec.structs.replace(plan, schedule=(Fault(2000, "power-cut-all", 5000),)))

@@ -72,6 +72,7 @@ class Snapshot:
         for link in sim.network.links(NODES, NODES):
             values[f"{link.source.name}>{link.target.name}"] = (
                 link.cut, link.clogged, link.loss, link.extra_latency, link.bytes_per_second, link.split_rate,
+                link.mtu,
                 isinstance(link.proxy, Proxy) and not link.proxy.inactive,
             )  # fmt: skip
         for name in NODES:
