@@ -184,7 +184,9 @@ class _AnyioCancellation(RepeatedCancellation):
     """
 
     def __init__(self, task: asyncio.Task[Any], anyio: Any) -> None:
+        self._exit_stopped_scopes()
         super().__init__(task)
+        self._has_exited = False
         self._anyio = anyio
         self._cancel_scope = anyio.CancelScope().__enter__()
         #: It becomes a shield if the cancellation must end while the scopes cannot be exited.
@@ -211,7 +213,8 @@ class _AnyioCancellation(RepeatedCancellation):
             return
         if self._child_finder is not None:
             self._child_finder.cancel()
-        if not self._exit_scopes() and self.has_cancelled:
+        self._exit_stopped_scopes()
+        if not self._has_exited and self.has_cancelled:
             self._inner_scope.shield = True
             while self._task.cancelling() > self._count_at_creation:
                 self._task.uncancel()
@@ -222,18 +225,21 @@ class _AnyioCancellation(RepeatedCancellation):
     def has_other_cause(self, error: asyncio.CancelledError) -> bool:
         return self._anyio.current_effective_deadline() == -inf or super().has_other_cause(error)
 
-    def _exit_scopes(self) -> bool:
-        """Return False if the caller is another task, or is still in a scope that it has entered later."""
-        try:
-            self._inner_scope.__exit__(None, None, None)
-        except RuntimeError:
-            return False
-        self._cancel_scope.__exit__(None, None, None)
-        _INNERMOST_CANCELLATION.set(self._enclosing)
-        # With hand-over-hand locking, the enclosing block has ended before this one.
-        if self._enclosing is not None and self._enclosing._is_stopped:
-            self._enclosing._exit_scopes()
-        return True
+    @staticmethod
+    def _exit_stopped_scopes() -> None:
+        """Exit the current task's innermost scopes whose blocks have ended.
+
+        A block cannot do so itself if it ends before an inner one, as with hand-over-hand locking, or in
+        another task, as in an abandoned generator.
+        """
+        while (innermost := _INNERMOST_CANCELLATION.get()) and innermost._is_stopped:
+            try:
+                innermost._inner_scope.__exit__(None, None, None)
+            except RuntimeError:  # it belongs to another task, or contains a scope of the program
+                return
+            innermost._cancel_scope.__exit__(None, None, None)
+            innermost._has_exited = True
+            _INNERMOST_CANCELLATION.set(innermost._enclosing)
 
     def _is_own(self, error: asyncio.CancelledError) -> bool:
         """Return whether ``error`` comes from AnyIO, whose cancelled scopes catch no other cancellation."""

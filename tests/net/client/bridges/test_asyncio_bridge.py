@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -502,6 +503,39 @@ async def test_lost_scope_can_end_before_one_that_was_entered_later(service: Ser
                     await forever()
             assert await anext(proxy) == 1
     assert current_task().cancelling() == 0
+
+
+async def exit_in_another_task(service: Service, proxy: Any) -> None:
+    """Enter a scope, and exit it as asyncio does for an abandoned generator."""
+    service.may_release.set()
+    scope = proxy.slow_scope()
+    await scope.__aenter__()
+    await asyncio.create_task(scope.__aexit__(None, None, None))
+
+
+@bridged
+async def test_lost_scope_around_an_abandoned_one_leaves_no_shield(service: Service, proxy: Any) -> None:
+    with anyio.CancelScope() as outer:
+        with pytest.raises(Lost):
+            async with proxy.scope():
+                await exit_in_another_task(service, proxy)
+                service.lose()
+                await forever()
+        outer.cancel()
+        await asyncio.sleep(0)
+    assert outer.cancelled_caught
+
+
+@only_with_anyio
+@bridged
+async def test_loss_cancels_a_body_that_has_abandoned_many_scopes(service: Service, proxy: Any) -> None:
+    with pytest.raises(Lost):
+        async with proxy.scope():
+            for _ in range(sys.getrecursionlimit() // 2):  # each has two cancel scopes
+                await exit_in_another_task(service, proxy)
+            service.lose()
+            await asyncio.sleep(TIMEOUT / 2)
+            raise AssertionError("the body was not cancelled")
 
 
 @bridged
