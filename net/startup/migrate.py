@@ -73,6 +73,10 @@ async def adopt_etcd_directory(
         # for a rollback. In that case, etcd may be using the database.
         is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
         if not is_rolled_back:
+            world.probe.log(
+                "warn", "ignoring an etcd database because this member already has data; if it is a backup, "
+                "use `tercetutl snapshot restore`", moved_to=f"{database}.etcd",
+            )  # fmt: skip
             _retire_database(world, data_dir, database)
         return
     if not segments:

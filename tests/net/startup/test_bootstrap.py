@@ -74,6 +74,17 @@ def test_discovery_token_is_not_stored_as_the_cluster_token(config: MemberConfig
     run_in_world(test)
 
 
+def test_backup_that_is_copied_over_the_placeholder_is_kept_and_reported() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        sim.world_for("n1").disk.write_atomic("/data/member/snap/db", bytes(8192))
+        await sim.sleep(0.1)
+        await reboot(sim, "n1")
+        assert sim.world_for("n1").disk.read("/data/member/snap/db.etcd") == bytes(8192)
+        assert any("ignoring an etcd database" in line[2] for line in sim.host("n1").lines)
+
+    in_unchecked_cluster(test, members=1)
+
+
 def test_member_does_not_start_on_a_copy_of_the_placeholder() -> None:
     async def test(world: World) -> None:
         write_placeholder(world.disk, "/data")
