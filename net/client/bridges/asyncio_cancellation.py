@@ -192,6 +192,7 @@ class _AnyioCancellation(RepeatedCancellation):
         #: It becomes a shield if the cancellation must end while the scopes cannot be exited.
         self._inner_scope = anyio.CancelScope().__enter__()
         self._child_finder: asyncio.Task[None] | None = None
+        self._abandoned: list[_AnyioCancellation] = []  # inner ones that have left such a shield
         self._enclosing = _INNERMOST_CANCELLATION.get()
         _INNERMOST_CANCELLATION.set(self)
 
@@ -203,6 +204,8 @@ class _AnyioCancellation(RepeatedCancellation):
         # Created first, so that it runs while the cancelled tasks still await their children.
         self._child_finder = self._task.get_loop().create_task(self._find_children())
         self._cancel_scope.cancel()
+        for abandoned in self._abandoned:
+            abandoned._update_shield()
 
     def stop(self) -> None:
         """Also exit the cancel scopes. If the caller cannot, they remain, and cancel nothing."""
@@ -214,10 +217,26 @@ class _AnyioCancellation(RepeatedCancellation):
         if self._child_finder is not None:
             self._child_finder.cancel()
         self._exit_stopped_scopes()
+        for abandoned in self._abandoned:
+            abandoned._update_shield()
         if not self._has_exited and self.has_cancelled:
-            self._inner_scope.shield = True
+            for enclosing in self._active_enclosing():
+                enclosing._abandoned = [inner for inner in enclosing._abandoned if not inner._has_exited]
+                enclosing._abandoned.append(self)
+            self._update_shield()
             while self._task.cancelling() > self._count_at_creation:
                 self._task.uncancel()
+
+    def _active_enclosing(self) -> Iterator[_AnyioCancellation]:
+        enclosing = self._enclosing
+        while enclosing is not None:
+            if not enclosing._is_stopped:
+                yield enclosing
+            enclosing = enclosing._enclosing
+
+    def _update_shield(self) -> None:
+        # The shield would also keep the loss of an outer lock from the task.
+        self._inner_scope.shield = not any(enclosing.has_cancelled for enclosing in self._active_enclosing())
 
     def is_shielded(self) -> bool:
         return self.has_cancelled and self._anyio.current_effective_deadline() > -inf

@@ -24,6 +24,7 @@ from tercet.net.client.bridges.asyncio_cancellation import (
     CANCELLATIONS_PER_BURST,
     IGNORES_ANYIO,
     PAUSE_SECONDS,
+    open_cancellation,
 )
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
@@ -524,6 +525,29 @@ async def test_lost_scope_around_an_abandoned_one_leaves_no_shield(service: Serv
         outer.cancel()
         await asyncio.sleep(0)
     assert outer.cancelled_caught
+
+
+@only_with_anyio
+@pytest.mark.parametrize("is_outer_first", [False, True])
+def test_outer_loss_cancels_after_another_task_has_exited_a_lost_scope(is_outer_first: bool) -> None:
+    async def main() -> None:
+        call_soon = asyncio.get_running_loop().call_soon
+        outer = open_cancellation()
+        inner = open_cancellation()
+        call_soon(inner.start)
+        if is_outer_first:
+            call_soon(outer.start)
+        call_soon(inner.stop)
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        call_soon(outer.start)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(TIMEOUT / 2)
+        outer.stop()
+        await asyncio.sleep(0.01)
+        assert not asyncio.current_task().cancelling()
+
+    asyncio.run(main())
 
 
 @only_with_anyio
