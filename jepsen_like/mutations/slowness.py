@@ -72,7 +72,7 @@ async def _measure_nothing(self: SpaceMonitor) -> None:
 
 
 def _slowest_member_ms(self: Fitness, state: RaftState, own_delay_ms: int) -> int:
-    return max(own_delay_ms, *(report.delay_ms for report in self._reports.values()))
+    return max([own_delay_ms, *(report.delay_ms for report in self._reports.values())])
 
 
 def _always_replicates(self: Fitness, state: RaftState) -> bool:
