@@ -152,7 +152,7 @@ def test_evidence_matches_the_pages_that_it_links_to() -> None:
 
     common, e2e, robustness, kubernetes = (
         [int(cell) for cell in row("docs/reference/etcd-differences.md", label)]
-        for label in ("etcd 3.7.5 `common`", "etcd 3.7.5 `e2e`", "etcd 3.7.5 `robustness`", "Kubernetes 1.38")
+        for label in ("etcd 3.7.4 `common`", "etcd 3.7.4 `e2e`", "etcd 3.7.4 `robustness`", "Kubernetes 1.38")
     )
     _, listed, skipped, failed = map(sum, zip(common, e2e, robustness, strict=True))
     assert (failed, kubernetes[1:]) == (0, [1, 0, 0])  # the listed test fails on etcd too

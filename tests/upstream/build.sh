@@ -2,7 +2,7 @@
 # Compile an upstream test suite with our glue code: build.sh TARGET DIRECTORY
 # Writes DIRECTORY/TARGET/*.test. The sources stay next to them, because the tests read their fixtures there.
 set -euo pipefail
-ETCD=v3.7.5 APISERVER=v0.38.0 GOFAIL=v0.2.0
+ETCD=v3.7.5 ETCD_TESTS=v3.7.4 APISERVER=v0.38.0 GOFAIL=v0.2.0
 target=$1 output=$(realpath -m "$2/$1") glue=$(dirname "$(realpath "$0")")
 
 # Copy MODULE@VERSION out of the read-only module cache, without the directives that refer to its repository.
@@ -27,7 +27,7 @@ compile() { go test -c -vet=off -o "$output/" "$@"; }
 rm -rf "$output" && mkdir -p "$output" && cd "$output"
 case $target in
 etcd)
-  enter_module "go.etcd.io/etcd/tests/v3@$ETCD"
+  enter_module "go.etcd.io/etcd/tests/v3@$ETCD_TESTS"
   cp "$glue/tercet_wal.go" robustness/report/
   substitute robustness/report/wal.go ':= ReadWAL(lg, dir)' ':= readAnyWAL(lg, dir)'
   compile ./e2e ./robustness
