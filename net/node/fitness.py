@@ -8,7 +8,8 @@ Followers report their recent delay in heartbeat responses. The leader's heartbe
 which is that of the slowest voter in the fastest quorum. An unfit member acts only if others are
 ``FASTER_FACTOR`` times as fast, so nothing happens if all members are equally slow or full:
 
-- If a quorum is that fast, the member pauses: it accepts no entries.
+- If a quorum is that fast, the member pauses: it accepts no entries. A full one first uses the space that it
+  has kept for deletions.
 - If another voter is that fast, a leader transfers its leadership.
 - If the other voters are a quorum, a leader whose entries do not reach them abstains until they have elected
   another one. A transfer cannot help, because its target needs the whole log.
@@ -127,8 +128,10 @@ class Fitness:
         # Set by the storage.
         #: Identifies the backend commit in progress; None if there is none.
         self.backend_commit: object = None
-        #: The bytes of entries for which the disks have room besides their reserve, and with half of it.
+        #: The bytes of entries for which the disks have room: normally, with the space that is kept for
+        #: deletions, and with half of the reserve too.
         self.room_bytes = inf
+        self.cleanup_room_bytes = inf
         self.reserve_room_bytes = inf
 
         # The judgment.
@@ -237,7 +240,10 @@ class Fitness:
         cannot_catch_up = (
             self._leader_commit > state.log.last_index and self._backlog.size_bytes > self.reserve_room_bytes
         )
-        self.is_paused = self._is_slower_than(self._quorum_delay_ms) or is_loading or cannot_catch_up
+        # One of three equal disks is full first. If its member paused now, it would never get the deletions.
+        awaits_cleanup = lacks_space and self._backlog.size_bytes <= self.cleanup_room_bytes
+        is_outpaced = self._is_slower_than(self._quorum_delay_ms) and not awaits_cleanup
+        self.is_paused = is_outpaced or is_loading or cannot_catch_up
         # If all disks fill together, each member pauses until the next heartbeats show that.
         self.rejects_requests = self._pause.age_ms(self.is_paused, self._now_ms) >= self._timeout_ms
         self.affects_messages = bool(self.problem or self._peak_ms or self._quorum_delay_ms)

@@ -520,10 +520,11 @@ class Node:
         if not had_room or self._applier.has_work:  # proposals or entries may have waited for this commit
             self._waker.wake()
 
-    def set_disk_room(self, room_bytes: float, reserve_room_bytes: float) -> None:
+    def set_disk_room(self, room_bytes: float, cleanup_room_bytes: float, reserve_room_bytes: float) -> None:
         """Record a measurement of the disks. See the attributes of ``Fitness`` with these names."""
         was_paused = self.fitness.is_paused
         self.fitness.room_bytes = room_bytes
+        self.fitness.cleanup_room_bytes = cleanup_room_bytes
         self.fitness.reserve_room_bytes = reserve_room_bytes
         self.fitness.update(self._state)
         if was_paused:  # proposals may have waited for space

@@ -37,7 +37,9 @@ _POLL_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
 _NEAR_FULL_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 
 
-def disk_room(space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: int) -> float:
+def disk_room(
+    space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: int, *, for_cleanup: bool = False
+) -> float:
     """Return the bytes by which a backend's file may grow on its disk; negative if it is too large.
 
     The result rises when the size in use falls, so a deletion makes room even without a defragmentation.
@@ -46,9 +48,10 @@ def disk_room(space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: i
         file_bytes: The size of the file.
         used_bytes: The part of it that is in use.
         quota_bytes: Negative if there is no quota.
+        for_cleanup: Include the space that is kept for deletions and compactions.
     """
     spare_bytes = space.free_bytes - _reserve(space)
-    room = spare_bytes - used_bytes // _CLEANUP_DIVISOR
+    room = spare_bytes if for_cleanup else spare_bytes - used_bytes // _CLEANUP_DIVISOR
     if quota_bytes < 0:
         return room
     # Free pages may take the file beyond the quota only while the disk has room for the copy that frees them.
@@ -108,16 +111,20 @@ class SpaceMonitor:
         if not Safeguard.DISK_RESERVE.is_enabled(self._world.environment):
             return
         room = self.room()
+        cleanup_room = min(self._backend_room(for_cleanup=True), self._room_at_measurement)
         # A member at its limit would otherwise pause and resume with every write, and so would its successor.
         if node.fitness.problem is Problem.NO_SPACE and self.backend_space is not None:
-            room -= _reserve(self.backend_space) // _RESUME_DIVISOR
+            margin = _reserve(self.backend_space) // _RESUME_DIVISOR
+            room -= margin
+            if node.fitness.is_paused:
+                cleanup_room -= margin
         spare_bytes = [inf]
         if self.backend_space is not None:
             spare_bytes.append(self.free_bytes() - _reserve(self.backend_space) // 2)
         if self.wal_space is not None:
             spare_bytes.append(self.wal_space.free_bytes - _reserve(self.wal_space) // 2)
         # An entry takes space twice: in the WAL and in the backend.
-        node.set_disk_room(room, max(room, min(spare_bytes) / 2))
+        node.set_disk_room(room, cleanup_room / 2, max(room, min(spare_bytes) / 2))
 
     async def measure(self) -> None:
         """Measure both disks. After an error, keep the previous result; a write will report a failed disk."""
@@ -188,10 +195,10 @@ class SpaceMonitor:
             if space is not None:
                 yield Sample("tercet_disk_free_bytes", float(space.free_bytes), (("directory", directory),))
 
-    def _backend_room(self) -> float:
+    def _backend_room(self, *, for_cleanup: bool = False) -> float:
         """Return ``disk_room`` for the backend's current sizes; infinity if its disk is not measured."""
         if self.backend_space is None or self._free_plus_file_bytes == inf:
             return inf
         file_bytes, used_bytes = self._sizes()
         space = DiskSpace(self.backend_space.total_bytes, int(self._free_plus_file_bytes) - file_bytes)
-        return disk_room(space, file_bytes, used_bytes, self._quota_bytes)
+        return disk_room(space, file_bytes, used_bytes, self._quota_bytes, for_cleanup=for_cleanup)

@@ -90,7 +90,7 @@ class HealthChecks:
     def _unfitness(self, world: World) -> str:
         fitness = self._node.fitness
         # If a load balancer removed all members of a full cluster, no client could read or delete keys.
-        is_needed = fitness.problem is Problem.NO_SPACE and not fitness.is_paused
+        is_needed = fitness.problem is Problem.NO_SPACE and fitness.is_cluster_full and not fitness.is_paused
         if fitness.problem is None or is_needed or not Safeguard.FITNESS_CHECK.is_enabled(world.environment):
             return ""
         return f"this member {fitness.problem}"

@@ -252,6 +252,25 @@ def test_leader_stays_if_all_disks_fill_together(seed: int) -> None:
     in_cluster(test, members=5, seed=seed, wal_segment_bytes=_SEGMENT_BYTES)
 
 
+@pytest.mark.costly
+def test_member_that_is_full_a_little_before_the_others_receives_the_deletion() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        full, leader = a_follower(cluster)
+        sim.host(full).disk.capacity = _DISK_BYTES
+        await sim.sleep(1.1)
+        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+            while not is_full(cluster, full):
+                await client.put(b"key%f" % sim.now, _VALUE)
+                await sim.sleep(1.5)
+            await client.put(b"key", _VALUE)
+            await client.delete(b"key", range_end=b"kez")
+            await compact(client)
+        await sim.sleep(3)
+        assert not is_full(cluster, full)
+
+    in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
+
+
 def test_member_uses_its_reserve_without_the_safeguard() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "disk-reserve"

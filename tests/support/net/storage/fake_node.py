@@ -64,7 +64,7 @@ class FakeNode:
     def post_event(self, event: Event) -> None:
         self.events.append(event)
 
-    def set_disk_room(self, room_bytes: float, reserve_room_bytes: float) -> None:
+    def set_disk_room(self, room_bytes: float, cleanup_room_bytes: float, reserve_room_bytes: float) -> None:
         pass
 
     def mark_saved(self, index: int) -> None:
