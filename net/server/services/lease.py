@@ -20,6 +20,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.net.node.fitness import Problem
 from tercet.net.node.node import Node
 
 from ...call import UnaryCall
@@ -144,6 +145,11 @@ class LeaseService:
     @callback("/etcdserverpb.Lease/LeaseKeepAlive", access=Access.USER)
     def keep_alive(self, batch: RequestBatch) -> None:
         """Serve requests of a keep-alive stream. The user must be allowed to write each lease's keys."""
+        # A client of only this member could neither release a lock nor see its turn, and would block the
+        # other contenders until an operator makes room. A stalled disk often recovers, so it costs no lease.
+        fitness = self._node.fitness
+        if fitness.problem is Problem.NO_SPACE and fitness.rejects_requests:
+            raise rpc_errors.PAUSED.with_traceback(None)
         self._renewals.start(batch)
 
     async def run(self) -> None:

@@ -14,6 +14,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.state_machines import call_machine
 from tercet.net.common.cluster_health import State
 from tercet.net.node.fitness import Problem
@@ -267,6 +268,22 @@ def test_member_that_is_full_a_little_before_the_others_receives_the_deletion() 
             await compact(client)
         await sim.sleep(3)
         assert not is_full(cluster, full)
+
+    in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("has_other_endpoint", [False, True])
+def test_lease_ends_if_its_holder_reaches_only_a_full_member(has_other_endpoint: bool) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        full, leader = a_follower(cluster)
+        names = (full, leader) if has_other_endpoint else (full,)
+        async with cluster.client("c1", tuple(map(cluster.client_url, names))) as client:
+            lease = await client.lease_grant(3)
+            async with KeepAlive(client, lease.id):
+                leave_little_space(sim, full)
+                await sim.sleep(8)
+                assert (lease.id in cluster.nodes[leader].machine.lessor) == has_other_endpoint
 
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
