@@ -102,7 +102,7 @@ class RetryState:
         """
         if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
             self._unknown_write = error  # for ``check_definite``
-        if isinstance(error, NotProcessed) or (error == PAUSED and self.path.endswith(_WRITES)):
+        if isinstance(error, NotProcessed) or error == PAUSED:
             # An earlier unknown outcome must not become definite.
             self.error_at_timeout = self._previous_error or error
             return RetryDecision(switch_endpoint=True)

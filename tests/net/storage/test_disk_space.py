@@ -288,6 +288,24 @@ def test_lease_ends_if_its_holder_reaches_only_a_full_member(has_other_endpoint:
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
 
+@pytest.mark.costly
+def test_client_revokes_and_compacts_through_the_endpoint_after_a_full_member() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        full, leader = a_follower(cluster)
+        leave_little_space(sim, full)
+        await sim.sleep(3)
+        urls = (cluster.client_url(full), cluster.client_url(leader))
+        async with cluster.client("c1", urls) as client:
+            lease = await client.lease_grant(60)
+        async with cluster.client("c2", urls) as client:
+            await client.lease_revoke(lease.id)
+        async with cluster.client("c3", urls) as client:
+            await client.compact(1)
+        assert lease.id not in cluster.nodes[leader].machine.lessor
+
+    in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
+
+
 def test_member_uses_its_reserve_without_the_safeguard() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "disk-reserve"
