@@ -458,7 +458,7 @@ class Rollout:
         return None if announced is None else announced.candidate.schema
 
     def _transfer_leadership(self, voters: list[int], targets: dict[str, Schema]) -> None:
-        """Transfer leadership to an up-to-date voter that has more of the ``targets`` than this member."""
+        """Transfer leadership to a fit, up-to-date voter with more of the ``targets`` than this member."""
         node = self._node
         now = self._world.clock.monotonic()
 
@@ -469,6 +469,7 @@ class Rollout:
             voter
             for voter in voters
             if (node.match_index(voter) or 0) + _LAG_ENTRIES_MAX >= node.commit_index
+            and not node.fitness.has_reported_unfit(voter)
         ]
         best = max(up_to_date, key=served_count, default=node.member_id)
         allowed_at = self._transferred_at + _TRANSFER_TIMEOUTS * node.limits.peer_timeout

@@ -306,6 +306,27 @@ def test_client_revokes_and_compacts_through_the_endpoint_after_a_full_member() 
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
 
+@pytest.mark.costly
+def test_leadership_does_not_return_to_a_full_member_for_its_state_machine() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            await call_machine(client, Files.write, (1, b""), {})
+        for name in ("n2", "n3"):
+            cluster.options_of[name] = {"machines": ()}
+            await restart(sim, cluster, name)
+        assert cluster.leader() == "n1"
+        term = cluster.nodes["n1"].term
+        leave_little_space(sim, "n1")
+        await sim.sleep(4)
+        async with cluster.client("c2", (cluster.client_url("n2"),), request_timeout=0.5) as client:
+            for _ in range(50):
+                await client.put(b"key", b"value")
+                await sim.sleep(0.2)
+        assert cluster.nodes["n2"].term == term + 1
+
+    in_cluster(test, machines=(definition_of(Files),), wal_segment_bytes=_SEGMENT_BYTES)
+
+
 def test_member_uses_its_reserve_without_the_safeguard() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "disk-reserve"
