@@ -184,6 +184,7 @@ class _AnyioCancellation(RepeatedCancellation):
     """
 
     def __init__(self, task: asyncio.Task[Any], anyio: Any) -> None:
+        """Enter the cancel scopes. ``task`` must be the caller."""
         self._exit_stopped_scopes()
         super().__init__(task)
         self._has_exited = False
