@@ -189,13 +189,13 @@ def _slow_copy(rng: random.Random, members: tuple[str, ...]) -> Conditions:
 def _slow_backend(rng: random.Random, members: tuple[str, ...]) -> Conditions:
     """Each backend commit of one member takes 4 to 6 s, while its WAL is fast."""
     fault = Fault(0, "slow-backend", targets=(rng.choice(members),), amount=rng.randint(4000, 6000))
-    # A leader with a full backlog waits for one election timeout, and its transfer takes at most another.
-    bound = _BASE_SECONDS + 2 * _ELECTION_SECONDS
+    # A leader with a full backlog waits until it is unfit. Its transfer takes at most an election timeout.
+    bound = _BASE_SECONDS + _STALL_SECONDS + _ELECTION_SECONDS
     return Conditions(
         faults=(fault,),
         bounds=Bounds(read_seconds=bound, write_seconds=bound, excused_members=1),
         load=_STEADY_LOAD,
-        knobs={**_SMALL_BUFFERS, "net.node.fitness.STALL_TIMEOUTS": 1},
+        knobs=_SMALL_BUFFERS,
     )
 
 
