@@ -272,7 +272,7 @@ class Fitness:
     # Messages.
 
     def observe(self, message: Message, state: RaftState) -> None:
-        """Record what a peer's message says about delays, before the core receives it."""
+        """Record the delay or the commit index in a peer's message, before the core receives it."""
         if message.term < state.current_term:
             return
         if type(message) is HeartbeatReply:
@@ -303,7 +303,7 @@ class Fitness:
     # On a leader.
 
     def has_reported_unfit(self, member_id: int) -> bool:
-        """Return whether a member has told this leader that it is unfit, or has recently been."""
+        """Return whether a member has reported to this leader that it is unfit, or has recently been."""
         return member_id in self._reports and self._reports[member_id].delay_ms >= self._stall_ms
 
     def _update_quorum_delay(self, state: RaftState) -> None:
