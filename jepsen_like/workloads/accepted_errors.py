@@ -42,7 +42,7 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
     ErrorCause.UNAVAILABLE: (
         errors.LEADER_CHANGED, errors.NO_LEADER, errors.NOT_CAPABLE, errors.NOT_LEADER,
         errors.NOT_PROPOSED, errors.NOT_READY, errors.TIMEOUT_WAIT_APPLIED, errors.TOO_MANY_REQUESTS,
-        errors.PAUSED, errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
+        errors.PAUSED, errors.RESPONSE_EXCEEDS_MEMORY, errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
         # A client that is bound to a new member reaches it before its promotion.
         errors.NOT_SUPPORTED_FOR_LEARNER,
     ),
@@ -65,6 +65,7 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
         errors.ROLE_EMPTY, errors.ROLE_EXISTS, errors.ROLE_NOT_FOUND, errors.ROLE_NOT_GRANTED,
         errors.ROOT_ROLE_MISSING, errors.ROOT_USER_MISSING, errors.STALE_WRITES, errors.TOO_MANY_LEARNERS,
         errors.TOO_MANY_OPERATIONS, errors.USER_EXISTS, errors.USER_NOT_FOUND, errors.VALUE_PROVIDED,
+        errors.SNAPSHOT_CORRUPT,
     ),
 }  # fmt: skip
 _CAUSES: Final = {error.message: cause for cause, listed in ERRORS.items() for error in listed}
