@@ -28,6 +28,8 @@ rm -rf "$output" && mkdir -p "$output" && cd "$output"
 case $target in
 etcd)
   enter_module "go.etcd.io/etcd/tests/v3@$ETCD_TESTS"
+  # The tests expect the programs to print this version.
+  GOFLAGS+=" -ldflags=-X=go.etcd.io/etcd/api/v3/version.Version=${ETCD#v}"
   cp "$glue/tercet_wal.go" robustness/report/
   substitute robustness/report/wal.go ':= ReadWAL(lg, dir)' ':= readAnyWAL(lg, dir)'
   compile ./e2e ./robustness
