@@ -270,16 +270,14 @@ def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> Non
 
 
 @pytest.mark.costly
-def test_small_disk_raises_nospace_and_a_deletion_makes_room(tmp_path: Path) -> None:
+def test_small_disk_rejects_puts_without_an_alarm_and_a_deletion_makes_room(tmp_path: Path) -> None:
     with on_tmpfs(tmp_path, "size=100m") as cluster:
         member = cluster.members[0]
         assert "the disk is too small for the quota" in member.log
         put_until_rejected(member)
-        [alarm] = member.http("/v3/maintenance/alarm", {})["alarms"]
-        assert alarm["alarm"] == "NOSPACE"
+        assert "alarms" not in member.http("/v3/maintenance/alarm", {})
         deleted = member.http("/v3/kv/deleterange", {"key": "AA==", "range_end": "AA=="})
         assert member.http("/v3/kv/compaction", {"revision": deleted["header"]["revision"], "physical": True})
-        assert member.http("/v3/maintenance/alarm", {"action": "DEACTIVATE", **alarm})
         assert put(member, "key", b"value")
         assert "ended with" not in member.log
 
