@@ -49,6 +49,7 @@ from tercet.core.raft.types import HardState, SnapshotMeta, SnapshotReady
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..common.wakeup import Waker
+from ..node.fitness import Problem
 from ..node.node import Node
 from ..world import Backend, BackendView, Change, Clock, World, stall
 from .disk_space import SpaceMonitor
@@ -454,7 +455,9 @@ class Committer:
         if machine.purging:
             return False
         # The operator writes next, which would fail if the space were still in use.
-        if self._is_disk_full() or any(alarm.kind == rpc.NOSPACE for alarm in machine.alarms):
+        assert self._node is not None
+        is_full = self._node.fitness.problem is Problem.NO_SPACE
+        if is_full or any(alarm.kind == rpc.NOSPACE for alarm in machine.alarms):
             return self.has_stored_compaction(machine.store.purged)
         return True
 

@@ -327,6 +327,26 @@ def test_leadership_does_not_return_to_a_full_member_for_its_state_machine() -> 
     in_cluster(test, machines=(definition_of(Files),), wal_segment_bytes=_SEGMENT_BYTES)
 
 
+@pytest.mark.costly
+def test_physical_compaction_makes_room_for_a_member_that_has_too_little_to_resume() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await shrink_disk(sim)
+        async with cluster.client("c1") as client:
+            for number in range(5):
+                await client.put(b"key%d" % number, _VALUE)
+            await sim.sleep(2)
+            leave_little_space(sim, "n1")
+            await sim.sleep(1)
+            sim.host("n1").disk.capacity += 25_000 - int(cluster.parts["n1"].committer.space.room())
+            await sim.sleep(1)
+            assert is_full(cluster) and cluster.parts["n1"].committer.space.room() > 0
+            await client.delete(b"key", range_end=b"kez")
+            await compact(client)
+            await client.put(b"key", b"value")
+
+    in_cluster(test, members=1, auto_defrag=False, wal_segment_bytes=_SEGMENT_BYTES)
+
+
 def test_member_uses_its_reserve_without_the_safeguard() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "disk-reserve"
