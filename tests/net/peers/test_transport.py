@@ -518,6 +518,6 @@ async def test_hello_carries_the_senders_urls() -> None:
         peers = Peers(one.world, Identity(CLUSTER, 1), {2: (f"http://{one.address}",)}, ("http://me:1",))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peers.run)
-            await until(lambda: bool(seen))
+            await until(lambda: len(seen) >= 2)  # the main and the priority connection
             nursery.cancel_scope.cancel()
-        assert seen == [(1, ("http://me:1",))]
+        assert set(seen) == {(1, ("http://me:1",))}
