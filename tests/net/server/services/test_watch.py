@@ -473,6 +473,17 @@ def test_hasleader_stream_ends_when_the_leader_is_lost() -> None:
     with_harness(test)
 
 
+def test_hasleader_stream_ends_on_a_paused_member() -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch", hasleader="true")
+        await started(stream, create())
+        harness.member.fitness.is_paused = True
+        await harness.world.clock.sleep(10)
+        assert stream.status == (14, "etcdserver: no leader")
+
+    with_harness(test)
+
+
 def test_shutdown_ends_streams_with_server_stopped() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         stream = harness.open(nursery, "Watch/Watch")
