@@ -11,7 +11,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "No member sees a working quorum; writes are unavailable."
+          summary: "No member sees a working quorum; writes fail or are very slow."
           description: >-
             `tercet top` shows the cause. Restart the failed members, and check their logs, disks and network.
             Acknowledged writes are safe. Only if a majority is permanently lost, run `tercetutl recover` on a
