@@ -137,7 +137,7 @@ class Quota:
         cost = _RECORD_COST + 2 * size  # the node and its event
         _, committed_bytes = self._database_size()
         # The share is that of the quota, or of the size that the file can still reach if that is lower.
-        limit = committed_bytes + self._file_room()
+        limit = committed_bytes + min(self._file_room(), self._member.fitness.room_bytes)
         if self.limit >= 0:
             limit = min(limit, self.limit)
         uncommitted_bytes = self._previously_admitted_bytes + self._admitted_bytes

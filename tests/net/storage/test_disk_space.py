@@ -381,7 +381,7 @@ def test_full_learner_is_not_promoted() -> None:
 
 
 @pytest.mark.costly
-def test_v2_writes_stop_when_all_disks_are_full() -> None:
+def test_v2_writes_stop_before_the_disks_are_full() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         follower, leader = a_follower(cluster)
         await shrink_disk(sim, *cluster.names)
@@ -390,7 +390,7 @@ def test_v2_writes_stop_when_all_disks_are_full() -> None:
                 for number in range(100):
                     await client.request("PUT", f"/k{number}", value="x" * 20_000)
                     await sim.sleep(0.1)
-            assert is_full(cluster, follower)
+            assert not is_full(cluster, follower)  # so v3 clients can still write
             assert (await client.request("DELETE", "/k0")).status == 200
 
     in_cluster(test, enable_v2=True, wal_segment_bytes=_SEGMENT_BYTES)

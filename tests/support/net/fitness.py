@@ -14,6 +14,7 @@ class FakeFitness:
     problem: Problem | None = None
     is_paused: bool = False
     is_cluster_full: bool = False
+    room_bytes: float = inf
     reserve_room_bytes: float = inf
     on_cluster_full: list[Callable[[], None]] = field(default_factory=list)
 
