@@ -131,6 +131,7 @@ class Operator(Generic[HostsT, ClusterT]):
         self._job_hosts: list[str] = []
         self._last_member_number = len(cluster.names)
         self._indeterminate_adds: set[str] = set()  # members for which a MemberAdd got no response
+        self._removed_ids: set[int] = set()
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
         self.atlas = atlas
 
@@ -454,7 +455,10 @@ class Operator(Generic[HostsT, ClusterT]):
             return all(member.id != member_id for member in members)
 
         request = rpc.MemberRemoveRequest(ID=member_id)
-        return await _change_membership(client, "Cluster/MemberRemove", request, is_removed, give_up=give_up)
+        if not await _change_membership(client, "Cluster/MemberRemove", request, is_removed, give_up=give_up):
+            return False
+        self._removed_ids.add(member_id)
+        return True
 
     async def _move_peer_url(self, client: RpcClient, name: str) -> None:
         """Update a member to its other peer URL.
@@ -489,9 +493,17 @@ class Operator(Generic[HostsT, ClusterT]):
                 await _try_call(client, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=member.id))
 
     async def _fetch_member_ids(self, client: RpcClient) -> dict[str, int]:
-        """Return member IDs by host."""
+        """Return member IDs by host, without the members that the operator has removed.
+
+        A lagging member may still list one of those on a host that now gets a new member. The read cannot be
+        linearizable, because the quorum may need an added member that the operator has yet to start.
+        """
         members = await with_login(client, client.members)
-        return {self.cluster.host_at(member.peer_urls[0]): member.id for member in members}
+        return {
+            self.cluster.host_at(member.peer_urls[0]): member.id
+            for member in members
+            if member.id not in self._removed_ids
+        }
 
     async def _fetch_member_hosts(self, client: RpcClient) -> list[str]:
         """Return the hosts of all members. Retry until a member responds."""

@@ -177,6 +177,24 @@ def test_stale_member_list_does_not_confirm_a_removal(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.costly
+def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """n3 is isolated before n2 is removed, so its list has an n2 although the addition has not happened."""
+    lost_requests: list[str] = []
+
+    async def lose_additions(client: RpcClient, method: str, request: Any) -> Any:
+        if method.endswith("MemberAdd") and len(lost_requests) < 6:  # enough to try every endpoint
+            lost_requests.append(method)
+            raise OutcomeUnknown("the request was lost")
+        return await call_unary(client, method, request)
+
+    monkeypatch.setattr(operator, "call_unary", lose_additions)
+    faults = (Fault(100, "isolate", 11800, ("n3",)), Fault(200, "wipe", 0, ("n2",)))
+    result, _ = run(3, nodes=5, seconds=12.0, clients=1, schedule=faults)
+    assert result.violations == []
+    assert len(lost_requests) == 6
+
+
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "commands"), [("grow", {"ADD"}), ("replace", {"UPDATE"}), ("wipe", {"REMOVE", "ADD"})]
 )
