@@ -81,7 +81,10 @@ nav:
       - Deploy with systemd or containers: packaging/README.md
       - Deploy in Kubernetes: statefulset.md
       - Operate a cluster: operations.md
-      - Runbooks: runbooks.md
+      - Runbooks:
+          - Members and backups: runbooks.md
+          - Disk space: runbooks-disk.md
+          - Security and upgrades: runbooks-security.md
       - Run Kubernetes on Tercet: kubernetes.md
       - Authentication: auth.md
       - Back up, restore and migrate: snapshots.md

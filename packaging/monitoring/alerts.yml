@@ -1,5 +1,5 @@
 # Alerts for a cluster that Prometheus scrapes as job "tercet". Severity "page" needs immediate action; "ticket"
-# can wait for working hours. The runbooks are in docs/runbooks.md.
+# can wait for working hours. The runbooks are in docs/runbooks*.md.
 
 groups:
   - name: tercet

@@ -16,7 +16,7 @@ WORDS_MAX = 2500
 #: The sections of the navigation that hold reference and design pages.
 OTHER_SECTIONS = ("Reference", "Contribute")
 #: Readers look up one entry of these pages, so their length does not matter.
-CATALOGS = (DOCS / "runbooks.md", DOCS / "course/rules.md", DOCS / "zh/course/rules.md")
+CATALOGS = (DOCS / "course/rules.md", DOCS / "zh/course/rules.md")
 
 
 def guides(entry: str | list[Any] | dict[str, Any]) -> Iterator[Path]:

@@ -12,16 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docs.shell import (
-    RUNBOOKS,
-    Shell,
-    run_commands,
-    run_page,
-    sections,
-)
-from tests.support.paths import DOCS
+from tests.support.docs.shell import Shell, run_commands, run_page, sections
+from tests.support.paths import DOCS, ROOT
 
 pytestmark = pytest.mark.costly
+
+#: Each page continues with the shell and the cluster of the previous one.
+PAGES = ("runbooks.md", "runbooks-disk.md", "runbooks-security.md")
+RUNBOOKS = "".join((DOCS / page).read_text() for page in PAGES)
 
 
 @pytest.fixture(scope="module")
@@ -41,6 +39,13 @@ def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
         assert -1 < positions[0] < positions[1] < positions[2] < positions[3], runbook.partition("\n")[0]
 
 
+def test_runbooks_that_alerts_name_exist() -> None:
+    alerts = " ".join((ROOT / "packaging/monitoring/alerts.yml").read_text().split())
+    named = set(re.findall(r'runbook "(.+?)"', alerts))
+    assert named
+    assert named <= sections(RUNBOOKS).keys()
+
+
 def test_operations_guide_produces_the_shown_output(tmp_path: Path) -> None:
     run_page((DOCS / "operations.md").read_text(), tmp_path)
 
@@ -58,6 +63,6 @@ def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("etcd", "etcdctl", "curl", "jq")
-@pytest.mark.parametrize("heading", sections())
+@pytest.mark.parametrize("heading", sections(RUNBOOKS))
 def test_runbook_commands_produce_the_shown_output(heading: str, shell: Shell) -> None:
-    run_commands(sections()[heading], shell)
+    run_commands(sections(RUNBOOKS)[heading], shell)

@@ -12,9 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV
-from tests.support.paths import DOCS
 
-RUNBOOKS = (DOCS / "runbooks.md").read_text()
 END_MARKER = "\x01end of a command\x01"
 #: Timeout per command, in seconds. A command that waits for a dead member would otherwise hang.
 COMMAND_TIMEOUT = 600.0
@@ -34,7 +32,7 @@ class Command:
         return next((int(line.split()[-1]) for line in self.shown if line.startswith("exit status ")), 0)
 
 
-def sections(page: str = RUNBOOKS) -> dict[str, list[Command]]:
+def sections(page: str) -> dict[str, list[Command]]:
     """Return the commands by heading. Commands before the first heading have the key ``""``."""
     found: dict[str, list[Command]] = {}
     for part in re.split(r"^## ", f"\n{page}", flags=re.MULTILINE):
