@@ -66,7 +66,6 @@ from tercet.net.statemachine import (
     timers,
 )
 from tercet.net.storage import committer, defrag_schedule, disk_space, quota
-from tercet.net.telemetry import flight_recorder
 from tercet.net.tls import commands as certs
 from tercet.reports.lab import grader, parts
 from tercet.sim import run
@@ -211,10 +210,8 @@ def console_phrases() -> list[str]:
     return [
         f"the registry has more than {script_constant('services.js', 'ENTRIES_MAX'):,}",
         f"confirmed its data within {seconds(MEMBER.peer_timeout)}",
-        f"more than {seconds(script_constant('store.js', 'COSTLY_MS') / 1000)} to read",
         f"the last {script_constant('load.js', 'CHART_SECONDS') // 60} minutes",
         f"refreshes it every {top_interval}",
-        f"up to {flight_recorder.STEPS_MAX:,} steps, and its last {flight_recorder.HEARTBEATS_MAX} steps",
         f"values of up to {script_constant('edit.js', 'EDITABLE_BYTES_MAX') // 1000} kB",
     ]
 
