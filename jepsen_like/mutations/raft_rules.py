@@ -20,6 +20,7 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
+from tercet.core.errors import InconsistentData
 from tercet.core.raft import (
     AppendReply,
     AppendRequest,
@@ -27,6 +28,7 @@ from tercet.core.raft import (
     Effects,
     Entry,
     HardState,
+    HeartbeatReply,
     HeartbeatRequest,
     Message,
     Persisted,
@@ -109,7 +111,9 @@ def _accept_stale_leader(
 ) -> RaftState:
     message = event.message
     is_append = isinstance(message, AppendRequest | HeartbeatRequest)
-    if is_append and message.term < state.current_term and state.role != Role.LEADER:
+    if is_append and message.term < state.current_term:
+        if state.role == Role.LEADER:  # only a follower can accept entries
+            state = election.become_follower(state, state.current_term, message.sender, out)
         event = Receive(replace(message, term=state.current_term))
     return receive(state, event, out)
 
@@ -118,15 +122,17 @@ def _accept_stale_response(
     receive: _Handler, state: RaftState, event: Receive, out: EffectsBuilder
 ) -> RaftState:
     message = event.message
-    if isinstance(message, VoteReply | AppendReply) and message.term < state.current_term:
+    if isinstance(message, VoteReply | AppendReply | HeartbeatReply) and message.term < state.current_term:
         event = Receive(replace(message, term=state.current_term))
     return receive(state, event, out)
 
 
-def _keep_leading(
+def _keep_role(
     newer_term: Callable[..., RaftState | None], state: RaftState, message: Message, out: EffectsBuilder
 ) -> RaftState | None:
-    if state.role == Role.LEADER:
+    # A PreVote has a higher term too, but makes no member step down.
+    with_rule = newer_term(state, message, EffectsBuilder())
+    if with_rule is not None and with_rule.role != state.role:
         return None
     return newer_term(state, message, out)
 
@@ -134,31 +140,57 @@ def _keep_leading(
 # --- AppendEntries
 
 
-def _ignore_previous_term(
+def _placed_after(previous_index: int, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+    return tuple(replace(entry, index=index) for index, entry in enumerate(entries, previous_index + 1))
+
+
+def _ignore_previous_entry(
     on_append: _Handler, state: RaftState, request: AppendRequest, out: EffectsBuilder
 ) -> RaftState:
-    own_term = state.log.term_at(request.prev_log_index)
-    # A member whose log has decreasing terms could not restart.
-    if own_term >= 0 and all(entry.term >= own_term for entry in request.entries):
-        request = replace(request, prev_log_term=own_term)
+    log = state.log
+    index = min(request.prev_log_index, log.last_index)  # a log cannot have a gap
+    if index >= log.base_index:
+        entries = _placed_after(index, request.entries)
+        request = replace(request, prev_log_index=index, prev_log_term=log.term_at(index), entries=entries)
     return on_append(state, request, out)
 
 
 def _keep_conflicting_entries(reconcile: _Reconcile, log: Log, request: AppendRequest) -> _Merged:
-    beyond_log = tuple(entry for entry in request.entries if entry.index > log.last_index)
-    if not beyond_log:
-        return log, ()
-    if beyond_log[0].term < log.last_term:  # see ``_ignore_previous_term``
-        return reconcile(log, request)
-    return log.append(beyond_log), beyond_log
+    merged_log, new_entries = reconcile(log, request)
+    if not new_entries or new_entries[0].index > log.last_index:
+        return merged_log, new_entries
+    beyond_log = tuple(entry for entry in new_entries if entry.index > log.last_index)
+    return (log.append(beyond_log) if beyond_log else log), beyond_log
+
+
+def _truncate_after_request(
+    on_append: _Handler, state: RaftState, request: AppendRequest, out: EffectsBuilder
+) -> RaftState:
+    after = on_append(state, request, out)
+    log = after.log
+    end = request.prev_log_index + len(request.entries)
+    sent = out.send + out.send_after_persist
+    is_accepted = any(isinstance(reply, AppendReply) and reply.success for reply in sent)
+    if not is_accepted or out.entries or not log.base_index < end < log.last_index:
+        return after
+    if end < after.commit_index:  # the core stops likewise at a conflict with a committed entry
+        raise InconsistentData(
+            f"leader {request.sender:x} of term {request.term} tried to replace entry {end + 1}, but "
+            f"this node has committed up to {after.commit_index}"
+        )
+    out.entries += (log.entry(end),)  # a disk truncates its log only after an entry that it writes
+    persisted = min(after.persisted_index, end - 1)
+    return replace(after, log=log.truncated(end), persisted_index=persisted, conflict_term=after.current_term)
 
 
 def _append_known_entries(reconcile: _Reconcile, log: Log, request: AppendRequest) -> _Merged:
-    entries = request.entries
-    if not entries or not log.term_at(entries[0].index) == entries[0].term == log.last_term:
-        return reconcile(log, request)
-    copies = tuple(replace(entry, index=index) for index, entry in enumerate(entries, log.last_index + 1))
-    return log.append(copies), copies
+    merged_log, new_entries = reconcile(log, request)
+    known = tuple(entry for entry in request.entries if log.term_at(entry.index) == entry.term)
+    if not known:
+        return merged_log, new_entries
+    last_kept = merged_log.last_index - len(new_entries)
+    appended = _placed_after(last_kept, known + new_entries)
+    return log.truncated(last_kept).append(appended), appended
 
 
 def _commit_unchecked_entries(
@@ -184,8 +216,6 @@ def _apply_when_stored(
     persisted: _Handler, state: RaftState, event: Persisted, out: EffectsBuilder
 ) -> RaftState:
     after = persisted(state, event, out)
-    if after.role == Role.LEADER:
-        return after
     return replace(after, released_index=max(after.released_index, after.persisted_index))
 
 
@@ -209,12 +239,6 @@ def _apply_before_commit() -> Iterator[None]:
 
 
 # --- elections
-
-
-def _ignore_earlier_last_term(
-    log_up_to_date: Callable[[Log, int, int], bool], log: Log, last_log_index: int, last_log_term: int
-) -> bool:
-    return log_up_to_date(log, last_log_index, max(last_log_term, log.last_term))
 
 
 def _ignore_log_length(
@@ -292,7 +316,8 @@ def _reuse_term(
 def _omit_own_vote(
     become_candidate: _Handler, state: RaftState, out: EffectsBuilder, *, forced: bool = False
 ) -> RaftState:
-    return replace(become_candidate(state, out, forced=forced), voted_for=0)
+    with replaced(election, "_is_sole_voter", lambda state: False):
+        return replace(become_candidate(state, out, forced=forced), voted_for=0, granted=())
 
 
 def _lead_without_votes(
@@ -415,7 +440,7 @@ MUTATIONS = (
     Mutation(
         "stale-append-accepted",
         "Raft 5.1",
-        "A follower or candidate accepts AppendEntries from the leader of an earlier term.",
+        "A node accepts AppendEntries from the leader of an earlier term.",
         "a deposed leader with an uncommitted entry",
         _around_handler(Receive, _accept_stale_leader),
     ),
@@ -427,18 +452,18 @@ MUTATIONS = (
         _around_handler(Receive, _accept_stale_response),
     ),
     Mutation(
-        "leader-ignores-higher-term",
+        "higher-term-ignored",
         "Raft 5.1",
-        "A leader ignores messages with a higher term.",
+        "A leader or candidate ignores the higher term that would make it a follower.",
         "a deposed leader",
-        _around(_step, "_newer_term", _keep_leading),
+        _around(_step, "_newer_term", _keep_role),
     ),
     Mutation(
-        "previous-term-unchecked",
+        "previous-entry-unchecked",
         "Raft 5.3",
-        "A follower accepts AppendEntries if it has any entry at prevLogIndex.",
+        "A follower accepts AppendEntries whatever its log has at prevLogIndex.",
         "a follower with a conflicting entry before the leader's nextIndex",
-        _around_handler(AppendRequest, _ignore_previous_term),
+        _around_handler(AppendRequest, _ignore_previous_entry),
     ),
     Mutation(
         "conflicting-entries-kept",
@@ -446,6 +471,13 @@ MUTATIONS = (
         "A follower keeps an entry that conflicts with the leader's, and acknowledges the request.",
         "a follower with a conflicting entry",
         _around(follower, "reconcile", _keep_conflicting_entries),
+    ),
+    Mutation(
+        "later-entries-deleted",
+        "Raft 5.3",
+        "A follower deletes the entries after those of a request, even without a conflict.",
+        "a delayed AppendEntries",
+        _around_handler(AppendRequest, _truncate_after_request),
     ),
     Mutation(
         "known-entries-appended",
@@ -471,16 +503,16 @@ MUTATIONS = (
     Mutation(
         "apply-before-commit",
         "Raft 5.3",
-        "A follower applies an entry as soon as it has stored it.",
+        "A node applies an entry as soon as it has stored it.",
         "an entry that reaches only a minority",
         _apply_before_commit,
     ),
     Mutation(
-        "earlier-last-term-accepted",
+        "vote-ignores-log",
         "Raft 5.4.1",
-        "A voter treats an earlier last term as equal to its own.",
+        "A voter does not compare the candidate's log with its own.",
         "a long stale log and a short newer one",
-        _around(election, "log_up_to_date", _ignore_earlier_last_term),
+        _instead_of(election, "log_up_to_date", lambda log, last_log_index, last_log_term: True),
     ),
     Mutation(
         "vote-ignores-log-length",
@@ -518,10 +550,10 @@ MUTATIONS = (
         _around(election, "_become_candidate", _reuse_term),
     ),
     Mutation(
-        "own-vote-not-recorded",
+        "own-vote-omitted",
         "Raft 5.2",
-        "A candidate counts its own vote, but does not set votedFor.",
-        "two candidates in one term",
+        "A candidate does not vote for itself.",
+        "an election while only a bare majority is running",
         _around(election, "_become_candidate", _omit_own_vote),
     ),
     Mutation(

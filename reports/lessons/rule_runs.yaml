@@ -266,25 +266,18 @@ log length comparison:
   - deliver 2->1 HeartbeatRequest
   - deliver 1->2 HeartbeatReply
 apply only committed entries:
-  seed: 3
+  seed: 0
   events:
-  - write 2
-  - deliver 2->1 ProposeRequest
-  - deliver 1->2 AppendRequest
-  - campaign 3
-  - deliver 3->4 VoteRequest
-  - deliver 3->5 VoteRequest
-  - deliver 4->3 VoteReply
-  - deliver 5->3 VoteReply
-  - deliver 3->2 AppendRequest
-  - deliver 2->3 AppendReply
-  - read 3
-  - deliver 3->5 AppendRequest
-  - deliver 5->3 AppendReply
-  - deliver 3->2 HeartbeatRequest
-  - deliver 3->1 HeartbeatRequest
-  - deliver 1->3 HeartbeatReply
-  - deliver 2->3 HeartbeatReply
+  - write 1
+  - crash 1
+  - campaign 2
+  - deliver 2->3 VoteRequest
+  - deliver 3->2 VoteReply
+  - deliver 2->3 AppendRequest
+  - deliver 3->2 AppendReply
+  - read 2
+  - deliver 2->3 HeartbeatRequest
+  - deliver 3->2 HeartbeatReply
 step down on a higher term:
   seed: 0
   events:
@@ -332,24 +325,10 @@ new term for each election:
   - crash 1
   - retry write 2
 vote for self:
-  seed: 226
+  seed: 0
   events:
-  - campaign 1
-  - campaign 3
-  - deliver 1->3 VoteRequest
-  - deliver 3->1 VoteRequest
-  - deliver 3->1 VoteReply
-  - deliver 1->3 VoteReply
-  - write 1
-  - deliver 1->2 AppendRequest
-  - deliver 2->1 AppendReply
-  - deliver 1->2 AppendRequest
-  - deliver 2->1 AppendReply
-  - read 3
-  - deliver 3->2 AppendRequest
-  - deliver 2->3 AppendReply
-  - deliver 3->2 HeartbeatRequest
-  - deliver 2->3 HeartbeatReply
+  - crash 1
+  - retry write 2
 timer reset for each election:
   seed: 1
   events:

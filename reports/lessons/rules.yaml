@@ -50,8 +50,8 @@ groups:
       - name: fsync before voting
         source: figure 2
         rule:
-          en: A member writes its term and its vote to disk before it sends the vote.
-          zh: 成员先把任期和选票写入磁盘，再发出选票。
+          en: A voter writes its term and its vote to disk before it responds.
+          zh: 投票者先把任期和选票写入磁盘，再发出响应。
         action:
           en: does not send its vote until its disk has it
           zh: 在选票写入磁盘之前不发出选票
@@ -106,8 +106,8 @@ groups:
           en: rejects the request, because its entry at prevLogIndex has another term
           zh: 拒绝该请求，因为它在 prevLogIndex 处的条目属于另一个任期
         without:
-          en: A follower appends after any entry at prevLogIndex. Its log differs from the leader's before that point, so the two apply different commands.
-          zh: 只要 prevLogIndex 处有条目，跟随者就在其后追加。它的日志在此之前与领导者不同，两者因此应用不同的命令。
+          en: A follower appends after any entry at prevLogIndex, or to a shorter log. It then applies other commands than the leader.
+          zh: 无论 prevLogIndex 处是什么条目，跟随者都在其后追加；日志较短时则追加到末尾。于是它应用的命令与领导者不同。
         scope: {harm: lost write, prefix: [write 1]}
       - name: deletion of conflicting entries
         source: "5.3"
@@ -201,14 +201,14 @@ groups:
       - name: election restriction
         source: 5.4.1
         rule:
-          en: Reject a candidate whose last entry has an earlier term than the voter's (step 2).
-          zh: 如果候选人最后一个条目的任期早于投票者的，则拒绝（第 2 步）。
+          en: Reject a candidate whose log is less up to date than the voter's (step 2).
+          zh: 如果候选人的日志不如投票者的新，则拒绝（第 2 步）。
         action:
           en: rejects the candidate, whose last entry has an earlier term
           zh: 拒绝该候选人，因为其最后一个条目的任期较早
         without:
-          en: Voters compare only the lengths of the logs. A deposed leader with many uncommitted entries wins, and overwrites committed ones.
-          zh: 投票者只比较日志长度。持有许多未提交条目的旧领导者当选，并覆盖已提交的条目。
+          en: Voters compare neither last terms nor lengths. A deposed leader wins, and overwrites committed entries.
+          zh: 投票者既不比较最后的任期，也不比较日志长度。旧领导者当选，并覆盖已提交的条目。
         scope:
           harm: lost write
           prefix: [
@@ -240,19 +240,14 @@ groups:
           en: does not apply the entry, which is not committed
           zh: 不应用这个尚未提交的条目
         without:
-          en: A follower applies an entry as soon as it has stored it. Two of five members are no majority, so the next leader may lack the entry.
-          zh: 跟随者一存储条目就应用它。五个成员中的两个不是多数派，因此下一任领导者可能没有该条目。
-        scope:
-          harm: lost write
-          cluster: 1 2 3 4 5 pre_vote=no check_quorum=no
-          prefix: [write 2, deliver 2->1 ProposeRequest, deliver 1->2 AppendRequest]
-          events: [campaign N]
-          followers_serve: true
+          en: A member applies an entry as soon as it has stored it. The next leader may lack that entry.
+          zh: 成员一存储条目就应用它。下一任领导者可能没有该条目。
+        scope: {harm: lost write, prefix: [write 1, crash 1], events: [campaign N]}
       - name: step down on a higher term
         source: "5.1"
         rule:
-          en: If a request or a response has a higher term, adopt that term and become a follower.
-          zh: 如果请求或响应的任期更高，则采用该任期并成为跟随者。
+          en: A leader or candidate that receives a higher term adopts it and becomes a follower.
+          zh: 领导者或候选人收到更高的任期时，采用该任期并成为跟随者。
         action:
           en: adopts the higher term, and becomes a follower
           zh: 采用更高的任期并成为跟随者
@@ -330,25 +325,21 @@ groups:
           en: requests votes in a new term
           zh: 在新任期请求选票
         without:
-          en: A candidate requests votes in the term of the crashed leader. The others have already voted in that term.
-          zh: 候选人在已崩溃领导者的任期内请求选票。其他成员在该任期已经投过票。
+          en: A candidate keeps its term, unless that is 0. The others have already voted in that term.
+          zh: 候选人沿用自己的任期（任期 0 除外）。其他成员在该任期已经投过票。
         scope: *leader_crash
       - name: vote for self
         source: "5.2"
         rule:
-          en: A candidate records its own vote in votedFor.
-          zh: 候选人把投给自己的一票记录在 votedFor 中。
+          en: A candidate votes for itself.
+          zh: 候选人给自己投票。
         action:
-          en: sets votedFor to itself
-          zh: 把 votedFor 设为自己
+          en: votes for itself
+          zh: 给自己投票
         without:
-          en: A candidate counts its own vote, but does not set votedFor. It also votes for a rival, and both win.
-          zh: 候选人计入自己的一票，却不设置 votedFor。它又投票给对手，于是两者都当选。
-        scope:
-          harm: stale read
-          start: []
-          prefix: [campaign 1, campaign 3, deliver 1->3 VoteRequest, deliver 3->1 VoteRequest]
-          events: [write N]
+          en: A candidate needs a majority without its own vote. Two of three members cannot elect a leader.
+          zh: 候选人必须在没有自己一票的情况下获得多数。三个成员中的两个无法选出领导者。
+        scope: *leader_crash
       - name: timer reset for each election
         source: "5.2"
         rule:
@@ -421,8 +412,8 @@ groups:
       - name: retransmission
         source: 5.3, 5.5
         rule:
-          en: A leader sends AppendEntries again until the follower has all its entries.
-          zh: 领导者反复发送 AppendEntries，直到跟随者拥有它的所有条目。
+          en: A leader repeats an AppendEntries that gets no response.
+          zh: 领导者重发没有得到响应的 AppendEntries。
         action:
           en: sends AppendEntries again, because the last one has no response
           zh: 再次发送 AppendEntries，因为上一个请求没有得到响应

@@ -283,7 +283,10 @@ class Transcript:
         peer = self.env.peers[node_id]
         if peer.paused or peer.held_components():  # neither outlasts the process
             self._do_crash(args)
-        peer.state = peer.disk.restart(peer.config)
+        try:
+            peer.state = peer.disk.restart(peer.config)
+        except ValueError as error:  # without a rule of AppendEntries, the terms in a log can decrease
+            raise BadCommand(f"{self.env.name(node_id)} cannot start from its disk: {error}") from None
         self.env.record_start(node_id)
 
     def _do_wipe(self, args: list[str]) -> None:
