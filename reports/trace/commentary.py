@@ -91,19 +91,16 @@ def is_awaited_acknowledgment(step: Step, state: RaftState) -> bool:
     return isinstance(reply, AppendReply) and reply.success and reply.match_index > state.commit_index
 
 
-def is_response(step: Step, state: RaftState) -> bool:
-    """Return whether a step receives a response, other than one to the periodic heartbeats."""
+def is_response(step: Step) -> bool:
+    """Return whether a step receives a response."""
     message = step.event.message if isinstance(step.event, Receive) else None
-    if isinstance(message, HeartbeatReply):
-        # With leases, every periodic heartbeat starts a round.
-        return bool(message.context) and not state.config.read_only_lease
-    return isinstance(message, VoteReply | AppendReply | ReadIndexReply)
+    return isinstance(message, VoteReply | AppendReply | HeartbeatReply | ReadIndexReply)
 
 
 def counts(step: Step, before: RaftState, after: RaftState, name: Name) -> Iterator[Phrase]:
     """Give the votes of a candidate, or the acknowledgments of a leader, after it has received a response."""
     reply = step.event.message if isinstance(step.event, Receive) else None
-    if isinstance(reply, VoteReply) and before.granted:
+    if isinstance(reply, VoteReply) and before.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
         granted = before.granted  # the core clears its own count when the election ends
         if reply.vote_granted and not step.effects.rejections:
             granted += (reply.sender,)
@@ -118,6 +115,12 @@ def counts(step: Step, before: RaftState, after: RaftState, name: Name) -> Itera
     elif isinstance(reply, HeartbeatReply) and reply.context:
         confirmed = [step.node, *(peer.node_id for peer in peers if peer.acked_round >= reply.context)]
         yield "acknowledgments of round {0}: {1}", reply.context, _share_of_voters(confirmed, after, name)
+        lease = after.leadership.lease
+        if lease is not None and leader_lease.valid(after):
+            yield "its lease ends in {0} tick(s)", lease.end - lease.now
+    elif isinstance(reply, AppendReply | HeartbeatReply) and after.config.check_quorum:
+        active = [step.node, *(peer.node_id for peer in peers if peer.active)]
+        yield "active members for CheckQuorum: {0}", _share_of_voters(active, after, name)
 
 
 def _share_of_voters(members: Collection[int], state: RaftState, name: Name) -> Phrase:

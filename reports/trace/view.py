@@ -603,7 +603,7 @@ class _ViewBuilder:
             further += counts(record, before, after, self.name_of)
         weight = step.weight
         is_in_branch = position > self.last_shared_position
-        if is_in_branch and (is_response(record, before) or step.flight in self.duplicated_flights):
+        if is_in_branch and (is_response(record) or step.flight in self.duplicated_flights):
             weight = max(weight, STATE_CHANGE)
         changes_applied_or_unsynced = bool(step.change.keys() & {"applied", "unsynced"})
         if notable or changes_applied_or_unsynced or is_awaited_acknowledgment(record, after or before):

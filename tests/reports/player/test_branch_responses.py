@@ -46,7 +46,25 @@ def test_joint_configuration_has_two_counts() -> None:
     assert counts[0] == "1 of 1 (n1); outgoing voters: 2 of 3 (n1, n2)"
 
 
-def test_response_to_a_periodic_heartbeat_is_shown_only_if_it_is_duplicated() -> None:
-    commands = "cluster 1 2 3, campaign 1, settle, tick 1, deliver 1->2, duplicate 2->1, go 20"
+def test_every_response_to_a_periodic_heartbeat_is_shown() -> None:
+    commands = "cluster 1 2 3 check_quorum=no, campaign 1, settle, tick 1 3, settle"
     responses = shown("receives a response of term 1 from ", commands)
-    assert [text for text in responses if "heartbeat" in text] == ["n2: heartbeat response"] * 2
+    assert sum("heartbeat" in text for text in responses) == 6
+
+
+def test_count_for_check_quorum_restarts_at_each_check() -> None:
+    commands = "cluster 1 2 3, campaign 1, settle, tick 1 10, lose, tick 1, settle"
+    counts = shown("active members for CheckQuorum: ", commands)
+    assert counts[-2:] == ["2 of 3 (n1, n2)", "3 of 3 (n1, n2, n3)"]
+
+
+def test_lease_starts_with_the_response_that_completes_a_quorum() -> None:
+    start = "cluster 1 2 3 4 5 read_only_lease=yes, tick 2 10, tick 3 10, lose, campaign 1, settle"
+    commands = f"{start}, crash 4, crash 5, tick 1, settle"
+    assert shown("acknowledgments of round 1: ", commands) == ["2 of 5 (n1, n2)", "3 of 5 (n1, n2, n3)"]
+    assert shown("its lease ends in ", commands) == ["5 tick(s)"]
+
+
+def test_votes_are_counted_without_the_vote_for_self() -> None:
+    commands = "cluster 1 2 3 pre_vote=no, without vote for self, campaign 1, settle"
+    assert shown("votes: ", commands) == ["1 of 3 (n2)", "2 of 3 (n2, n3)"]

@@ -150,4 +150,4 @@ def test_continue_runs_past_lost_heartbeats(cluster: str) -> None:
 
 
 def test_continue_ends_if_only_heartbeats_are_ever_lost() -> None:
-    assert {step.kind for step in shown_steps(f"{ELECTED}, crash 3", "go 20")} == {"lost"}
+    assert {step.kind for step in shown_steps(f"{ELECTED}, crash 3", "go 20")} == {"lost", "receive"}
