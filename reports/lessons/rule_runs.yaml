@@ -119,20 +119,18 @@ AppendEntries term check:
   - deliver 1->2 HeartbeatRequest
   - deliver 2->1 HeartbeatReply
 consistency check:
-  seed: 6
+  seed: 7
   events:
   - write 1
-  - campaign 3
-  - deliver 3->2 VoteRequest
-  - deliver 2->3 VoteReply
-  - deliver 3->2 AppendRequest
+  - write 1
+  - deliver 1->2 AppendRequest
+  - deliver 2->1 AppendReply
   - campaign 2
   - deliver 2->3 VoteRequest
   - deliver 3->2 VoteReply
+  - read 2
   - deliver 2->1 AppendRequest
   - deliver 1->2 AppendReply
-  - deliver 2->1 HeartbeatRequest
-  - read 2
   - deliver 2->1 HeartbeatRequest
   - deliver 1->2 HeartbeatReply
 deletion of conflicting entries:
@@ -225,7 +223,7 @@ one vote per term:
   - deliver 3->2 HeartbeatRequest
   - deliver 2->3 HeartbeatReply
 election restriction:
-  seed: 430
+  seed: 34
   events:
   - write 1
   - deliver 1->2 AppendRequest
@@ -239,11 +237,11 @@ election restriction:
   - deliver 3->2 AppendReply
   - deliver 2->3 AppendRequest
   - deliver 3->2 AppendReply
-  - deliver 1->2 AppendRequest
-  - deliver 2->1 AppendReply
+  - deliver 1->3 AppendRequest 3
+  - deliver 3->1 AppendReply
   - campaign 1
-  - deliver 1->2 VoteRequest
-  - deliver 2->1 VoteReply
+  - deliver 1->3 VoteRequest
+  - deliver 3->1 VoteReply
   - read 1
   - deliver 1->3 AppendRequest
   - deliver 3->1 AppendReply

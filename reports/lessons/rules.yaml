@@ -103,8 +103,8 @@ groups:
           en: Reject AppendEntries unless the entry at prevLogIndex has prevLogTerm (step 2).
           zh: 除非 prevLogIndex 处的条目任期为 prevLogTerm，否则拒绝 AppendEntries（第 2 步）。
         action:
-          en: rejects the request, because its entry at prevLogIndex has another term
-          zh: 拒绝该请求，因为它在 prevLogIndex 处的条目属于另一个任期
+          en: rejects the request, because it has no matching entry at prevLogIndex
+          zh: 拒绝该请求，因为它在 prevLogIndex 处没有匹配的条目
         without:
           en: A follower appends after any entry at prevLogIndex, or to a shorter log. It then applies other commands than the leader.
           zh: 无论 prevLogIndex 处是什么条目，跟随者都在其后追加；日志较短时则追加到末尾。于是它应用的命令与领导者不同。
@@ -215,7 +215,7 @@ groups:
             write 1, deliver 1->2 AppendRequest, write 1, write 1,
             campaign 2, deliver 2->3 VoteRequest, deliver 3->2 VoteReply, write 2,
           ]
-          events: [campaign N]
+          events: [campaign 1]
       - name: log length comparison
         source: 5.4.1
         rule:
@@ -585,8 +585,8 @@ groups:
           en: A leader's lease expires before another leader can be elected.
           zh: 领导者的租约在另一个领导者可能当选之前到期。
         action:
-          en: takes a lease of 5 ticks from this response, not one of 40
-          zh: 凭这个响应获得 5 个滴答的租约，而不是 40 个
+          en: takes a lease that ends 5 ticks after it sent the heartbeat, not 40
+          zh: 获得的租约在它发出心跳 5 个滴答后到期，而不是 40 个
         without:
           en: An isolated leader still serves reads from its lease when its successor has committed a write.
           zh: 继任者已经提交了写入，而被隔离的领导者仍凭租约响应读请求。
