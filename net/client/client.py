@@ -451,6 +451,7 @@ class Client:
         Raises:
             TypeError: An argument has a wrong type, or ``task`` does not take these arguments.
             ValueError: An argument is out of range, or a key is repeated. Nothing was written in either case.
+            TypeError: The first call of ``task`` has shown that it is not async. The body was cancelled.
             Rejected: The node has never joined, and may not read and write below ``tercet/spread/NAME/``.
             ClusterMismatch: Another cluster has replaced the client's. The body and the tasks were cancelled.
         """

@@ -274,3 +274,16 @@ def test_invalid_input_is_rejected_before_any_write(run: Run) -> None:
         assert await nodes.db.put("after", "") == revision + 1
 
     run(scenario)
+
+
+def test_task_that_is_not_async_ends_the_block(run: Run) -> None:
+    def report(key: str, held: object) -> Any:
+        pass
+
+    async def scenario(nodes: Nodes) -> None:
+        with pytest.raises(TypeError, match=r"report returned NoneType.*`async def`"):
+            async with nodes.db.spread("work", KEYS, report, ttl=TTL):
+                await anyio.sleep_forever()
+        assert not await nodes.db.range(prefix=PREFIX)
+
+    run(scenario)

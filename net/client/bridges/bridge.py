@@ -28,6 +28,10 @@ class BodyFailed(Exception):
     """Raised inside a Trio scope instead of the exception of its body, which is the ``__cause__``."""
 
 
+class TaskNotAsync(TypeError):
+    """A task of ``Client.spread`` has returned something that cannot be awaited."""
+
+
 def is_client_error(error: BaseException | None) -> bool:
     """Return whether ``error`` is a client error, or a group that contains only client errors."""
     if isinstance(error, BodyFailed):
@@ -68,14 +72,23 @@ def bind_task(task: Callable[..., Any], arguments: tuple[object, ...]) -> Callab
     usage = "spread calls `await task(*args, key, held)`"
     if not callable(task):
         raise TypeError(f"{usage}, but the task in spread(name, keys, task, *args) is {task!r}")
+    name = getattr(task, "__name__", "task")
     signature = inspect.signature(task, follow_wrapped=False)
     try:
         signature.bind(*arguments, "key", "held")
     except TypeError as error:
-        name = getattr(task, "__name__", "task")
         count = len(arguments) + 2
         raise TypeError(f"{usage}, but {name}{signature} cannot take {count} arguments: {error}") from None
-    return partial(task, *arguments)
+
+    def call(key: str, held: Any) -> Any:
+        # Only a call can tell, because a lambda or a decorator may return a coroutine.
+        running = task(*arguments, key, held)
+        if not inspect.isawaitable(running):
+            kind = type(running).__name__
+            raise TaskNotAsync(f"{usage}, but {name} returned {kind}: use `async def`, without `yield`")
+        return running
+
+    return call
 
 
 class HeldScope(Operation):

@@ -33,7 +33,7 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.tasks import in_background
 from tercet.net.statemachine.errors import StateMachineError
 
-from ..bridges.bridge import is_client_error
+from ..bridges.bridge import TaskNotAsync, is_client_error
 from ..encoding import decode, encode, prefix_span
 from ..lease import Lease, LeaseLost, check_ttl, first_write, open_lease
 from ..observe import Observer, is_transient
@@ -200,6 +200,7 @@ class Participant:
         self._batch_size = BATCH_SIZE
         self._has_joined = False
         self._reported_error: type[TercetError] | None = None  # in the current outage
+        self._task_error: TypeError | None = None  # set if the task is not async; ends the block
         self._first_attempt_ended = trio.Event()
         self._must_read = trio.Event()
         self._leaving = trio.Event()
@@ -261,6 +262,8 @@ class Participant:
                 await self._follow_assignment(lease, tasks)
             finally:
                 self._cancel_tasks()
+        if self._task_error is not None:
+            raise self._task_error
         raise LeaseLost(f"the node has lost its lease {lease.id:x}, its listing or its permissions")
 
     def _cancel_tasks(self) -> None:
@@ -269,7 +272,7 @@ class Participant:
 
     async def _follow_assignment(self, lease: Lease, tasks: trio.Nursery) -> None:
         """Read the rows, act on them, and wait for a change, while this node is listed and has access."""
-        while True:
+        while self._task_error is None:
             self._must_read = trio.Event()
             try:
                 connection = await self._client.connection()
@@ -379,6 +382,10 @@ class Participant:
         source = f"the task of {key!r} in spread {self._name!r}"
         try:
             await self._task(key, claim)
+        except* TaskNotAsync as group:
+            # A plain TypeError, so that an enclosing block does not blame its own task.
+            self._task_error = TypeError(str(only_leaf(group)))
+            self._cancel_tasks()
         except* Exception as group:  # a cancellation in the same group passes
             error = only_leaf(group)
             if not is_client_error(error) or group.subgroup(StateMachineError):
