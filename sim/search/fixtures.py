@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import inspect
 import shutil
+import sys
 import unittest
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
@@ -25,6 +26,7 @@ from _pytest.unraisableexception import collect_unraisable
 from tercet.net.common.exception_groups import only_leaf
 
 from ..host_os import patches
+from .runs import Output
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -182,6 +184,30 @@ class Fixtures:
         # teardown has just installed it again. Restore the real function.
         patches.remove_leftovers()
         return errors
+
+    # -- captured output --------------------------------------------------------------------------
+
+    def take_log(self) -> str:
+        """Remove and return the log that pytest has captured for the test's report."""
+        plugin = self._item.config.pluginmanager.get_plugin("logging-plugin")
+        if plugin is None:
+            return ""
+        log: str = plugin.report_handler.stream.getvalue()
+        plugin.report_handler.reset()
+        return log
+
+    def take_output(self) -> Output:
+        """Like ``take_log``, with standard output and error. pytest must be capturing them."""
+        captured = self._item.config.pluginmanager.get_plugin("capturemanager").read_global_capture()
+        return Output(captured.out, captured.err, self.take_log())
+
+    def add_output(self, output: Output) -> None:
+        """Print a run's output, which pytest may capture, and add its log to the test's report."""
+        sys.stdout.write(output.stdout)
+        sys.stderr.write(output.stderr)
+        if output.log:
+            plugin = self._item.config.pluginmanager.get_plugin("logging-plugin")
+            plugin.report_handler.stream.write(output.log)
 
     # -- forked runs ------------------------------------------------------------------------------
 

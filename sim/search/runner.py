@@ -14,12 +14,9 @@ programs' file, lock and SQL calls to the result.
 from __future__ import annotations
 
 import inspect
-import io
-import logging
 import os
 import pickle
 import signal
-import sys
 import warnings
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -84,10 +81,8 @@ class PytestSession(NamedTuple):
     fixtures: Fixtures
     fork_server: ForkServer
     progress: ProgressLine
-    shows_all_output: bool  # pytest captures nothing, or replays one plan
+    shows_all_output: bool  # pytest prints output at once, or replays one plan
     shows_locals: bool  # ``--showlocals``
-    #: Adds text to the section "Captured log call" of the test's report.
-    add_log: Callable[[str], None]
     #: In the fork server, its connection. None in the user's process.
     connection: Connection | None = None
     #: In the fork server, a real directory that lasts as long as the server.
@@ -255,17 +250,10 @@ class Runner:
         return retry_if_preemption_hangs(plan, lambda: self._run_forked(plan, trace, records_calls))
 
     def show_output(self, result: SimulationResult) -> None:
-        """Pass the output and log of a forked run to pytest, unless every run's output is shown anyway."""
+        """Let pytest report only this run's output and log, unless every run's output is shown anyway."""
         if self._session is not None and not self._session.shows_all_output:
-            self._pass_output_to_pytest(result.output)
-
-    def _pass_output_to_pytest(self, output: Output) -> None:
-        """Print a forked run's output, which pytest captures, and add its log to the test's report."""
-        assert self._session is not None
-        sys.stdout.write(output.stdout)
-        sys.stderr.write(output.stderr)
-        if output.log:
-            self._session.add_log(output.log)
+            self._session.fixtures.take_output()  # with ``@given``, that of an earlier failing example
+            self._session.fixtures.add_output(result.output)
 
     def _run_here(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
@@ -287,7 +275,15 @@ class Runner:
                 raise _NeedsForkServer
             return result
 
-        return self._run_with_fixtures(run, plan)
+        if self._session is None or self._session.shows_all_output:
+            return self._run_with_fixtures(run, plan)
+        fixtures = self._session.fixtures
+        # The check for leaked state may make a run after ``show_output``.
+        shown_output = fixtures.take_output()
+        result = self._run_with_fixtures(run, plan)  # if this raises, pytest reports the run's output
+        result = replace(result, output=fixtures.take_output())
+        fixtures.add_output(shown_output)
+        return result
 
     def _run_with_fixtures(
         self, run: Callable[[dict[str, Any]], SimulationResult], plan: TestPlan
@@ -435,14 +431,14 @@ class Runner:
         assert self._session is not None
         # An empty response means that the child has died. Its output is the only clue to the reason.
         if not response.pickled_value:
-            self._pass_output_to_pytest(Output(response.stdout, response.stderr))
+            self._session.fixtures.add_output(Output(response.stdout, response.stderr))
             raise _child_died_error(response, plan)
         outcome: _RunOutcome = pickle.loads(response.pickled_value)
         output = Output(response.stdout, response.stderr, outcome.log)
         # An aborted run ends the search, so no report will print its output later.
         is_aborted = outcome.result is None
         if self._session.shows_all_output or is_aborted:
-            self._pass_output_to_pytest(output)
+            self._session.fixtures.add_output(output)
         self._reissue_warnings(outcome.warnings)
         self._session.fixtures.apply_item_changes(outcome.item_changes)
         if trace is not None and outcome.trace:
@@ -516,7 +512,7 @@ class Runner:
         """Make the requested run, and return its result, error, trace, log and warnings in picklable form."""
         assert self._session is not None
         fixtures = self._session.fixtures
-        log = _capture_log()
+        fixtures.take_log()  # drop that of the fork server
         trace_chunks: list[bytes] = []
         trace = trace_chunks.append if request.has_trace else None
 
@@ -541,7 +537,7 @@ class Runner:
             result=result,
             error=None if error is None else self._describe_error(error),
             trace=b"".join(trace_chunks),
-            log=log.getvalue(),
+            log=fixtures.take_log(),
             warnings=[self._describe_warning(warning) for warning in caught],
             item_changes=fixtures.item_changes(),
         )
@@ -579,20 +575,6 @@ def _require_no_generated_parameters(set_up_function: AsyncTest, generated_names
     names = [name for name in generated_names if name in parameters]
     if names:
         raise TypeError(f"the set-up runs only once, so it cannot receive {min(names)} from @given")
-
-
-def _capture_log() -> io.StringIO:
-    """Redirect the log handler of pytest's report to a new stream, and return that stream.
-
-    A forked child writes no report, so it sends the text of the stream to the user's process instead.
-    """
-    stream = io.StringIO()
-    # pytest installs two handlers of this class. The first is for ``caplog``, and the last for the report.
-    for handler in reversed(logging.root.handlers):
-        if type(handler).__name__ == "LogCaptureHandler" and isinstance(handler, logging.StreamHandler):
-            handler.setStream(stream)
-            break
-    return stream
 
 
 def _child_died_error(response: Response, plan: TestPlan) -> ForkServerFailed:

@@ -50,7 +50,7 @@ class WorldConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Output(NamedTuple):
-    """What a forked run has printed and logged."""
+    """What a run has printed and logged."""
 
     stdout: str = ""
     stderr: str = ""
@@ -90,7 +90,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     scores: dict[str, float] = {}  # from ``hypothesis.target``, by label
     is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
     has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
-    output: Output = Output()  # pytest itself captures that of a run in its own process
+    output: Output = Output()  # for ``Runner.show_output``
 
     def fired_events(self) -> dict[Fault, FaultEvent]:
         """Return the event of each fault of the plan that has fired, in the order of time."""
