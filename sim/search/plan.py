@@ -64,7 +64,7 @@ class TestPlan(msgspec.Struct, frozen=True):
         modes = [name for name, mode in _PREEMPT_MODES_BY_NAME.items() if mode in self.preempt]
         if modes:
             parts.append("preempt=" + "+".join(modes))
-        parts += [_format_fault(fault) for fault in self.schedule]
+        parts += [format_plan_fault(fault) for fault in self.schedule]
         return ",".join(parts)
 
 
@@ -89,7 +89,7 @@ def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: 
     return mode
 
 
-def _format_fault(fault: Fault) -> str:
+def format_plan_fault(fault: Fault) -> str:
     """Return the text form of a fault. That of a preemption omits the parts that have default values."""
     if not isinstance(fault, Preemption):
         return format_fault(fault)

@@ -98,6 +98,17 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
         events = {(item.position, item.fault): item for item in self.timeline if isinstance(item, FaultEvent)}
         return {planned[key]: event for key, event in events.items() if key in planned}
 
+    def unfired_faults(self) -> list[Fault]:
+        """Return the faults and preemptions of the plan that are known not to have fired."""
+        events = {(item.position, item.fault) for item in self.timeline if isinstance(item, FaultEvent)}
+        fired: set[Fault] = set(self.preemptions)
+        faults = [fault for fault in self.plan.schedule if not isinstance(fault, Preemption)]
+        for position, fault in enumerate(faults):
+            # An event has no position if its trigger has completed the fault, as for ``kill-process``.
+            if (position, fault.kind) in events or (None, fault.kind) in events:
+                fired.add(fault)
+        return [fault for fault in self.plan.schedule if fault not in fired]
+
     def repeats(self, other: SimulationResult) -> bool:
         """Return whether this run has done the same as ``other``, at the same times.
 

@@ -818,7 +818,7 @@ class DecoratedTest:
                 return result
             # The hosts and the duration of the test are known only after a run.
             _require_faults_can_fire(result)
-            summary.add_run(result)
+            summary.add_replay(result)
         return None
 
     def _seeds_for_example(self) -> list[int]:

@@ -10,6 +10,7 @@ from typing import Final
 
 from ..timeline import FaultEvent
 from .fault_lengths import PAUSES, is_partition
+from .plan import format_plan_fault
 from .point_coverage import PointCoverage
 from .runs import SimulationResult
 from .sometimes import SituationCounts
@@ -34,6 +35,8 @@ class Summary:
         self.stopped_run: str | None = None
         #: The kinds of fault and preemption that have taken effect in any run.
         self._fired_kinds: set[str] = set()
+        #: The faults of a replayed plan that have fired in none of its runs, in their text form.
+        self._unfired_faults: list[str] = []
         #: The resources that runs have used although they are not simulated.
         self._trusted_resources: set[str] = set()
         #: The file systems that runs with power cuts have assumed.
@@ -63,6 +66,16 @@ class Summary:
             if isinstance(event, FaultEvent):
                 self._add_fault_length(event, test_end=result.seconds)
 
+    def add_replay(self, result: SimulationResult) -> None:
+        """Like ``add_run``, and note the faults of the plan that have not fired."""
+        if result.is_rejected:
+            return
+        unfired = [format_plan_fault(fault) for fault in result.unfired_faults()]
+        if self.runs:  # with ``@given`` or real servers, a replay has several runs
+            unfired = [fault for fault in unfired if fault in self._unfired_faults]
+        self._unfired_faults = unfired
+        self.add_run(result)
+
     def _add_fault_length(self, fault: FaultEvent, test_end: float) -> None:
         """Note how long a pause or a partition has lasted. It ends with the test at the latest."""
         if fault.fault in PAUSES:
@@ -90,6 +103,8 @@ class Summary:
             parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted_resources))}")
         if self.stopped_run is not None:
             parts.append(f"not checked: {self.stopped_run}")
+        if self._unfired_faults:
+            parts.append(f"not checked: replayed faults that never fired: {', '.join(self._unfired_faults)}")
         return "\n  ".join(["; ".join(parts), *self.points.lines()])
 
     def _describe_longest_faults(self) -> list[str]:

@@ -312,6 +312,31 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
         test()
 
 
+@pytest.mark.parametrize(
+    ("fired", "unfired"),
+    [
+        ("pause@1+1:c1,pause@1+1:c1", ""),
+        ("kill-process@0+20:c1~write1:c1", ""),
+        ("pause@1+1:c1", "pause@0+20:c1~send9:c1"),
+        ("pause@1+1:c1", "preempt:c1/2~gone.py:31:acquire"),
+    ],
+)
+def test_passing_replay_names_the_faults_that_never_fired(
+    fired: str, unfired: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def work() -> None:
+        Path("file").write_text("text")
+        time.sleep(1)
+
+    @tercet.simulate(clients=1)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.host("c1").run(work)
+
+    test.tercet_simulation.replay_plan_text = f"0,{fired},{unfired}".rstrip(",")  # type: ignore[attr-defined]
+    test()
+    assert re.findall("never fired: (.*)", capsys.readouterr().err) == unfired.split()
+
+
 FEW = settings(max_examples=10, database=None, deadline=None, derandomize=True)
 
 
