@@ -58,12 +58,13 @@ class EarlyReport:
         self._progress.detail = f"smallest so far: '{smaller.plan}'"
 
     def report_interruption(self, interruption: BaseException) -> None:
-        """Add the smallest failure, if there is one, to the error that ends the test before its report."""
+        """Report the smallest failure, if there is one, when an error ends the test before its report."""
         if self._smallest is None:
             return
         text = self._describe(self._smallest, "was interrupted after a failure")
-        interruption.add_note(text)
-        # After Ctrl-C, pytest-xdist does not show the error of a worker.
+        # After Ctrl-C, pytest would print a note next to these lines, and pytest-xdist would not show it.
+        if not isinstance(interruption, KeyboardInterrupt):
+            interruption.add_note(text)
         if not self._is_smallest_printed:
             self._progress.print(text)
 

@@ -69,13 +69,13 @@ class ProgressLine:
         #: The finished runs of all phases.
         self._runs = 0
         #: Such as "searching".
-        self._phase = "starting"
+        self.phase = "starting"
         #: With ``@given``, the phases repeat for each example.
         self._past_phases: set[str] = set()
 
     def enter_phase(self, phase: str) -> None:
         """Name the current phase. Once progress is shown, a new phase does not wait for the next interval."""
-        self._phase = phase
+        self.phase = phase
         if self._is_shown and phase not in self._past_phases:
             # A phase that ends in a moment needs no line.
             self._next_refresh_at = min(self._next_refresh_at, self._clock() + _FIRST_DRAW_SECONDS)
@@ -141,10 +141,10 @@ class ProgressLine:
     def _describe(self, seconds: float) -> str:
         """Return text such as "searching: 12 runs in 4 s, 3.0 runs/s"."""
         if self._runs == 0:
-            text = f"{self._phase}: no run has ended in {seconds:.0f} s"
+            text = f"{self.phase}: no run has ended in {seconds:.0f} s"
         else:
             runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
-            text = f"{self._phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
+            text = f"{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
         return "; ".join(filter(None, [text, self.detail, self.run_status]))
 
 

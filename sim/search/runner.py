@@ -165,6 +165,8 @@ class Runner:
         self._generated_names = generated_names
         self._session = session
         self.progress = progress
+        #: The plan of the run that has started but has no result yet, or None.
+        self.plan_in_progress: TestPlan | None = None
         self._show_status: Callable[[str], Any] = progress.refresh
         #: The real ``time.monotonic()`` after which runs are stopped. With None, each may take 10 minutes.
         self.stop_at: float | None = None
@@ -198,7 +200,9 @@ class Runner:
         Raises:
             RunStopped: The run has not ended by ``stop_at``.
         """
+        self.plan_in_progress = plan
         result = self._run_here_or_forked(plan, trace, records_calls)
+        self.plan_in_progress = None
         self.progress.add_run()
         return result
 

@@ -407,6 +407,10 @@ class DecoratedTest:
             except KeyboardInterrupt:
                 headline = f"{self.name} was interrupted {runner.progress.run_status}".rstrip()
                 runner.progress.print(f"{headline}\nThe search covered: {summary}")
+                # In later phases, the command of the failure is the one to replay.
+                if runner.plan_in_progress is not None and runner.progress.phase == "searching":
+                    command = self._replay_command(runner.plan_in_progress)
+                    runner.progress.print(f"The run in progress: {command}")
                 raise
             except RunStopped as stopped:
                 # The time limit has interrupted a further example, after earlier runs have passed. The test

@@ -186,3 +186,4 @@ def test_busy_loop_is_named_and_ctrl_c_prints_the_summary(tmp_path: Path, progra
         output = child.stderr.read()
     assert f"s of virtual time, busy in {line}]" in progress
     assert re.search(r"was interrupted at [\d.]+ s of virtual time.*\nThe search covered: 1 run", output)
+    assert re.search(r"The run in progress: pytest test_a.py::test_run --tercet-replay '1\b", output)

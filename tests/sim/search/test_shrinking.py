@@ -164,6 +164,8 @@ def test_failure_survives_the_end_of_pytest_during_shrinking(
     assert f"pytest test_a.py::test_starts_once --tercet-replay '{first}'" in output, output
     if end != KILL:
         assert f"pytest test_a.py::test_starts_once --tercet-replay '{smaller}'" in output, output
+    if end == CTRL_C:
+        assert output.count("was interrupted after a failure") == 1, output
 
 
 def test_first_failing_example_is_printed_without_the_plugin(capfd: pytest.CaptureFixture[str]) -> None:
