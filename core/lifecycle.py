@@ -205,7 +205,9 @@ def decide_restart(own: NodeReport, reports: Reports) -> Decision:
             f"its peer certificate flags, or make the same change on {', '.join(missing)}"
         )
     moved = f"no leader confirms the move of {own.name}: start {', '.join(missing)} with {own.url} in peers"
-    return Wait("; ".join([moved, *address_problems(own, reports)]), lacks_quorum=True)
+    with_data = {node.member_id for node in (own, *nodes.values())}
+    lacks_quorum = not _is_majority(sum(voter.id in with_data for voter in voters), voters)
+    return Wait("; ".join([moved, *address_problems(own, reports)]), lacks_quorum)
 
 
 def address_problems(own: NodeReport, reports: Reports) -> list[str]:

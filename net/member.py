@@ -479,8 +479,15 @@ class _Member:
         self._guard.on_superseded = node.removed.set
         peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
-        peers.has_leader = lambda: bool(node.leader_id)
+        peers.has_quorum = self._has_quorum
         peers.on_refused = self._on_refused
+
+    def _has_quorum(self) -> bool:
+        """Return whether this member knows a leader, or is connected to enough voters to elect one."""
+        node = self.node
+        voters = node.state.configuration.voters
+        reached = sum(voter == node.member_id or self._peer_server.is_connected(voter) for voter in voters)
+        return bool(node.leader_id) or 2 * reached > len(voters)
 
     def _on_refused(self, member_id: int) -> None:
         # A leader whose own connection is still open is running, even if its port has become unreachable.

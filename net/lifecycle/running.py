@@ -99,18 +99,20 @@ class Lifecycle:
         """
         node = self._node
         has_compared = False
+        was_leaderless = False  # at the previous poll; a single one could fall into an ordinary election
         while True:
             await self._world.clock.sleep(QUIET_SECONDS)
             if not node.leader_id and not node.is_stopping:
-                await self._find_cluster()
+                await self._find_cluster(lacks_quorum=was_leaderless)
             elif not has_compared and node.machine.members.get(node.member_id):
                 has_compared = True
                 if problems := lifecycle.list_problems(self._report()):
                     self._world.probe.log(
                         "warn", "peers differs from the membership", reason="; ".join(problems)
                     )
+            was_leaderless = not node.leader_id
 
-    async def _find_cluster(self) -> None:
+    async def _find_cluster(self, *, lacks_quorum: bool) -> None:
         own = self._report()
         reports = await self._inquirer.query_all(own)
         # Raft's connections do not report a removal if this member knows none of the present members.
@@ -123,7 +125,7 @@ class Lifecycle:
             raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
         if not self._node.leader_id:
             problems = ["this member has no leader", *lifecycle.address_problems(own, reports)]
-            await self._inquirer.wait(Wait("; ".join(problems), lacks_quorum=True))
+            await self._inquirer.wait(Wait("; ".join(problems), lacks_quorum))
 
     async def publish_address(self) -> None:
         """Return once the membership has this member's configured address."""

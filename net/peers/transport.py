@@ -257,8 +257,8 @@ class Peers:
         self.on_refused: Callable[[int], None] = _ignore_lost
         #: Called when a peer reports that this member was removed.
         self.on_removed: Callable[[], None] = _ignore_removed
-        #: Returns whether this member knows a leader. It only decides what is logged.
-        self.has_leader: Callable[[], bool] = lambda: True
+        #: Returns whether this member knows a leader or reaches a quorum. It only decides what is logged.
+        self.has_quorum: Callable[[], bool] = lambda: True
         #: Serves a reverse connection that this member has dialed, like one that it has accepted.
         self.serve: Callable[[Connection], Awaitable[None]] = _ignore_connection
         self._member_urls: tuple[str, ...] = ()  # of all members, including this one
@@ -478,7 +478,7 @@ class Peers:
     async def _back_off(self, peer: Peer, backoff: Backoff, *, was_rejected: bool, **fields: str) -> None:
         """Log a failure with ``fields``, and sleep until the next attempt is due."""
         level = "warn" if backoff.should_warn() else "debug"
-        if not self.has_leader():
+        if not self.has_quorum():
             fields["hint"] = (
                 "this member has no leader; start the other members, or check the network to them; "
                 f"{LOST_QUORUM_ADVICE}"

@@ -49,7 +49,7 @@ async def force_once(world: World, config: MemberConfig) -> str:
         mark_flag_used(world.disk, config.data_dir)
     if reason:
         message = "--force-new-cluster has no effect; remove it from the settings"
-        world.probe.log("warn", message, reason=reason, hint=LOST_QUORUM_ADVICE)
+        world.probe.log("warn", message, reason=reason)
     return reason
 
 

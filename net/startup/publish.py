@@ -13,7 +13,6 @@ from tercet.core.raft.types import Role, SoftState
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 
-from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..config import MemberConfig
 from ..node.node import Node
 from ..world import World
@@ -36,7 +35,7 @@ async def publish(world: World, config: MemberConfig, node: Node) -> None:
             await node.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes.SerializeToString())
             break
         except RpcError as error:
-            hint = f"this needs a quorum; {LOST_QUORUM_ADVICE}"
+            hint = "this needs a quorum; start the other members, or check the network to them"
             world.probe.log("warn", "failed to publish local member", error=error.message, hint=hint)
         await world.clock.sleep(PUBLISH_RETRY_SECONDS)
     world.probe.log(

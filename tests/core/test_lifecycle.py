@@ -91,3 +91,10 @@ def test_change_of_tls_is_named_until_a_majority_has_made_it(before: str, now: s
     wait = lifecycle.decide_restart(a, {})
     assert wait.reason.startswith(f"a now runs {mistake} TLS") and not wait.lacks_quorum
     assert lifecycle.decide_restart(a, {b.url: b}) == lifecycle.Restart()
+
+
+def test_moved_node_suspects_no_lost_quorum_if_a_majority_responds_with_its_data() -> None:
+    members = tuple(MemberView(node.member_id, node.name, (node.url,)) for node in (A, B, C))
+    moved = running(A, url="new", peers=PEERS | {"a": "new"}, members=members)
+    assert lifecycle.decide_restart(moved, {"b": B}).lacks_quorum
+    assert not lifecycle.decide_restart(moved, {"b": running(B, members=members)}).lacks_quorum

@@ -90,6 +90,15 @@ async def test_nodes_discard_the_report_of_a_founder_that_has_founded_again(site
 
 
 @simulated
+async def test_member_names_the_recovery_only_if_it_stays_without_a_leader(site: Deployment) -> None:
+    a, b, c = await site.found("abc")
+    await site.stop(b, c)
+    await site.expect(a, "this member has no leader")
+    assert "tercetutl recover" not in site.messages(a)
+    await site.expect(a, "tercetutl recover")
+
+
+@simulated
 async def test_empty_majority_names_the_recovery_and_joins_after_it(site: Deployment) -> None:
     a, b, c = await site.found("abc")
     await site.wipe(a, b)

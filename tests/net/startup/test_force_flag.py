@@ -60,7 +60,7 @@ def test_leftover_flag_has_no_effect_on_any_member_although_no_peer_responds() -
         for name in REGROWN:
             assert member_names(cluster, name) == list(REGROWN)
             assert await get(cluster, name) == b"new"
-            assert "tercetutl recover" in warnings_of(sim, name, "--force-new-cluster has no effect")[-1]
+            assert "tercetutl recover" not in warnings_of(sim, name, "--force-new-cluster has no effect")[-1]
 
     in_unchecked_cluster(test)
 

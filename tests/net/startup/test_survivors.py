@@ -118,6 +118,7 @@ def test_log_and_client_error_point_to_the_recovery_only_without_a_quorum() -> N
         await sim.sleep(SETTLE_SECONDS)
         warning = warnings_of(sim, leader, "cannot reach peer")[-1]
         assert warning.index("start the other members") < warning.index("tercetutl recover")
+        assert "only if a majority of the voters is permanently lost" in warning
         with pytest.raises(RequestTimedOut, match="tercetutl recover"):
             await put(cluster, leader, b"value")
 
@@ -159,5 +160,18 @@ def test_recovery_removes_a_member_whose_earlier_removal_was_rejected() -> None:
         await recover(sim, cluster, leader)
         await reboot(sim, leader)
         assert [member.name for member in cluster.nodes[leader].members()] == [leader]
+
+    in_unchecked_cluster(test)
+
+
+def test_log_does_not_point_to_the_recovery_while_a_connected_majority_has_no_leader() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        sim.kill("n3")
+        for name in ("n1", "n2"):
+            cluster.reconfigure(name, election_timeout_ms=50_000)
+        await reboot(sim, "n1", "n2")
+        assert cluster.leader() is None
+        assert warnings_of(sim, "n1", "cannot reach peer")
+        assert "tercetutl recover" not in str(warnings_of(sim, "n1", ""))
 
     in_unchecked_cluster(test)
