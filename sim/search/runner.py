@@ -81,7 +81,7 @@ class PytestSession(NamedTuple):
     fixtures: Fixtures
     fork_server: ForkServer
     progress: ProgressLine
-    shows_all_output: bool  # pytest prints output at once, or replays one plan
+    shows_all_output: bool  # pytest prints output immediately, or replays one plan
     shows_locals: bool  # ``--showlocals``
     #: In the fork server, its connection. None in the user's process.
     connection: Connection | None = None

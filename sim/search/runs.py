@@ -50,7 +50,7 @@ class WorldConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Output(NamedTuple):
-    """What a run has printed and logged."""
+    """The output and the log of a run."""
 
     stdout: str = ""
     stderr: str = ""

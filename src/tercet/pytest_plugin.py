@@ -309,7 +309,8 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
         fixtures=Fixtures(item),
         fork_server=ForkServer(command, item.config.invocation_params.dir, os.environ),
         progress=item.config.stash[_PROGRESS],
-        shows_all_output=option("capture", "no") in ("no", "tee-sys") or option("--tercet-replay") is not None,
+        shows_all_output=option("capture", "no") in ("no", "tee-sys")
+        or option("--tercet-replay") is not None,
         shows_locals=option("showlocals", False),
     )
     address = option("--tercet-fork-server")
