@@ -81,7 +81,7 @@ def bind_task(task: Callable[..., Any], arguments: tuple[object, ...]) -> Callab
         raise TypeError(f"{usage}, but {name}{signature} cannot take {count} arguments: {error}") from None
 
     def call(key: str, held: Any) -> Any:
-        # Only a call can tell, because a lambda or a decorator may return a coroutine.
+        # This check needs a call, because a lambda or a decorator may return a coroutine.
         running = task(*arguments, key, held)
         if not inspect.isawaitable(running):
             kind = type(running).__name__
