@@ -94,19 +94,15 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
 
     def fired_events(self) -> dict[Fault, FaultEvent]:
         """Return the event of each fault of the plan that has fired, in the order of time."""
-        planned = {(position, fault.kind): fault for position, fault in enumerate(self.plan.schedule)}
+        # The positions are those in the nemesis's schedule, which has no preemptions.
+        faults = [fault for fault in self.plan.schedule if not isinstance(fault, Preemption)]
+        planned = {(position, fault.kind): fault for position, fault in enumerate(faults)}
         events = {(item.position, item.fault): item for item in self.timeline if isinstance(item, FaultEvent)}
         return {planned[key]: event for key, event in events.items() if key in planned}
 
     def unfired_faults(self) -> list[Fault]:
         """Return the faults and preemptions of the plan that are known not to have fired."""
-        events = {(item.position, item.fault) for item in self.timeline if isinstance(item, FaultEvent)}
-        fired: set[Fault] = set(self.preemptions)
-        faults = [fault for fault in self.plan.schedule if not isinstance(fault, Preemption)]
-        for position, fault in enumerate(faults):
-            # An event has no position if its trigger has completed the fault, as for ``kill-process``.
-            if (position, fault.kind) in events or (None, fault.kind) in events:
-                fired.add(fault)
+        fired = {*self.fired_events(), *self.preemptions}
         return [fault for fault in self.plan.schedule if fault not in fired]
 
     def repeats(self, other: SimulationResult) -> bool:

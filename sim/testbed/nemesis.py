@@ -336,5 +336,7 @@ class TestbedNemesis(SimNemesis):
                 if position is None:
                     return False  # it has ended in the meantime
                 # The amount counts processes from 1, and the position from 0.
-                fault = replace(fault, amount=position + 1)
+                aimed = replace(fault, amount=position + 1)
+                self._positions[aimed] = self._positions[fault]
+                fault = aimed
         return super()._begin_triggered(fault, cause, caller)

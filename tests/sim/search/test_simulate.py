@@ -332,7 +332,7 @@ def test_passing_replay_names_the_faults_that_never_fired(
     async def test(world: tercet.SimulatedWorld) -> None:
         await world.host("c1").run(work)
 
-    test.tercet_simulation.replay_plan_text = f"0,{fired},{unfired}".rstrip(",")  # type: ignore[attr-defined]
+    test.tercet_simulation.replay_plan_text = f"0,{unfired},{fired}".replace(",,", ",")  # type: ignore[attr-defined]
     test()
     assert re.findall("never fired: (.*)", capsys.readouterr().err) == unfired.split()
 
