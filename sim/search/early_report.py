@@ -41,20 +41,17 @@ class EarlyReport:
         self._prints_failures = prints_failures
         #: The latest run that was found or that shrinking has adopted. None until a run has failed.
         self._smallest: SimulationResult | None = None
-        self._is_smallest_printed = False
         progress.detail = ""  # an earlier example may have left its own
 
     def add_failure(self, failure: SimulationResult) -> None:
         """Print a run that has just failed."""
         self._smallest = failure
-        self._is_smallest_printed = self._prints_failures
         if self._prints_failures:
             self._progress.print(self._describe(failure, "found a failure"))
 
     def add_smaller(self, smaller: SimulationResult) -> None:
         """Remember a run that shrinking has adopted, and show its plan with the progress."""
         self._smallest = smaller
-        self._is_smallest_printed = False
         self._progress.detail = f"smallest so far: '{smaller.plan}'"
 
     def report_interruption(self, interruption: BaseException) -> None:
@@ -65,8 +62,7 @@ class EarlyReport:
         # After Ctrl-C, pytest would print a note next to these lines, and pytest-xdist would not show it.
         if not isinstance(interruption, KeyboardInterrupt):
             interruption.add_note(text)
-        if not self._is_smallest_printed:
-            self._progress.print(text)
+        self._progress.print(text)
 
     def _describe(self, failure: SimulationResult, event: str) -> str:
         assert failure.error is not None

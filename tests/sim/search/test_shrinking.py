@@ -168,6 +168,14 @@ def test_failure_survives_the_end_of_pytest_during_shrinking(
         assert output.count("was interrupted after a failure") == 1, output
 
 
+@pytest.mark.costly
+def test_ctrl_c_repeats_a_failure_that_shrinking_has_not_reduced(tmp_path: Path) -> None:
+    source = INTERRUPTED.replace("len(failures) == 2", "failures")
+    (tmp_path / "test_a.py").write_text(source.replace("END", CTRL_C).replace("SETUP", "None"))
+    output = run_pytest(tmp_path)
+    assert len(re.findall(r"was interrupted after a failure .*\n.* --tercet-replay", output)) == 1, output
+
+
 def test_first_failing_example_is_printed_without_the_plugin(capfd: pytest.CaptureFixture[str]) -> None:
     numbers = []
 
