@@ -13,7 +13,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     flags  real  peers  storage  listeners
     background  config  dial
     node  tls
-    statemachine  telemetry  handler_errors  channel  http_client  connection_limits
+    statemachine  telemetry  handler_errors  channel  http_client  connection_limits  backoff
     world
     request_memory
     call  response_memory  work_budget

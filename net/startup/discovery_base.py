@@ -9,6 +9,7 @@ import trio
 
 from tercet.core.errors import TercetError
 
+from ..backoff import Backoff
 from ..world import World
 from .discovery_srv import DiscoveryFailed
 
@@ -53,7 +54,7 @@ async def with_retries(
     world: World, request: Callable[[], Awaitable[ResultT]], *, is_watch: bool = False
 ) -> ResultT:
     """Retry ``request`` with backoff until it succeeds. A watch has no timeout."""
-    pause, pause_max = BACKOFF_SECONDS
+    backoff = Backoff(world, *BACKOFF_SECONDS)
     timeout, timeout_max = REQUEST_SECONDS
     while True:
         problem = "request timed out"
@@ -67,5 +68,4 @@ async def with_retries(
         if scope.cancelled_caught:
             timeout = min(2 * timeout, timeout_max)
         world.probe.log("warn", "discovery request failed; retrying", error=problem)
-        await world.clock.sleep(pause)
-        pause = min(2 * pause, pause_max)
+        await backoff.sleep()
