@@ -1,8 +1,9 @@
 """The exception hierarchy. An error's type says whether the operation may have taken effect.
 
 ``Rejected`` is definite: the operation did not and will not take effect. ``OutcomeUnknown`` is indefinite: it
-may have taken effect, may do so later, or never. ``Corruption`` means that stored data cannot be trusted, so
-the node stops. A test history records the first as ``fail`` and the second as ``info``.
+may have taken effect, may do so later, or never. A test history records the first as ``fail`` and the second
+as ``info``. ``Unavailable`` is the temporary kind of ``Rejected``. ``Corruption`` means that stored data
+cannot be trusted, so the node stops.
 """
 
 
@@ -41,6 +42,21 @@ class Rejected(TercetError):
             await db.put("", "a key may not be empty")
         except tercet.Rejected as error:
             assert "key is not provided" in str(error)
+    """
+
+
+class Unavailable(Rejected):
+    """The cluster cannot serve the request now. It had no effect, and is safe to retry after a pause.
+
+    For example, no member is reachable, there is no leader, or the cluster is overloaded. Any other
+    ``Rejected`` depends on the request or on the stored state, so a retry fails until one of those changes.
+
+    Example::
+
+        try:
+            await db.put("orders/7", "paid")
+        except tercet.Unavailable:
+            print("nothing was written: try again later")
     """
 
 

@@ -13,7 +13,7 @@ from copy import copy
 from enum import IntEnum
 from typing import Self
 
-from .errors import OutcomeUnknown, Rejected, TercetError
+from .errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 
 
 class Status(IntEnum):
@@ -70,6 +70,10 @@ class RpcRejected(RpcError, Rejected):
     """A definite failure: the request did not and will not take effect."""
 
 
+class RpcUnavailable(RpcRejected, Unavailable):
+    """A definite failure with a temporary cause: the same request may succeed later."""
+
+
 class RpcUnknown(RpcError, OutcomeUnknown):
     """The member stopped waiting; the request may still be applied."""
 
@@ -94,13 +98,13 @@ MEMBER_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: member ID a
 NOT_ENOUGH_STARTED = RpcRejected(
     Status.FAILED_PRECONDITION, "etcdserver: re-configuration failed due to not enough started members"
 )
-LEARNER_NOT_READY = RpcRejected(
+LEARNER_NOT_READY = RpcUnavailable(
     Status.FAILED_PRECONDITION, "etcdserver: can only promote a learner member which is in sync with leader"
 )
 TOO_MANY_LEARNERS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
 PEER_URL_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
 REQUEST_TOO_LARGE = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: request is too large")
-TOO_MANY_REQUESTS = RpcRejected(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+TOO_MANY_REQUESTS = RpcUnavailable(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 #: The member has ended a Snapshot or Hash call to protect its quota.
 RESPONSE_EXCEEDS_MEMORY = RpcRejected(
     Status.RESOURCE_EXHAUSTED,
@@ -117,30 +121,32 @@ SNAPSHOT_TOO_SLOW = RpcRejected(
     "use a faster connection, or raise --quota-backend-bytes",
 )
 #: There was no leader, or no room in its log, before the request's deadline. The request was never proposed.
-NOT_PROPOSED = RpcRejected(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+NOT_PROPOSED = RpcUnavailable(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 #: The member has restarted and has not yet applied everything that it may have acknowledged before.
-NOT_READY = RpcRejected(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
+NOT_READY = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
 #: The member accepts no entries (``net.node.fitness``). The write was not proposed.
-PAUSED = RpcRejected(Status.UNAVAILABLE, "etcdserver: member is paused by a full or slow disk; use another")
+PAUSED = RpcUnavailable(
+    Status.UNAVAILABLE, "etcdserver: member is paused by a full or slow disk; use another"
+)
 #: The same for a read, which may be a later step of a request that has already written, such as Lock.
 PAUSED_READ = RpcUnknown(
     Status.UNAVAILABLE, "etcdserver: member is paused and lacks recent writes; use another"
 )
-NO_LEADER = RpcRejected(Status.UNAVAILABLE, "etcdserver: no leader")
-NOT_LEADER = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: not leader")
-LEADER_CHANGED = RpcRejected(Status.UNAVAILABLE, "etcdserver: leader changed")
-NOT_CAPABLE = RpcRejected(Status.UNAVAILABLE, "etcdserver: not capable")
+NO_LEADER = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: no leader")
+NOT_LEADER = RpcUnavailable(Status.FAILED_PRECONDITION, "etcdserver: not leader")
+LEADER_CHANGED = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: leader changed")
+NOT_CAPABLE = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: not capable")
 #: UNKNOWN, because clients take RESOURCE_EXHAUSTED to mean that nothing has changed.
 RESPONSE_DISCARDED = RpcUnknown(
     Status.UNKNOWN,
     "etcdserver: the request was applied, but its response was too large to keep: read less in one request",
 )
 STOPPED = RpcUnknown(Status.UNAVAILABLE, "etcdserver: server stopped")
-UNHEALTHY = RpcRejected(Status.UNAVAILABLE, "etcdserver: unhealthy cluster")
+UNHEALTHY = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: unhealthy cluster")
 CORRUPT = RpcRejected(Status.DATA_LOSS, "etcdserver: corrupt cluster")
 BAD_LEADER_TRANSFEREE = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 #: UNAVAILABLE before etcd 3.6, so clients compare only the message.
-NOT_SUPPORTED_FOR_LEARNER = RpcRejected(
+NOT_SUPPORTED_FOR_LEARNER = RpcUnavailable(
     Status.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"
 )
 CANCELED = RpcUnknown(Status.CANCELLED, "etcdserver: request canceled")
@@ -151,7 +157,7 @@ TIMEOUT_LEADER_FAIL = RpcUnknown(
 TIMEOUT_CONNECTION_LOST = RpcUnknown(
     Status.UNAVAILABLE, "etcdserver: request timed out, possibly due to connection lost"
 )
-TIMEOUT_WAIT_APPLIED = RpcRejected(
+TIMEOUT_WAIT_APPLIED = RpcUnavailable(
     Status.UNAVAILABLE, "etcdserver: request timed out, waiting for the applied index took too long"
 )
 #: An entry of ``core.machine_rows`` had no effect. The member evaluates its calls again.
@@ -161,7 +167,7 @@ AUTH_FAILED = RpcRejected(
     Status.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 )
 AUTH_NOT_ENABLED = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
-AUTH_OLD_REVISION = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
+AUTH_OLD_REVISION = RpcUnavailable(Status.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
 INVALID_AUTH_MANAGEMENT = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: invalid auth management")
 INVALID_AUTH_TOKEN = RpcRejected(Status.UNAUTHENTICATED, "etcdserver: invalid auth token")
 PERMISSION_DENIED = RpcRejected(Status.PERMISSION_DENIED, "etcdserver: permission denied")

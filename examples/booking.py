@@ -64,7 +64,7 @@ def create_app(send: Send = print_mail) -> FastAPI:
         match error:
             case SeatTaken() | NotHeld():
                 status = 409
-            case tercet.Unreachable() | tercet.OutcomeUnknown():
+            case tercet.Unavailable() | tercet.OutcomeUnknown():
                 status = 503  # the caller repeats its request with the same key
             case _:
                 status = 500  # nothing was changed; for example, the key belongs to another request

@@ -89,7 +89,8 @@ def create_app(db: tercet.Client, probes: tercet.Spread) -> FastAPI:
     async def back_up() -> dict[str, int]:
         return {"revision": await db.save_snapshot("backup.db")}
 
-    @app.exception_handler(tercet.TercetError)
+    @app.exception_handler(tercet.Unavailable)
+    @app.exception_handler(tercet.OutcomeUnknown)
     async def unavailable(_: Request, error: tercet.TercetError) -> Response:
         return Response(str(error), 503)
 

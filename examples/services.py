@@ -20,7 +20,7 @@ async def serve(host: str, port: int) -> None:
     async with tercet.connect() as db, trio.open_nursery() as nursery:
         await nursery.start(partial(trio.serve_tcp, greet, port, host=host))
         while True:
-            with suppress(tercet.OutcomeUnknown, tercet.Unreachable):  # the first registration needs a quorum
+            with suppress(tercet.OutcomeUnknown, tercet.Unavailable):  # the first registration needs a quorum
                 async with db.registry("greeters").register(f"{host}:{port}"):
                     await trio.sleep_forever()
             await trio.sleep(1)

@@ -18,7 +18,7 @@ async def test_no_message_is_lost_or_duplicated(world: tercet.SimulatedWorld) ->
     async def listen(name: str) -> None:
         async with tercet.connect() as db:
             while len(received[name]) < len(MESSAGES):
-                with suppress(tercet.Unreachable):  # a subscription can start only while there is a quorum
+                with suppress(tercet.Unavailable):  # a subscription can start only while there is a quorum
                     await receive(db, name)
 
     async def receive(db: tercet.Client, name: str) -> None:

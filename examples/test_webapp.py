@@ -49,7 +49,7 @@ def test_workers_share_the_lock_and_settings_through_a_leader_kill() -> None:
 
     def buy() -> bool:
         response = web.post("/tickets")
-        if response.status_code == 503:
+        if response.status_code in (409, 503):
             failures.append(response.text)
             return False
         tickets.append(response.raise_for_status().json()["ticket"])

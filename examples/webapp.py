@@ -16,7 +16,7 @@ settings = db.range(prefix="web/settings/").as_dict()
 def follow_settings() -> None:
     global settings
     while True:
-        with suppress(tercet.Unreachable):  # raised only before the first view
+        with suppress(tercet.Unavailable):  # raised only before the first view
             for view in db.views(prefix="web/settings/"):
                 settings = view
 
@@ -42,6 +42,13 @@ def issue_ticket() -> dict[str, object]:
     return {"ticket": ticket}
 
 
-@app.errorhandler(tercet.TercetError)
+@app.errorhandler(tercet.Conflict)
+@app.errorhandler(tercet.NotAcquired)
+def lock_not_held(error: tercet.Rejected) -> tuple[dict[str, str], int]:
+    return {"error": str(error)}, 409
+
+
+@app.errorhandler(tercet.Unavailable)
+@app.errorhandler(tercet.OutcomeUnknown)
 def unavailable(error: tercet.TercetError) -> tuple[dict[str, str], int]:
     return {"error": str(error)}, 503

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Generic, NamedTuple, TypeVar
 
-from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
 
 from .encoding import Span
 from .rpc.channel import GrpcChannel
 from .rpc.client import RpcClient
-from .rpc.errors import ClusterMismatch, Compacted, NotProcessed, Unreachable
+from .rpc.errors import Compacted
 from .rpc.retry import RETRY_SECONDS
 
 View = TypeVar("View")
@@ -115,8 +114,4 @@ class Observer(Generic[View]):
 
 def is_transient(error: TercetError) -> bool:
     """Return whether reading the state again later may succeed."""
-    if isinstance(error, ClusterMismatch):
-        return False
-    if isinstance(error, RpcError) and error.code == Status.UNAVAILABLE:
-        return True
-    return isinstance(error, (Compacted, NotProcessed, OutcomeUnknown, Unreachable))
+    return isinstance(error, (Compacted, OutcomeUnknown, Unavailable))

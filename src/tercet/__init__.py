@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from tercet.core import __version__
-    from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+    from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
     from tercet.jepsen_like.history.format import Operation
     from tercet.jepsen_like.testing.history import History
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
@@ -109,6 +109,7 @@ __all__ = [
     "TercetError",
     "Transaction",
     "TxnResult",
+    "Unavailable",
     "Unreachable",
     "WatchStream",
     "__version__",
@@ -129,7 +130,7 @@ _EXPORTS = {
     "net.statemachine.base": ("StateMachine",),
     "net.statemachine.table": ("Table",),
     "net.statemachine.declare": ("command", "convert", "field", "query"),
-    "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
+    "core.errors": ("OutcomeUnknown", "Rejected", "TercetError", "Unavailable"),
     "jepsen_like.history.format": ("Operation",),
     "jepsen_like.testing.history": ("History",),
     "sim.violation": ("PropertyViolation",),

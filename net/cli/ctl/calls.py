@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import NO_LEADER, TIMEOUT, UNHEALTHY, RpcError
-from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut, Unreachable
+from tercet.net.client.rpc.errors import ClusterMismatch, ConnectionLost, RequestTimedOut, Unreachable
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.common.address import read_url
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
@@ -68,7 +68,7 @@ def error_text(error: TercetError) -> str:
             return error.message
         code = _CODES[error.code] if 0 <= error.code < len(_CODES) else f"Code({int(error.code)})"
         return f"rpc error: code = {code} desc = {error.message}"
-    if isinstance(error, Unreachable | RequestTimedOut):
+    if isinstance(error, ClusterMismatch | Unreachable | RequestTimedOut):
         return DEADLINE
     return "rpc error: code = Unavailable desc = transport is closing"
 
@@ -128,7 +128,7 @@ def _suggests_lost_quorum(error: BaseException | None) -> bool:
 
 def cause_of(error: BaseException | None) -> str:
     """Return the most specific reason for a timeout or a lost connection; "" for any other error."""
-    if isinstance(error, Unreachable):
+    if isinstance(error, ClusterMismatch | Unreachable):
         return str(error)
     if isinstance(error, RequestTimedOut | ConnectionLost):
         return cause_of(error.__cause__) or str(error).replace(DEADLINE, "")

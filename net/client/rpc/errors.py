@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import Final
 
 from tercet.core import rpc_errors
-from tercet.core.errors import OutcomeUnknown, Rejected
+from tercet.core.errors import OutcomeUnknown, Rejected, Unavailable
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
 
-class Unreachable(Rejected):
+class Unreachable(Unavailable):
     """The client could not connect to any endpoint within its timeout. The request was never sent.
 
     The message gives the cause for each endpoint. A watch that cannot be opened in time raises this too,
@@ -30,7 +30,7 @@ class Unreachable(Rejected):
     """
 
 
-class ClusterMismatch(Unreachable):
+class ClusterMismatch(Rejected):
     """The client's endpoints now belong to another cluster than the one that sent its first response.
 
     A restore from a backup with another cluster token or other peer URLs has this effect. The client raises
@@ -46,7 +46,7 @@ class ClusterMismatch(Unreachable):
     """
 
 
-class NotProcessed(Rejected):
+class NotProcessed(Unavailable):
     """The server closed the connection or refused the stream before it processed the request."""
 
 

@@ -225,6 +225,7 @@ def test_waiter_raises_after_a_restore_with_another_id(recipe: str) -> None:
             await restore_snapshot(env, await save_snapshot(db), "other")
             await env.sim.sleep(15)
             assert [type(error) for error in errors] == [tercet.ClusterMismatch]
+            assert not isinstance(errors[0], tercet.Unavailable)  # no retry of this client can succeed
 
     with_cluster(test)
 

@@ -14,10 +14,10 @@ from typing import BinaryIO, Final, TypeAlias
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError, Status
+from tercet.core.errors import TercetError, Unavailable
+from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, Unreachable
+from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
 from tercet.net.real.part_file import PartFile
 from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.lifecycle import ROWS_MAX, SUPERSEDED
@@ -166,9 +166,9 @@ class _Operation:
 
 
 def _is_transient(error: TercetError) -> bool:
-    if isinstance(error, RpcError):
-        return error.code in (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED) or error == TOO_MANY_REQUESTS
-    return isinstance(error, ConnectionLost | NotProcessed | RequestTimedOut | Unreachable)
+    if isinstance(error, RpcError) and error.code in (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED):
+        return True
+    return isinstance(error, ConnectionLost | RequestTimedOut | Unavailable)
 
 
 @contextmanager
