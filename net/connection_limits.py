@@ -76,7 +76,6 @@ class ConnectionLimiter:
         self._world = world
         self._kind = kind
         self._limit = limit
-        self._warned = False
         self.active = 0
         # The connections that can be evicted, by remote host and oldest first. No entry is empty.
         self._by_host: dict[str, dict[Connection, None]] = {}
@@ -108,7 +107,7 @@ class ConnectionLimiter:
                     nursery.start_soon(self._serve_connection, connection, host, serve)
                 else:
                     connection.close()
-                    self._warn_once(connection)
+                    self._warn(connection)
 
     def _make_room(self, host: str, evict: Callable[[], bool] | None) -> bool:
         """Try to evict a connection in favor of a new one from ``host``, and return whether that worked."""
@@ -126,7 +125,7 @@ class ConnectionLimiter:
             return False
         connection, _ = largest_share.popitem()  # the newest
         connection.close()
-        self._warn_once(connection)
+        self._warn(connection)
         return True
 
     async def _serve_connection(
@@ -142,17 +141,13 @@ class ConnectionLimiter:
             connections.pop(connection, None)
             if not connections:
                 self._by_host.pop(host, None)
-            if self.active < self._limit // 2:  # the overload is over, so the next one is logged
-                self._warned = False
 
-    def _warn_once(self, connection: Connection) -> None:
-        if not self._warned:
-            self._warned = True
-            self._world.probe.log(
-                "warn", f"too many {self._kind} connections: rejecting new ones until some close",
-                open=self._limit, remote=connection.remote,
-                advice="close idle connections or raise the open file limit (ulimit -n)",
-            )  # fmt: skip
+    def _warn(self, connection: Connection) -> None:
+        self._world.probe.log(
+            "warn", f"too many {self._kind} connections: rejecting new ones until some close",
+            open=self._limit, remote=connection.remote,
+            advice="close idle connections or raise the open file limit (ulimit -n)",
+        )  # fmt: skip
 
     def report_work(self, report: WorkReport) -> None:
         """Report the open connections. An idle member has only those of peers."""

@@ -235,6 +235,7 @@ class _StartedOnceVoter:
 
 def _log_closed(world: World, name: str) -> None:
     # The log records its caller, so ``ExitStack`` must not call it directly.
+    world.probe.limiter.end_all_intervals()
     world.probe.log("info", "closed etcd server", name=name)
 
 

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 import trio
 
 from .common.wakeup import Waker
+from .common.warning_limiter import WarningLimiter
 from .request_memory import RequestMemory
 from .response_memory import ResponseMemory
 from .work_budget import WorkBudget
@@ -562,7 +563,14 @@ class Probe(Protocol):
     """The sink for a member's logs, metrics and traces. It never affects behavior."""
 
     def log(self, level: str, message: str, /, **fields: object) -> None:
-        """Write a structured log line. ``level`` is debug, info, warn, error or fatal."""
+        """Write a structured log line. ``level`` is debug, info, warn, error or fatal.
+
+        Warnings and errors are limited in rate by their ``message``, so values belong in ``fields``.
+        """
+
+    @property
+    def limiter(self) -> WarningLimiter:
+        """The rate limit that ``log`` applies."""
 
     def count(self, metric: str, amount: float = 1.0, /, **labels: str) -> None: ...
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import posixpath
 from contextlib import ExitStack
-from itertools import count
 from typing import Final
 
 from ..config import MemberConfig
@@ -13,7 +12,6 @@ from ..storage.wal import DirectoryLocked, failure
 from ..world import World
 
 _POLL_SECONDS: Final = 0.25  # Fixed: only the interval of a poll.
-_POLLS_PER_WARNING: Final = 120
 
 
 async def wait_for_directory(world: World, config: MemberConfig, resources: ExitStack) -> None:
@@ -27,7 +25,8 @@ async def wait_for_directory(world: World, config: MemberConfig, resources: Exit
     """
     disk = world.disk
     wal_lock = posixpath.join(config.wal_directory, "lock")
-    for polls in count():
+    has_waited = False
+    while True:
         try:
             if not disk.exists(config.data_dir):
                 disk.make_dirs(config.data_dir)
@@ -40,13 +39,13 @@ async def wait_for_directory(world: World, config: MemberConfig, resources: Exit
         except LockedByThisProcess:
             raise DirectoryLocked(f"the data directory {config.data_dir} is in use by this process") from None
         except BlockingIOError as problem:
-            if polls % _POLLS_PER_WARNING == 0:
-                world.probe.log(
-                    "warn", "waiting for another process to release the data directory",
-                    data_dir=config.data_dir, hint=" ".join(getattr(problem, "__notes__", ())),
-                )  # fmt: skip
+            world.probe.log(
+                "warn", "waiting for another process to release the data directory",
+                data_dir=config.data_dir, hint=" ".join(getattr(problem, "__notes__", ())),
+            )  # fmt: skip
         except OSError as problem:
             raise failure("open", config.data_dir, problem) from problem
         await world.clock.sleep(_POLL_SECONDS)
-    if polls:  # a process that is exiting may lose its locks before its ports
+        has_waited = True
+    if has_waited:  # a process that is exiting may lose its locks before its ports
         await world.clock.sleep(_POLL_SECONDS)

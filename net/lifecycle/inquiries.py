@@ -30,7 +30,6 @@ from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..config import MemberConfig
 from ..dial import Dialer
 from ..startup.recovery_hints import describe
-from ..telemetry.repeated_warning import WARNING_INTERVAL
 from ..tls.context import peer_client_tls
 from ..tls.listener import HANDSHAKE_SECONDS
 from ..world import World
@@ -71,7 +70,6 @@ class Inquirer:
         self._config = config
         self._member_id = member_id
         self._dialer = Dialer(world, peer_client_tls(config.peer_tls), crl_file=config.peer_tls.crl_file)
-        self._logged_at: dict[str, float] = {}  # by reason, for the last ``WARNING_INTERVAL``
         self._started_at = world.clock.monotonic()
 
     async def query(self, url: str, *, apply_as: str = "") -> NodeReport | str:
@@ -150,9 +148,4 @@ class Inquirer:
         await clock.sleep(self._config.peer_timeout)
 
     def _log(self, reason: str) -> None:
-        now = self._world.clock.monotonic()
-        # Reasons can alternate: an unused address gives "timed out" and "No route to host" in turn.
-        self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < WARNING_INTERVAL}
-        if reason not in self._logged_at:
-            self._logged_at[reason] = now
-            self._world.probe.log("warn", "waiting for peers", reason=reason)
+        self._world.probe.log("warn", "waiting for peers", reason=reason)

@@ -35,7 +35,6 @@ from tercet.core.raft.quorum import reached
 from tercet.core.raft.types import AppendRequest, HeartbeatReply, HeartbeatRequest, Message, VoteRequest
 
 from ..common import cluster_health
-from ..telemetry.repeated_warning import RepeatedWarning
 from ..world import World
 from .backlog import Backlog
 from .interfaces import Outbox
@@ -116,13 +115,6 @@ class Fitness:
         self._outbox = outbox
         self._timeout_ms = round(1000 * peer_timeout)
         self._stall_ms = STALL_TIMEOUTS * self._timeout_ms
-        self._warnings = {
-            problem: RepeatedWarning(f"this member is unfit: it {problem}") for problem in Problem
-        }
-        self._no_space_warning = RepeatedWarning(
-            "no quorum has disk space; rejecting the writes that need some. Free disk space, or delete keys, "
-            "compact and defragment"
-        )
         self.pace = PaceMonitor(state, peer_timeout, STALL_TIMEOUTS)
 
         # Set by the storage.
@@ -176,9 +168,15 @@ class Fitness:
         self._update_abstention(state)
         self.update(state)
         if self.problem is not None:
-            self._warnings[self.problem].log(self._world, paused=self.is_paused, hint=self._advice())
+            self._world.probe.log(
+                "warn", f"this member is unfit: it {self.problem}", paused=self.is_paused, hint=self._advice()
+            )
         if self.is_cluster_full:
-            self._no_space_warning.log(self._world)
+            self._world.probe.log(
+                "warn",
+                "no quorum has disk space; rejecting the writes that need some. "
+                "Free disk space, or delete keys, compact and defragment",
+            )
         return self._choose_successor(state)
 
     def _advice(self) -> str:
@@ -186,7 +184,7 @@ class Fitness:
             return "remove other files from its disks, or enlarge them"
         if self.problem is Problem.REPLICATION:
             return "check the network to its peers, including the MTU"
-        return f"work has been pending for {self._delay_ms // 1000}s; check its disks and its CPU"
+        return f"work has been pending for at least {self._stall_ms / 1000:g}s; check its disks and its CPU"
 
     def _measure_delays(self, state: RaftState) -> None:
         """Set ``_delays_ms`` and ``_peak_ms``."""

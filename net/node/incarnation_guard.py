@@ -24,7 +24,6 @@ from ..world import World
 LEADERLESS_TIMEOUTS: Final = 5
 #: Peer timeouts for which a recovery counts as running. It allows for dialing the peer's other addresses.
 _RECOVERY_TIMEOUTS: Final = 15
-_WARNING_SECONDS: Final = 30.0  # Fixed: affects only the log.
 _REMEDY: Final = (
     "decide which history to keep, stop the members of the other one, move their data directories aside, and "
     "add them as new members"
@@ -65,7 +64,6 @@ class IncarnationGuard:
         self._leader_lost_at = -inf  # inf while there is a leader
         self._recovery_first_seen_at = -inf
         self._recovery_last_seen_at = -inf
-        self._warn_at = -inf
         self.update(claim)
 
     def update(self, claim: Claim) -> None:
@@ -150,15 +148,12 @@ class IncarnationGuard:
         return self._sees_recovery() and self._stays_leaderless(since=-inf)
 
     def _warn(self, member_id: int, claim: Claim, cause: str) -> None:
-        now = self._world.clock.monotonic()
-        if now >= self._warn_at:
-            self._warn_at = now + _WARNING_SECONDS
-            self._world.probe.log(
-                "warn",
-                "a peer belongs to another incarnation of this cluster",
-                peer=f"{member_id:x}",
-                incarnation=f"{self.claim.incarnation.id:x}",
-                peer_incarnation=f"{claim.incarnation.id:x}",
-                cause=cause,
-                hint=_REMEDY,
-            )
+        self._world.probe.log(
+            "warn",
+            "a peer belongs to another incarnation of this cluster",
+            peer=f"{member_id:x}",
+            incarnation=f"{self.claim.incarnation.id:x}",
+            peer_incarnation=f"{claim.incarnation.id:x}",
+            cause=cause,
+            hint=_REMEDY,
+        )

@@ -1015,6 +1015,7 @@ class Node:
         self.failed_proposals += self._pending.expire(now, timeout_error)
         self._reads.sweep(now, timeout_error)
         self._warnings.check_reads(self._reads, self.leader_id)
+        self._world.probe.limiter.end_due_intervals()
         proposals.sweep(now)
 
     def _timeout_error(self, began: float) -> RpcError:

@@ -58,8 +58,6 @@ from .v2_stats import Traffic
 MEMBER_CONNECTIONS_MAX: Final = 8  # active main and priority connections per member
 HELLO_TIMEOUTS: Final = 5  # peer timeouts for the other side's part of the handshake
 IDLE_TIMEOUTS: Final = 10  # close a connection that is idle for this many peer timeouts
-#: Between warnings about etcd members, which redial constantly. Fixed: affects only the log.
-ETCD_WARNING_SECONDS: Final = 60.0
 
 _ETCD_REQUESTS: Final = (b"GET /raft/", b"POST /raft")
 _ETCD_PEER: Final = "the peer uses etcd's Raft protocol; Tercet and etcd members cannot share a cluster"
@@ -133,7 +131,6 @@ class PeerServer:
         self._unadmitted: dict[Connection, None] = {}  # not yet admitted, oldest first
         self.received_bytes: dict[int, int] = {}  # by sender, from its first frame
         self.received = Traffic()
-        self._warn_about_etcd_at = float("-inf")
 
     async def serve(self, connection: Connection) -> None:
         """Serve a connection until it ends. Peer misbehavior never raises an exception."""
@@ -198,10 +195,7 @@ class PeerServer:
 
     async def _serve_http(self, connection: Connection, prefix: bytes) -> None:
         """Serve a connection that did not begin with the peer protocol, if it may be HTTP."""
-        clock = self._world.clock
-        is_etcd_member = prefix.startswith(_ETCD_REQUESTS)
-        if is_etcd_member and clock.monotonic() >= self._warn_about_etcd_at:
-            self._warn_about_etcd_at = clock.monotonic() + ETCD_WARNING_SECONDS
+        if prefix.startswith(_ETCD_REQUESTS):
             self._warn("rejected a peer connection", connection, _ETCD_PEER)
         may_start_with_method = prefix[:1].isalpha()
         if self._http_handler is not None and may_start_with_method:

@@ -751,7 +751,7 @@ def _opening(peer: Peer, purpose: Purpose) -> Iterator[Opening]:
 #: Initial and maximum retry delay in seconds. The delay doubles after each failure.
 BACKOFF_INITIAL: Final = 0.05  # Fixed: a pause between attempts, which limits none of them
 BACKOFF_MAX: Final = 1.0  # Fixed: likewise
-#: Warn after an outage of this many seconds and each time it doubles; members rarely start simultaneously.
+#: Warn after an outage of this many seconds; members rarely start simultaneously.
 WARN_SECONDS: Final = 5.0  # Fixed: affects only the log
 #: A shorter connection does not reset the backoff, so a peer that hangs up is not redialed in a tight loop.
 STEADY_SECONDS: Final = 1.0  # Fixed: affects only the pause before the next attempt
@@ -771,7 +771,6 @@ class Backoff:
 
     def _reset(self) -> None:
         self._delay = BACKOFF_INITIAL
-        self._next_warning_seconds = WARN_SECONDS
         self._outage_began: float | None = None
 
     def should_warn(self) -> bool:
@@ -779,10 +778,7 @@ class Backoff:
         now = self._clock.monotonic()
         if self._outage_began is None:
             self._outage_began = now
-        if now - self._outage_began < self._next_warning_seconds:
-            return False
-        self._next_warning_seconds *= 2
-        return True
+        return now - self._outage_began >= WARN_SECONDS
 
     def next_delay(self, *, was_rejected: bool) -> float:
         """Return the delay in seconds, before jitter of up to 50%. A rejection selects the maximum."""

@@ -10,6 +10,7 @@ from functools import cache
 from trio._core._thread_cache import THREAD_CACHE
 
 from ..common.portable import after_fork
+from ..common.warning_limiter import WarningLimiter
 from ..work_budget import WorkBudget
 from ..world import CURRENT_WORLD, World
 from .disk import RealDisk
@@ -20,6 +21,7 @@ class _NullProbe:
     """A probe that discards everything."""
 
     step = None
+    limiter = WarningLimiter(now=lambda: 0.0, write=lambda *_: None)
 
     def log(self, level: str, message: str, /, **fields: object) -> None: ...
 

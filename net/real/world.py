@@ -25,6 +25,7 @@ import trio
 from ..common import portable
 from ..common.descriptors import close_on_fork, delaying_forks
 from ..common.exception_groups import only_leaf
+from ..common.warning_limiter import WarningLimiter
 from ..telemetry.log import JsonLog
 from ..telemetry.log_outputs import open_outputs
 from ..telemetry.log_queue import LogQueue
@@ -480,10 +481,11 @@ class RealCompute:
 class RealProbe:
     """Logging and metrics of a real member. Set ``step`` to record a trace."""
 
-    __slots__ = ("_count", "_gauge", "_log", "_observe", "metrics", "point", "step")
+    __slots__ = ("_count", "_gauge", "_log", "_observe", "limiter", "metrics", "point", "step")
 
     def __init__(self, log: JsonLog, metrics: Metrics) -> None:
         self._log = log
+        self.limiter = WarningLimiter(time.monotonic, log.log)
         self.metrics = metrics
         self.step: Callable[[object, object, object], None] | None = None
         #: Called with the name of each failpoint that is hit (``net.failpoints``).
@@ -493,7 +495,8 @@ class RealProbe:
         self._observe = metrics.observe
 
     def log(self, level: str, message: str, /, **fields: object) -> None:
-        if self._log.enabled(level):
+        # The limiter also counts the lines of a disabled level, so that callers stop building their fields.
+        if self.limiter.try_admit(level, message, fields) and self._log.enabled(level):
             caller = sys._getframe(1)
             location = f"{caller.f_globals.get('__name__', '')}:{caller.f_lineno}"
             self._log.log(level, message, fields, location)

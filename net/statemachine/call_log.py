@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 from tercet.core.rpc_errors import Status
 
@@ -14,7 +14,6 @@ from .transaction import Outcome, Transaction
 
 #: Work for ``World.user_code``.
 UserCodeJob: TypeAlias = Generator[Transaction, Outcome | Interrupted, None]
-_LOGGED_MAX: Final = 16  # failures per job
 
 
 def unknown_method(definition: Definition, method: str) -> Failure:
@@ -40,9 +39,8 @@ class CallLog:
 
     def record_error(self, call: str, error: str) -> None:
         """Record an error of the method ``call``, which has the form ``counter.add``."""
-        if len(self._failure_log_fields) < _LOGGED_MAX:
-            machine, _, method = call.partition(".")
-            self._failure_log_fields.append({"machine": machine, "method": method, "error": error})
+        machine, _, method = call.partition(".")
+        self._failure_log_fields.append({"machine": machine, "method": method, "error": error})
 
     def log_and_return_failure(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
         """Return the failure of a call; None if it has succeeded.
@@ -66,6 +64,6 @@ class CallLog:
                 probe.count("tercet_machine_call_errors_total", errors, machine=machine, method=method)
         for field, size in self.large_fields:
             text = "a large field is rewritten whole by each change: declare it as a tercet.Table"
-            probe.log("warning", text, field=field, bytes=size)
+            probe.log("warn", text, field=field, bytes=size)
         for fields in self._failure_log_fields:
             probe.log("error", "a state machine method failed", **fields)

@@ -30,12 +30,13 @@ _PAUSE_SECONDS = 0.005  # between two writes, so that a burst of records shares 
 class _TracedProbe:
     """Wraps a probe and adds a ``step`` hook."""
 
-    __slots__ = ("_inner", "add_source", "count", "gauge", "log", "observe", "point", "step")
+    __slots__ = ("_inner", "add_source", "count", "gauge", "limiter", "log", "observe", "point", "step")
 
     def __init__(self, inner: Probe, step: Callable[[object, object, object], None]) -> None:
         """Copy the methods of ``inner``, so that calls to them cost no more than before."""
         self._inner = inner
         self.log = inner.log
+        self.limiter = inner.limiter
         self.count = inner.count
         self.gauge = inner.gauge
         self.observe = inner.observe

@@ -14,7 +14,6 @@ from typing import Final
 
 import trio
 
-from ..telemetry.repeated_warning import RepeatedWarning
 from ..world import Connection, Listener, World
 from .connection import TlsConnection
 from .context import ServerCredentials
@@ -25,7 +24,6 @@ from .verify import CertificateRejected, check_allowed, check_remote, check_revo
 HANDSHAKE_SECONDS: Final = 30.0  # includes the wait for the work budget, behind thousands of other clients
 FIRST_BYTES: Final = 65_536
 _HANDSHAKE_RECORD: Final = 0x16
-_WARNINGS_MAX: Final = 64  # reasons with their own rate limit; further ones share one
 
 #: Maps OpenSSL's reasons to etcd's messages.
 _REASONS: Final = {
@@ -65,7 +63,6 @@ class TlsListener:
         self._listener = listener
         self.credentials = credentials
         self.allow_plaintext = allow_plaintext
-        self.warnings: dict[str, RepeatedWarning] = {}  # by reason
 
     @property
     def address(self) -> str:
@@ -162,10 +159,7 @@ class _Accepted:
     def _close_rejected(self, reason: str, server_name: str) -> None:
         self._transport.close()
         fields = {"remote-addr": self.remote, "server-name": server_name}
-        warnings = self._listener.warnings
-        key = reason if reason in warnings or len(warnings) < _WARNINGS_MAX else ""
-        warning = warnings.setdefault(key, RepeatedWarning("rejected connection"))
-        warning.log(self._world, **fields, error=reason)
+        self._world.probe.log("warn", "rejected connection", **fields, error=reason)
 
     async def _check_client_certificate(self, tls: TlsConnection) -> None:
         """Run etcd's checks beyond chain verification."""

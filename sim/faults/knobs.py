@@ -197,7 +197,6 @@ KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({
     # Few faults stall a disk for the default 3 s.
     "fitness.stall_timeouts": Knob((1,), "net.node.fitness.STALL_TIMEOUTS", 0.4),
     "rollout.retry_seconds": Knob((1,), "net.server.machines.rollout.RETRY_SECONDS"),
-    "call_log.logged_max": Knob((0,), "net.statemachine.call_log._LOGGED_MAX"),
     "calls.queued_bytes_max": Knob((1 << 20,), "net.statemachine.requests.QUEUED_BYTES_MAX"),
     "commit.repack_bytes_min": Knob((200,), "net.storage.committer._REPACK_BYTES_MIN"),
     # A member defragments by itself in a short run only if these three are small together.

@@ -39,7 +39,6 @@ from .wrapping import running_host, wrapped
 
 _IMPORTANCE_OF_LEVELS: Final = {
     "warn": Importance.NOTABLE,
-    "warning": Importance.NOTABLE,
     "error": Importance.MILESTONE,
     "fatal": Importance.MILESTONE,
 }
@@ -191,11 +190,14 @@ class ClusterRecorder:
         self, original: Callable[..., None], probe: SimProbe, level: str, message: str, /, **fields: object
     ) -> None:
         """Stand in for ``SimProbe.log``, and record the line with the module that has logged it."""
+        previous_line = probe.lines[-1] if probe.lines else None
+        original(probe, level, message, **fields)
+        if level in ("warn", "error") and probe.lines and probe.lines[-1] is previous_line:
+            return  # the rate limit has suppressed it
         host = running_host()
         if host is not None:
             module = sys._getframe(2).f_globals.get("__name__", "")  # above this function and its wrapper
             self._log_lines.append(_LogLine(self._now(), host, module, level, message, fields))
-        original(probe, level, message, **fields)
 
     # -- after the run ----------------------------------------------------------------------------
 

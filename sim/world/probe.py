@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from tercet.net.common.warning_limiter import WarningLimiter
 from tercet.net.handler_errors import HANDLER_ERROR_LOG
 
 from ..engine.engine import SECOND
@@ -29,6 +30,7 @@ class SimProbe:
     def __init__(self, process: Process, failures: list[tuple[int, str, BaseException]]) -> None:
         self._failures = failures
         self._process = process
+        self.limiter = WarningLimiter(lambda: process.host.engine.now / SECOND, self._write)
         self.counts: dict[str, float] = {}
         self.gauges: dict[str, float] = {}
         self.sources: list[Callable[[], Iterable[Any]]] = []
@@ -41,10 +43,16 @@ class SimProbe:
     def log(self, level: str, message: str, /, **fields: object) -> None:
         if self._process.alive and level != "debug":
             host = self._process.host
-            host.lines.append((host.engine.now, level, message, fields))
+            if self.limiter.try_admit(level, message, fields):
+                self._write(level, message, fields)
             # The member survives the exception of a request handler, but a test must not pass over it.
             if message == HANDLER_ERROR_LOG and (error := sys.exception()) is not None:
                 self._failures.append((host.engine.now, host.name, error))
+
+    def _write(self, level: str, message: str, fields: dict[str, object]) -> None:
+        if self._process.alive:
+            host = self._process.host
+            host.lines.append((host.engine.now, level, message, fields))
 
     def count(self, metric: str, amount: float = 1.0, /, **labels: str) -> None:
         self.counts[metric] = self.counts.get(metric, 0.0) + amount

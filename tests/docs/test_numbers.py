@@ -25,6 +25,7 @@ from tercet.net.background import corruption_check
 from tercet.net.client import lease, transaction
 from tercet.net.client.recipes import health, registry
 from tercet.net.client.rpc import lease as lease_calls
+from tercet.net.common import warning_limiter
 from tercet.net.config import MemberConfig, SharedLimits
 from tercet.net.discovery import catalog as dns_catalog
 from tercet.net.discovery import instance, zone
@@ -185,6 +186,7 @@ def members_phrases() -> list[str]:
 
 def monitoring_phrases() -> list[str]:
     return [
+        f"at most {warning_limiter.LINES_MAX} times in {seconds(warning_limiter.INTERVAL_SECONDS)}",
         f"A key of more than {request_summary.KEY_BYTES_MAX:,} bytes",
         f"A line has at most {size(audit.LINE_BYTES_MAX)}",
     ]

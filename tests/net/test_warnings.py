@@ -12,7 +12,6 @@ import pytest
 from tercet.core.errors import TercetError
 from tercet.net.dial import Dialer
 from tercet.net.http_client import http_request
-from tercet.net.telemetry.repeated_warning import WARNING_INTERVAL
 
 from tests.support.e2e.processes import Cluster, wait_until
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -73,16 +72,13 @@ def test_healthy_cluster_logs_no_warning() -> None:
     with_leader(test)
 
 
-def test_late_heartbeats_are_logged_once_in_each_interval() -> None:
+def test_late_heartbeats_are_logged_only_by_the_leader() -> None:
     async def test(env: ClusterEnv, leader: str, followers: list[str]) -> None:
-        for pause in (1, 1, WARNING_INTERVAL, 1):
-            for name in (leader, followers[0]):
-                env.sim.host(name).stall(SECOND * 4 // 10)
-            await env.sim.sleep(pause)
-        first, second = warnings(env, leader, "leader failed to send out heartbeat on time")
-        assert 0.3 <= float(first["late_by"].removesuffix("s")) <= 0.4
-        assert "suppressed" not in first
-        assert second["suppressed"] == 2
+        for name in (leader, followers[0]):
+            env.sim.host(name).stall(SECOND * 4 // 10)
+        await env.sim.sleep(1)
+        [warning] = warnings(env, leader, "leader failed to send out heartbeat on time")
+        assert 0.3 <= float(warning["late_by"].removesuffix("s")) <= 0.4
         assert warnings(env, followers[0]) == []
 
     with_leader(test)

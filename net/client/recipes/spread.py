@@ -33,6 +33,7 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.tasks import in_background
 from tercet.net.statemachine.errors import StateMachineError
 
+from ...common.warning_limiter import WarningLimiter
 from ..bridges.bridge import TaskNotAsync, is_client_error
 from ..encoding import decode, encode, prefix_span
 from ..lease import Lease, LeaseLost, check_ttl, first_write, open_lease
@@ -199,7 +200,7 @@ class Participant:
         self._lease_id = 0  # the latest one; 0: none
         self._batch_size = BATCH_SIZE
         self._has_joined = False
-        self._reported_error: type[TercetError] | None = None  # in the current outage
+        self._limiter = WarningLimiter(self._clock.monotonic, self._log_summary)
         self._task_error: TypeError | None = None  # set if the task is not async; ends the block
         self._first_attempt_ended = trio.Event()
         self._must_read = trio.Event()
@@ -214,6 +215,7 @@ class Participant:
                 yield Spread(self._client, self._layout, self._node)
             finally:
                 self._leaving.set()
+                self._limiter.end_all_intervals()
 
     async def _stay_joined(self) -> None:
         """Join, and join again after each loss. Raise only the errors that ``Client.spread`` lists."""
@@ -281,7 +283,7 @@ class Participant:
                 if lease.id not in rows.names:
                     return
                 await self._adjust(rows, lease, tasks)
-                self._reported_error = None
+                self._limiter.end_due_intervals()
                 await self._wait_for_change(rows.revision, connection)
             except TercetError as error:
                 if error == TOO_MANY_OPERATIONS and self._batch_size > 1:
@@ -389,19 +391,30 @@ class Participant:
         except* Exception as group:  # a cancellation in the same group passes
             error = only_leaf(group)
             if not is_client_error(error) or group.subgroup(StateMachineError):
-                LOGGER.get().error("%s has failed", source, exc_info=error)
+                if self._limiter.try_admit("error", "a task has failed", {"key": key, "error": type(error)}):
+                    LOGGER.get().error("%s has failed", source, exc_info=error)
                 self._client.world.report_bug(source, error)
             elif not claim.lost:
-                LOGGER.get().warning("%s starts again after %r", source, error)
+                self._warn("{task} starts again after {error}", task=source, error=repr(error))
         else:
             if not claim.lost:
-                LOGGER.get().warning("%s has returned, and starts again", source)
+                self._warn("{task} has returned, and starts again", task=source)
 
     def _report_outage(self, error: TercetError) -> None:
-        """Log an error, unless the previous one of this outage had the same class."""
-        if type(error) is not self._reported_error and not self._leaving.is_set():
-            self._reported_error = type(error)
-            LOGGER.get().warning("spread %r on %s tries again: %s", self._name, self._node, error)
+        if not self._leaving.is_set():
+            self._warn(
+                "spread {name!r} on {node} tries again: {error}",
+                name=self._name,
+                node=self._node,
+                error=str(error),
+            )
+
+    def _warn(self, template: str, **fields: str) -> None:
+        if self._limiter.try_admit("warn", template, fields):
+            LOGGER.get().warning("%s", template.format_map(fields))
+
+    def _log_summary(self, _level: str, message: str, fields: dict[str, object]) -> None:
+        LOGGER.get().warning("spread %r on %s %s: %s", self._name, self._node, message, fields)
 
 
 def _is_misconfigured(error: TercetError) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from math import inf
 from typing import Final
 
 from tercet.core import rpc_errors
@@ -35,32 +34,11 @@ from .summary import (
     summarize_command,
 )
 
-#: Limit on the warnings of one kind in a second, because an overloaded member has only slow requests.
-WARNINGS_MAX: Final = 10
-_WARNING_PERIOD: Final = 1.0  # Fixed: only decides what is logged.
 #: The longest wait for the collector at shutdown.
 _EXPORT_SECONDS: Final = 1.0  # Fixed: a collector that is down must not delay the exit.
 _SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
-
-
-class _WarningLimit:
-    """Admits ``WARNINGS_MAX`` warnings in each period. Times are monotonic seconds."""
-
-    def __init__(self) -> None:
-        #: No warning is admitted before this time.
-        self.silent_until = -inf
-        self._period_ends = -inf
-        self._admitted = 0
-
-    def try_admit(self, now: float) -> bool:
-        """Return whether to log a warning now, and count it."""
-        if now >= self._period_ends:
-            self._period_ends = now + _WARNING_PERIOD
-            self._admitted = 0
-        self._admitted += 1
-        if self._admitted == WARNINGS_MAX:
-            self.silent_until = self._period_ends
-        return self._admitted <= WARNINGS_MAX
+_REQUEST_STATS: Final = "request stats"
+_SLOW_ENTRY: Final = "apply request took too long"
 
 
 class RequestRecorder:
@@ -70,6 +48,7 @@ class RequestRecorder:
         """Set up the diagnostics that ``config`` enables, and subscribe to invalid tokens."""
         #: The unary methods whose calls must pass through ``wrap``. The set is changed in place.
         self.paths: set[str] = set()
+        self.slow_call_seconds = config.warning_unary_request_duration
         self._world = world
         self._probe: Probe = world.probe
         self._now = world.clock.monotonic
@@ -78,9 +57,6 @@ class RequestRecorder:
         self._audit = AuditLog(world, node, config, self._user_of) if config.audit_log else None
         self._spans: SpanExporter | None = None
         self._logs_requests = False
-        self._slow_call_warnings = _WarningLimit()
-        self._slow_entry_warnings = _WarningLimit()
-        self._invalid_token_warnings = _WarningLimit()
         self._on_end = self.end  # bound once, and not for each call
         self.set_log_level(config.log_level)
         authenticator.on_invalid_token = self._on_invalid_token
@@ -168,26 +144,18 @@ class RequestRecorder:
         if self._spans is not None and self._spans.may_sample(record.metadata):
             self._spans.export(record.metadata, self._span_of(record, error))
 
-    def slow_call_seconds(self, now: float) -> float:
-        """Return the duration above which a call is logged; infinity while warnings are suppressed."""
-        return (
-            inf
-            if now < self._slow_call_warnings.silent_until
-            else self._config.warning_unary_request_duration
-        )
-
     def on_slow_call(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
     ) -> None:
         """Warn about a slow unary call that has just ended, within the limit on warnings."""
-        if self._slow_call_warnings.try_admit(self._now()):
+        if not self._probe.limiter.try_suppress(_REQUEST_STATS):
             record = RequestRecord(path, request, caller.metadata, caller.client_common_name, remote, started)
-            expected = _format_duration(self._config.warning_unary_request_duration)
+            expected = _format_duration(self.slow_call_seconds)
             self._log_request("warn", record, sent, **{"expected-duration": expected})
 
     def on_slow_entry(self, entry: Entry, seconds: float) -> None:
         """Warn that applying an entry took ``seconds``. As in etcd, every member does, without an address."""
-        if not self._slow_entry_warnings.try_admit(self._now()):
+        if self._probe.limiter.try_suppress(_SLOW_ENTRY):
             return
         command = read_command(entry)
         if command is None:
@@ -195,7 +163,7 @@ class RequestRecorder:
         summary = summarize_command(command)
         self._probe.log(
             "warn",
-            "apply request took too long",
+            _SLOW_ENTRY,
             took=_format_duration(seconds),
             **{"expected-duration": _format_duration(self._config.warning_apply_duration)},
             operation=summary.operation,
@@ -206,8 +174,7 @@ class RequestRecorder:
 
     def _on_invalid_token(self, caller: Credentials) -> None:
         remote = remote_of(caller)
-        if self._invalid_token_warnings.try_admit(self._now()):
-            self._probe.log("warn", "invalid auth token", remote=remote)
+        self._probe.log("warn", "invalid auth token", remote=remote)
         self.reject_login("", remote, rpc_errors.INVALID_AUTH_TOKEN)
 
     def _user_of(self, record: RequestRecord) -> str:
@@ -227,7 +194,7 @@ class RequestRecorder:
             "response size": response_bytes,
             "request content": summarize(record.path, record.message).text(),
         }
-        self._probe.log(level, "request stats", **fields, **extra_fields)
+        self._probe.log(level, _REQUEST_STATS, **fields, **extra_fields)
 
     def _span_of(self, record: RequestRecord, error: RpcError | None) -> Span:
         """Return the span of a request that has just ended."""

@@ -19,7 +19,6 @@ from tercet.net.node.node import Node
 from tercet.net.peers.log_position import LOG_POSITION_PATH, log_position
 from tercet.net.response_memory import Account, Reservation
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
-from tercet.net.telemetry.repeated_warning import RepeatedWarning
 from tercet.net.world import World
 
 from ...call import Methods
@@ -164,9 +163,6 @@ class Handlers:
         self._v2 = v2
         self.config = config
         self._health = HealthChecks(node, gate)
-        self._failure_warnings = {
-            name: RepeatedWarning("health check failed") for name in ("health", *CHECKS)
-        }
         # A member's services have a console and a recorder; other implementations of ``Methods`` do not.
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = None
@@ -253,7 +249,7 @@ class Handlers:
         failure_reason = await self._health.health(world, serializable=serializable, exclude=exclude)
         world.probe.count("etcd_server_health_failures" if failure_reason else "etcd_server_health_success")
         if failure_reason:
-            self._failure_warnings["health"].log(world, path="/health", reason=failure_reason)
+            world.probe.log("warn", "health check failed", path="/health", reason=failure_reason)
             return plain_error(503, health_body(self.config, failure_reason, is_healthy=False))
         warning = "" if "MACHINES" in exclude else self._health.warning()
         body = health_body(self.config, warning, is_healthy=True)
@@ -283,7 +279,7 @@ class Handlers:
             self._count_check(world, endpoint, name, healthy=not reason)
             lines.append(f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok")
         if failures:
-            self._failure_warnings[endpoint].log(world, path=f"/{endpoint}", reason="; ".join(failures))
+            world.probe.log("warn", "health check failed", path=f"/{endpoint}", reason="; ".join(failures))
             return plain_error(503, "\n".join([*lines, ""]))
         if "verbose" in request.query:
             lines.append("ok")

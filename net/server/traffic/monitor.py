@@ -48,8 +48,8 @@ NameOf: TypeAlias = Callable[[Mapping[str, str], str], str]
 class SlowCalls(Protocol):
     """Warns about slow unary calls. The monitor reports them, because it times every call anyway."""
 
-    def slow_call_seconds(self, now: float) -> float:
-        """Return the duration above which a call that ends at the monotonic time ``now`` is reported."""
+    #: The duration above which a call is reported.
+    slow_call_seconds: float
 
     def on_slow_call(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
@@ -164,6 +164,7 @@ class TrafficMonitor:
         self.now = world.clock.monotonic
         self._name_of = name_of
         self._slow_calls = slow_calls
+        self._warning_seconds = inf if slow_calls is None else slow_calls.slow_call_seconds
         self._rng = world.rng.stream("traffic")
         # The start of the time that ``_samples`` covers without a gap.
         self._complete_since = self.now()
@@ -185,8 +186,11 @@ class TrafficMonitor:
         countdown = sampler.countdown
         call_bytes = sampler.call_bytes
         large_bytes = self._largest.threshold
-        slow_if_started_before = now - self._slow_threshold(now)
+        slow_if_started_before = now - self._slowest.threshold
+        warn_if_started_before = now - self._warning_seconds
         for call, sent in calls:
+            if call.started < warn_if_started_before:
+                self._warn(call.path, call, remote, call.message, sent, call.started)
             size = len(call.message) + sent
             countdown -= size + call_bytes
             is_sampled = countdown < 0
@@ -196,7 +200,7 @@ class TrafficMonitor:
                 countdown = sampler.countdown
                 call_bytes = sampler.call_bytes
                 large_bytes = self._largest.threshold
-                slow_if_started_before = now - self._slow_threshold(now)
+                slow_if_started_before = now - self._slowest.threshold
         sampler.countdown = countdown
 
     def record_call(
@@ -209,11 +213,13 @@ class TrafficMonitor:
         now = self.now()
         if now >= self._adapt_at:
             self._adapt(now)
+        if now - started > self._warning_seconds:
+            self._warn(path, _Token(metadata), remote, request, sent, started)
         sampler = self._sampler
         size = len(request) + sent
         sampler.countdown -= size + sampler.call_bytes
         is_sampled = sampler.countdown < 0
-        if is_sampled or size > self._largest.threshold or now - started > self._slow_threshold(now):
+        if is_sampled or size > self._largest.threshold or now - started > self._slowest.threshold:
             self._record_notable_call(path, _Token(metadata), remote, request, sent, started, now)
 
     def sample(self, count: int, size: int) -> float:
@@ -294,11 +300,11 @@ class TrafficMonitor:
         loads = [load for _, load in self._samples]
         return Report(now, seconds, loads, self._largest.highest(since), self._slowest.highest(since))
 
-    def _slow_threshold(self, now: float) -> float:
-        """Return the seconds above which a call may be listed among the slowest, or cause a warning."""
-        listed_above = self._slowest.threshold
-        warned_above = inf if self._slow_calls is None else self._slow_calls.slow_call_seconds(now)
-        return warned_above if warned_above < listed_above else listed_above
+    def _warn(
+        self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
+    ) -> None:
+        if self._slow_calls is not None and path in self.timed_paths:
+            self._slow_calls.on_slow_call(path, caller, remote, request, sent, started)
 
     def _record_notable_call(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float,
@@ -310,9 +316,6 @@ class TrafficMonitor:
         is_timed = path in self.timed_paths
         if not (is_sampled or is_timed or size > self._largest.threshold):
             return  # it was only slow, which is normal for a method such as Lock
-        slow_calls = self._slow_calls
-        if is_timed and slow_calls is not None and now - started > slow_calls.slow_call_seconds(now):
-            slow_calls.on_slow_call(path, caller, remote, request, sent, started)
         user = self.user_of(caller)
         key = key_of(path, request, self._rng)
         if is_sampled:

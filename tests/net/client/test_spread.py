@@ -14,6 +14,7 @@ import trio
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.recipes.spread import Participant
+from tercet.net.common.warning_limiter import LINES_MAX
 from tercet.sim.faults.operator import LOGIN, call_unary
 
 from tests.support.net.client.interruptions import restore_snapshot, save_snapshot
@@ -48,6 +49,22 @@ def test_successor_waits_for_a_cleanup_that_outlasts_the_ttl() -> None:
             await nodes.until_shares(0.2, y=4)
 
     with_cluster(test)
+
+
+def test_tasks_that_keep_ending_do_not_flood_the_log(log: list[str]) -> None:
+    ended: list[str] = []
+
+    async def task(key: str, held: tercet.LockHandle) -> None:
+        ended.append(key)
+
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db, db.spread("work", list(map(str, range(20))), task, node="x"):
+            await trio.sleep(3)
+
+    with_cluster(test)
+    *lines, summary = log
+    assert len(lines) == LINES_MAX
+    assert f"'suppressed': {len(ended) - LINES_MAX}" in summary
 
 
 def test_late_claim_takes_no_key_from_its_new_owner(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -241,7 +241,8 @@ def test_registry_that_was_never_read_gives_servfail_instead_of_nxdomain() -> No
     assert query("other.service.tercet", "A", zone).rcode() == Rcode.SERVFAIL
 
 
-def test_each_malformed_entry_is_skipped_with_one_warning() -> None:
+def test_each_malformed_entry_is_skipped_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.net.common.warning_limiter.INTERVAL_SECONDS", 0.0)
     names = (
         "web",
         "web/a..b:80",

@@ -38,6 +38,7 @@ from tercet.core.wire.peer import (
     encode_batches,
 )
 from tercet.net.channel import Channel, Identity
+from tercet.net.common.warning_limiter import LINES_MAX
 from tercet.net.dial import Dialer
 from tercet.net.peers.server import MEMBER_CONNECTIONS_MAX
 from tercet.net.peers.transport import UNKNOWN_PEERS_MAX, Peers
@@ -195,7 +196,7 @@ async def test_missing_handshake_response_causes_backoff_and_warnings() -> None:
     listener.close()
     assert min(clock.waits[5:]) >= 0.5
     received = [json.loads(line) for line in lines]
-    assert 3 <= len(received) <= 5  # after 5 s, 10 s, 20 s, perhaps 40 s
+    assert len(received) <= LINES_MAX
     assert (received[0]["level"], received[0]["msg"], received[0]["url"]) == (
         "warn",
         "cannot reach peer",

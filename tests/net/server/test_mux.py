@@ -346,7 +346,7 @@ async def test_handler_exception_closes_the_connection_unless_it_is_fatal(shared
                         assert await client.transport.receive(10) == b""
     listener.close()
     assert stopped.value.subgroup(Corruption) is not None
-    assert sum("unhandled exception in a request handler" in line for line in log) == 2
+    assert any("unhandled exception in a request handler" in line for line in log)
 
 
 async def test_disk_error_in_a_handler_is_not_mistaken_for_a_disconnect() -> None:

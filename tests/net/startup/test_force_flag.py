@@ -97,7 +97,11 @@ def test_new_flag_has_no_effect_if_the_other_members_boot_soon_afterward() -> No
     in_unchecked_cluster(test)
 
 
-def test_ignored_flag_is_reported_only_while_the_member_has_no_quorum() -> None:
+def test_ignored_flag_is_reported_only_while_the_member_has_no_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("tercet.net.common.warning_limiter.INTERVAL_SECONDS", 0.0)
+
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         def error_count() -> int:
             errors = [message for _, level, message, _ in sim.host("n1").lines if level == "error"]

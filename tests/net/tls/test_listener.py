@@ -484,7 +484,7 @@ def test_context_builds_without_ignore_unexpected_eof_option(
 async def test_repeated_rejection_is_logged_once_and_hides_no_other_reason(
     authority: Authority, server: TlsSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tercet.net.telemetry.repeated_warning.WARNING_INTERVAL", float("inf"))
+    monkeypatch.setattr("tercet.net.common.warning_limiter.INTERVAL_SECONDS", float("inf"))
     async with port(server._replace(trusted_ca_file=authority.file)) as found:
         plain = found.url.replace("https", "http")
         await found.rejection_reason(None, plain)

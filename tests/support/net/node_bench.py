@@ -21,6 +21,7 @@ from tercet.core.raft.types import (
 )
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.warning_limiter import WarningLimiter
 from tercet.net.node.incarnation_guard import IncarnationGuard
 from tercet.net.node.node import Limits, Node
 from tercet.net.world import Clock, IoWaker, World
@@ -110,6 +111,7 @@ class RecordingProbe:
         self.events: list[Any] = []
         self.counted: list[tuple[str, float]] = []
         self.logged: list[str] = []
+        self.limiter = WarningLimiter(now=lambda: 0.0, write=lambda *_: None)
 
     def step(self, event: object, effects: object, state: object) -> None:
         self.events.append(event)

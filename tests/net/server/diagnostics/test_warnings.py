@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from unittest.mock import Mock
+
+import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.diagnostics.recorder import WARNINGS_MAX
+from tercet.net.common.warning_limiter import INTERVAL_SECONDS, LINES_MAX, SUMMARY
+from tercet.net.server.diagnostics import recorder
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
@@ -23,7 +27,7 @@ def test_slow_request_is_logged_with_its_key_and_user_but_no_secret() -> None:
         async with cluster.client("app") as client:
             await make_users(client)
             await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
-        await sim.sleep(2)
+        await sim.sleep(INTERVAL_SECONDS)
         async with user(sim, "app", "alice", *cluster.endpoints) as alice:
             await alice.put(b"a/1", b"hunter2")
         call = warnings(sim, "request stats")[-1]
@@ -39,13 +43,20 @@ def test_slow_request_is_logged_with_its_key_and_user_but_no_secret() -> None:
     )
 
 
-def test_warnings_are_limited_in_each_second() -> None:
+def test_suppressed_slow_requests_are_counted_and_audited_but_not_parsed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    summarize = Mock(wraps=recorder.summarize)
+    monkeypatch.setattr(recorder, "summarize", summarize)
+
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("app") as client:
-            for seconds in (1, 2):
-                await sim.sleep(2)
-                for _ in range(WARNINGS_MAX + 5):
-                    await client.put(b"k", b"v")
-                assert len(warnings(sim, "request stats")) == seconds * WARNINGS_MAX
+            for number in range(LINES_MAX + 15):
+                await client.put(b"key/%d" % number, b"v")
+                await sim.sleep(0.2)
+        await sim.sleep(INTERVAL_SECONDS)
+        assert len(warnings(sim, "request stats")) == summarize.call_count == LINES_MAX
+        assert warnings(sim, SUMMARY) == [{"message": "request stats", "suppressed": 15}]
+        assert sim.world_for("n1").disk.read("/audit.log").count(b"key/") == LINES_MAX + 15
 
-    in_cluster(test, members=1, warning_unary_request_duration=1e-9)
+    in_cluster(test, members=1, warning_unary_request_duration=1e-9, audit_log="/audit.log")
