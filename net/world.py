@@ -507,10 +507,6 @@ class UserCall(Protocol):
     @property
     def name(self) -> str: ...
 
-    @property
-    def attempt(self) -> str:
-        """The name of this attempt if it is counted (``net.statemachine.attempts``); else ""."""
-
     def run(self) -> object:
         """Run the call and return its outcome. Never raises."""
 
@@ -539,12 +535,30 @@ class UserCode(Protocol):
         checkpoint.
         """
 
-    def has_stopped_in(self, attempt: str) -> bool | None:
-        """Return whether a process of this member ended during a ``UserCall.attempt``; None while it runs."""
+    def read_record(self, name: str, size: int) -> bytes:
+        """Return up to ``size`` bytes of a call record (``statemachine.crash_guard``); b"" if it is new.
+
+        This may wait for the disk and raise ``OSError``, so only a job calls it.
+        """
+
+    def write_record(self, name: str, data: bytes) -> None:
+        """Overwrite a call record, whose size is constant. It outlives the process, but is not synced.
+
+        This may wait for the disk and raise ``OSError``, so only a job calls it.
+        """
+
+    def close_records(self) -> None:
+        """Release the files of the call records. A later read or write opens them again."""
 
 
 class InlineUserCode:
-    """A ``UserCode`` that runs the calls in the caller's task, without a time limit."""
+    """A ``UserCode`` that runs the calls in the caller's task, without a time limit.
+
+    Its call records are in memory.
+    """
+
+    def __init__(self) -> None:
+        self.records: dict[str, bytes] = {}
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
         """Run each call of the job, and send the outcome back to it. This is not a checkpoint."""
@@ -554,9 +568,14 @@ class InlineUserCode:
                 call = job.send(outcome)
                 outcome = call.run()
 
-    def has_stopped_in(self, attempt: str) -> bool | None:
-        """As in ``UserCode``. Nothing is recorded, so this is never true."""
-        return False
+    def read_record(self, name: str, size: int) -> bytes:
+        return self.records.get(name, b"")[:size]
+
+    def write_record(self, name: str, data: bytes) -> None:
+        self.records[name] = data
+
+    def close_records(self) -> None:
+        pass
 
 
 class Probe(Protocol):

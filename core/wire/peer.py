@@ -30,7 +30,7 @@ from ..raft.types import Message, Natural, SnapshotRequest
 
 MAGIC: Final = b"TERCET\r\n"
 #: Members of different versions do not connect.
-FORMAT_VERSION: Final = 6
+FORMAT_VERSION: Final = 7
 #: Maximum payload after the handshake: a 1 MiB append, the largest request (64 MiB), and headroom.
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.

@@ -22,5 +22,5 @@ This package needs no node. The router, the leader, the rollout of versions and 
 - A *conversion* is a method with ``@tercet.convert``, which turns a stored value into a later version's form.
 - A *rewrite* applies the migrations to all stored values in the background (``rewrite``).
 - A *hidden* field or attribute is stored, but the active class lacks it, as after a rollback.
-- An *attempt* is a replicated row which records that a leader is about to run a suspect (``attempts``).
+- A *fingerprint* is a checksum by which a restarted member recognizes a call (``crash_guard``).
 """

@@ -32,6 +32,7 @@ class CallLog:
         self._failure_log_fields: list[dict[str, Any]] = []  # one dict for each log line
         #: Ordinary fields that have become large, as ``shop.orders``, with their sizes in bytes.
         self.large_fields: list[tuple[str, int]] = []
+        self.disk_error: OSError | None = None  # of the call record (``crash_guard``)
 
     def record_metrics(self, machine: str, method: str, calls: int, errors: int, seconds: float) -> None:
         """Record calls of a method that exists."""
@@ -65,5 +66,8 @@ class CallLog:
         for field, size in self.large_fields:
             text = "a large field is rewritten whole by each change: declare it as a tercet.Table"
             probe.log("warn", text, field=field, bytes=size)
+        if self.disk_error is not None:
+            text = "cannot record the running calls, so one may stop this member repeatedly: check the disk"
+            probe.log("warn", text, error=str(self.disk_error))
         for fields in self._failure_log_fields:
             probe.log("error", "a state machine method failed", **fields)

@@ -34,6 +34,7 @@ from .compatibility import Candidate
 from .conversion import StampedCodec, StoredForms
 from .declare import Field, Method, declared_conversions
 from .errors import InvalidCall
+from .fingerprints import class_fingerprint, fingerprint_of
 from .models import create_decoder, has_models, type_info
 from .schema import Schema, Stored
 from .shape import Shape, arguments_shape, shape_of, table_shape
@@ -56,11 +57,12 @@ class UnresolvedType(TypeError):
 class Function:
     """A method that is called with JSON: a list of positional arguments or an object of named ones."""
 
-    def __init__(self, method: Method[..., Any]) -> None:
+    def __init__(self, method: Method[..., Any], machine_fingerprint: int) -> None:
         """Read the method's signature and type hints, and prepare the checks of its arguments and result."""
         function = method.function
         self.function = function
         self.name = method.name
+        self.fingerprint = fingerprint_of(machine_fingerprint, method.name)
         self.is_query = method.is_query
         self.description = cleandoc(method.__doc__ or "")
         hints = get_type_hints(function, include_extras=True)
@@ -328,6 +330,7 @@ class Definition:
         "conversions",
         "description",
         "events",
+        "fingerprint",
         "has_upgrade",
         "machine",
         "methods",
@@ -352,6 +355,7 @@ class Definition:
         self.machine = machine
         self.name: str = machine.machine_name
         self.description = cleandoc(machine.__doc__ or "")
+        self.fingerprint = class_fingerprint(machine)
         self.has_upgrade = _overrides_upgrade(machine)
         #: The ordinary fields, the fields that are tables, and the commands and queries, each by name.
         self.scalars: dict[str, Scalar] = {}
@@ -381,7 +385,7 @@ class Definition:
     def _add_member(self, name: str, value: Any) -> None:
         """Register a class attribute if it is a command, a query, a field or a conversion."""
         if isinstance(value, Method):
-            self.methods[name] = Function(value)
+            self.methods[name] = Function(value, self.fingerprint)
         elif isinstance(value, Field):
             self._add_field(name, self._field_types[name], value.default)
             if value.formerly:

@@ -7,7 +7,7 @@
 | `NAME/timers` | derived from its name   | ``Timer``                                    |
 | `NAME/due`    | due time, key of a timer| nil; see ``timers``                          |
 | `NAME/timer-counts` | see ``timers``    | the number of timers of a command            |
-| `NAME/attempts` | a hash of a call      | ``attempts.Attempt``                         |
+| `NAME/attempts` | empty                 | see ``fingerprints.reset_attempts``          |
 | `NAME/events` | its number in 8 bytes   | ``Event``                                    |
 | `NAME/newest-events` | a class name     | the number of its newest event               |
 | `NAME/rewrites` | see ``Schema.stored`` | ``rewrite.Position``                         |
@@ -48,12 +48,12 @@ MACHINE_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 TIMERS: Final = "/timers"
 EVENTS: Final = "/events"
 DUE: Final = "/due"
-ATTEMPTS: Final = "/attempts"
+ATTEMPTS: Final = "/attempts"  # a backup of an earlier build may have further rows here, which are unused
 NEWEST_EVENTS: Final = "/newest-events"
 TIMER_COUNTS: Final = "/timer-counts"
 REWRITES: Final = "/rewrites"
 
-#: An export omits these groups: the attempts name members, and an import rebuilds the others.
+#: An export omits these groups, which an import rebuilds.
 NOT_EXPORTED: Final = (ATTEMPTS, DUE, NEWEST_EVENTS, TIMER_COUNTS)
 #: The number of events that a state machine retains, and the size of one as JSON.
 EVENTS_MAX: Final = 10_000

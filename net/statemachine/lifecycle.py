@@ -27,6 +27,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
 from .compatibility import Candidate, contents_of, why_unreadable
+from .fingerprints import reset_attempts
 from .idempotency import check_imported_key_row
 from .layout import (
     COMPLETED,
@@ -315,6 +316,7 @@ class Lifecycle:
         # having all rows is not enough to make the state available.
         has_all_rows = request.offset + len(request.rows) == request.row_count
         if has_all_rows and request.is_last:
+            reset_attempts(self._rows, name, operation.id)  # the replaced state may have caused stops
             self._finish_operation(name, operation)
 
     def _store_imported_row(self, name: str, group: str, key: bytes, value: bytes) -> None:

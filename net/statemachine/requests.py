@@ -68,7 +68,6 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     user: Identity
     groups: list[Calls]
     size: int  # an estimate of its memory, in bytes
-    is_retry: bool = False  # an earlier attempt got no response
     action: Action = Action.CALL
     message: bytes = b""
     options: Options | None = None

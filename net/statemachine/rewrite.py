@@ -22,11 +22,12 @@ from msgspec.structs import replace
 
 from tercet.core.group import Group
 
-from .attempts import GIVEN_UP, Attempts, CrashSuspect, code_identity, identify_suspect
 from .codec import encode
 from .conversion import StampedCodec, convert_json, needs_conversion
+from .crash_guard import GIVEN_UP, CrashGuard
 from .definition import Definition, Function
 from .errors import MESSAGE_CHARACTERS_MAX, is_deliberate_rejection
+from .fingerprints import background_fingerprint
 from .layout import (
     EVENT_BYTES_MAX,
     EVENTS,
@@ -53,8 +54,6 @@ _BATCH_SECONDS: Final = 0.01  # Fixed: time on this host's CPU.
 _FIRST_BATCH_VALUES: Final = 16
 #: A batch scans at most this many times ``VALUES_MAX`` rows, including those that need no conversion.
 _SCANNED_ROWS_PER_VALUE: Final = 8
-#: A leader counts the attempts of this many batches, which cover the lost entries of an earlier leader.
-_COUNTED_BATCHES: Final = 16
 #: After a pass in which conversions have failed, the next one starts after this many seconds.
 RETRY_SECONDS: Final = 60.0  # Fixed: only a pause between attempts.
 
@@ -163,10 +162,7 @@ class Rewriter:
         self._rows = rows
         self._schemas = schemas
         self._values_per_batch = _FIRST_BATCH_VALUES
-        self.paused_until = 0.0  # no batch is due before this time
-        # The previous leader may have crashed in one of the next batches. So these are suspects.
-        self._suspect_batches_left = _COUNTED_BATCHES
-        self._last_suspect: CrashSuspect | None = None  # identifies the previous batch, if that was a suspect
+        self._paused_until = 0.0  # no batch is due before this time
         #: When the next batch is due for each target. All are due now, even those that have failed before,
         #: because a new leader may have a corrected conversion.
         self._due_time_by_target: dict[str, float] = {}
@@ -184,32 +180,15 @@ class Rewriter:
         if not self._due_time_by_target:
             return None
         earliest = min(self._due_time_by_target.values())
-        return max(earliest, self.paused_until)  # the pause after a batch leaves time for clients' calls
+        return max(earliest, self._paused_until)  # the pause after a batch leaves time for clients' calls
 
-    def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
-        """Return the next batch of stored values to convert, and a ``CrashSuspect`` or None.
-
-        A batch is a suspect if its conversions may have crashed an earlier leader. The log must then record
-        each attempt before the batch runs, so that the cluster can give it up after repeated crashes.
-        """
+    def next_batch(self, scope: Scope, guard: CrashGuard) -> RewriteBatch:
+        """Return the next batch of stored values to convert."""
         target = min(self._due_time_by_target, key=lambda target: self._due_time_by_target[target])
         position = self._start_of_next_batch(target)
-        suspect = self._batch_suspect(scope.definition, target, position)
-        if suspect is not None and self._was_attempted_by_earlier_leader(suspect, attempts):
-            # Use the largest size, so that this batch again includes the value that causes the crash. Crashes
-            # are counted by a batch's starting position. If a smaller batch succeeded, the next one would
-            # start at a new position, with a new count.
-            self._values_per_batch = VALUES_MAX
-        self._last_suspect = suspect
-        batch = RewriteBatch(scope, target=target, position=position, values_max=self._values_per_batch)
-        return batch, suspect
-
-    def _was_attempted_by_earlier_leader(self, suspect: CrashSuspect, attempts: Attempts) -> bool:
-        """Return whether the log shows that an earlier leader began the batch ``suspect``, but no outcome."""
-        # ``next_batch`` is called again for the same batch after this leader has recorded its own attempt. So
-        # a record is from an earlier leader only if it already exists at the first call.
-        is_first_call_for_batch = suspect != self._last_suspect
-        return is_first_call_for_batch and attempts.is_recorded(suspect)
+        return RewriteBatch(
+            scope, target=target, position=position, values_max=self._values_per_batch, guard=guard
+        )
 
     def _start_of_next_batch(self, target: str) -> Position:
         """Return where to continue converting the old values of ``target``: a field, the events or timers."""
@@ -222,31 +201,14 @@ class Rewriter:
         failed_key, rows_before = position.first_failed
         return Position(next_key=failed_key, visited=rows_before, error=position.error, is_retry=True)
 
-    def _batch_suspect(self, definition: Definition, target: str, position: Position) -> CrashSuspect | None:
-        """Return the identity under which the log counts the attempts of a batch; None if it need not.
-
-        A user's conversion may have crashed the previous leader. Counting the attempts keeps the same batch
-        from crashing one leader after another.
-        """
-        if self._suspect_batches_left <= 0:
-            # The previous leader was at most a few batches ahead of the log. This leader has completed more
-            # than that, so it is past any batch that could have caused the crash.
-            return None
-        if not definition.conversions:
-            return None  # the batch only adds defaults, and runs no conversion of the user
-        # With ``is_upgrade``, a batch that has crashed too many leaders stays rejected. Its identity includes
-        # the code of the conversions, so a release that corrects them gets new attempts.
-        code = [code_identity(function) for function in definition.conversions.values()]
-        return identify_suspect(self._machine, "rewrite", target, position.next_key, code, is_upgrade=True)
-
     def give_up(self, batch: RewriteBatch) -> str:
-        """Stop a background conversion whose ``batch`` has crashed too many members. Return the error to log.
+        """Stop a background conversion whose ``batch`` keeps stopping this member. Return the error to log.
 
         This affects only the batch's target: one field, the events or the timers. Their conversion continues
         when a release changes the conversion functions.
         """
         del self._due_time_by_target[batch.target]
-        error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
+        error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP.reason}: correct the conversions"
         # A subscriber waits for the conversion of an old event only during the first pass over the events.
         # ``is_retry`` marks that pass as over, so the subscriber gets an error instead of waiting forever.
         self._store_position(batch.target, replace(batch.position, error=error, is_retry=True))
@@ -255,7 +217,7 @@ class Rewriter:
     def retry_with_one_value(self, at: float) -> None:
         """Schedule a batch of a single value for the time ``at``, after a batch that has had no effect."""
         self._values_per_batch = 1
-        self.paused_until = at
+        self._paused_until = at
 
     def record_success(self, batch: RewriteBatch, outcome: Outcome, seconds: float) -> str:
         """Store the position after a batch that took ``seconds``, and schedule the next batch.
@@ -263,8 +225,6 @@ class Rewriter:
         Return an error to log if the batch ends a pass that could not convert all values; otherwise "".
         """
         started_at = batch.scope.time.elapsed
-        # Only a leader's first few batches are suspected of having crashed the previous leader.
-        self._suspect_batches_left -= 1
         self._adapt_batch_size(seconds)
         self._pause_after_batch(started_at, seconds)
 
@@ -284,7 +244,7 @@ class Rewriter:
     def _pause_after_batch(self, started_at: float, seconds: float) -> None:
         """Pause for as long as a batch has run, so that the calls of clients get at least half the time."""
         seconds_between_starts = max(2 * seconds, _BATCH_SECONDS)
-        self.paused_until = started_at + seconds_between_starts
+        self._paused_until = started_at + seconds_between_starts
 
     def _store_position(self, target: str, position: Position) -> None:
         """Write the progress of a rewrite to the next entry, so that a later leader can continue it."""
@@ -323,6 +283,8 @@ class RewriteBatch(Transaction):
     target: str = ""  # a key of ``Schema.stored``
     position: Position = Position()  # where the batch starts
     values_max: int = 1  # how many values it may convert, or fail to convert
+    guard: CrashGuard | None = None
+    is_given_up: bool = False  # it has reached a value that keeps stopping this member
 
     @property
     def name(self) -> str:
@@ -343,19 +305,17 @@ class RewriteBatch(Transaction):
         user code.
         """
 
-        def fail_to_convert(row: bytes) -> bytes | None:
-            if self._needs_no_conversion(row):  # the batch passes over such rows on the way to its value
-                return None
+        def fail_to_convert(row: bytes) -> bytes:
             raise TypeError(reason)
 
         return self._convert_rows(fail_to_convert)
 
-    def _convert_rows(self, convert: Callable[[bytes], bytes | None]) -> Outcome:
+    def _convert_rows(self, convert: Callable[[bytes], bytes]) -> Outcome:
         """Convert rows from ``position`` on until the batch is full. Return the writes and the new position.
 
         Args:
-            convert: Returns the new value of a row, or None if it needs no conversion. If it raises, the
-                row stays as it is, and the position records the failure.
+            convert: Returns the new value of an old row. If it raises, the row stays as it is,
+                and the position records the failure.
         """
         position = self.position
         group, rows = self._remaining_rows()
@@ -369,8 +329,11 @@ class RewriteBatch(Transaction):
                 next_key = key
                 break
             try:
-                converted = convert(row)
-                if converted is not None:
+                if not self._needs_no_conversion(row):
+                    if not self._admit(key):
+                        self.is_given_up = True
+                        return Outcome()
+                    converted = convert(row)
                     self._check_size(converted)
                     writes.append((group, key, converted))
                     written_bytes += len(key) + len(converted)
@@ -392,6 +355,16 @@ class RewriteBatch(Transaction):
             failed=position.failed + failure_count,
         )
         return Outcome(result=encode(position), writes=writes, size=written_bytes)
+
+    def _admit(self, key: bytes) -> bool:
+        """Record that the value with this key is converted next. Return False if it is given up."""
+        # Stops are counted for a value, because each leader divides the values into other batches.
+        assert self.guard is not None
+        definition = self.scope.definition
+        fingerprint = background_fingerprint(
+            self.scope.rows, definition.name, definition.fingerprint, self.target, key
+        )
+        return self.guard.admit([fingerprint], is_permanent=True) > 0
 
     def _is_full(self, attempted_values: int, written_bytes: int, scanned_rows: int) -> bool:
         """Return whether the batch has done so much work that it must end before the next row."""
@@ -444,18 +417,16 @@ class RewriteBatch(Transaction):
         timer = _decode_timer(row)
         return not needs_conversion(migrations, timer.method, timer.version)
 
-    def _row_converter(self) -> Callable[[bytes], bytes | None]:
-        """Return the function that converts a row of the target, or returns None for an up-to-date row."""
+    def _row_converter(self) -> Callable[[bytes], bytes]:
+        """Return the function that converts an old row of the target."""
         if self.target == EVENTS:
             return self._convert_event
         if self.target == TIMERS:
             return self._convert_timer
         return partial(_convert_field_value, self._field_codec())
 
-    def _convert_event(self, row: bytes) -> bytes | None:
-        """Return the converted row of an event; None if it needs no conversion."""
-        if self._needs_no_conversion(row):
-            return None
+    def _convert_event(self, row: bytes) -> bytes:
+        """Return the converted row of an event."""
         definition = self.scope.definition
         event = _decode_event(row)
         migrations = definition.active.stored[EVENTS].migrations
@@ -467,10 +438,8 @@ class RewriteBatch(Transaction):
         event_decoders(definition.events[event.type]).without_validators(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
 
-    def _convert_timer(self, row: bytes) -> bytes | None:
-        """Return the converted row of a timer; None if it needs no conversion."""
-        if self._needs_no_conversion(row):
-            return None
+    def _convert_timer(self, row: bytes) -> bytes:
+        """Return the converted row of a timer."""
         definition = self.scope.definition
         timer = _decode_timer(row)
         arguments = _converted_arguments(definition, timer)
@@ -529,10 +498,8 @@ class TimerCall(Transaction):
         return super().cancel_timer(name)
 
 
-def _convert_field_value(codec: StampedCodec, row: bytes) -> bytes | None:
-    """Return the converted row of a field or of an item of a table; None if it needs no conversion."""
-    if codec.is_current(row):
-        return None
+def _convert_field_value(codec: StampedCodec, row: bytes) -> bytes:
+    """Return the converted row of a field or of an item of a table."""
     value = codec.decode(row)  # this converts it to the active version
     # The old row supplies the hidden attributes: those that the active class lacks, but must preserve.
     return codec.encode(value, previous=row)

@@ -45,8 +45,8 @@ from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 
 _CONFIRMED_MAX = 1024  # more rounds than a member confirms while one read waits
-#: Twice the limit on counted attempts, because deposed leaders may run a first attempt too.
-_EXITS_MAX = 4
+#: How often one call may end the process of one member.
+_EXITS_MAX = 2
 _READS = ObjectId.component(Component.READS)
 _MACHINES = ObjectId.component(Component.MACHINES)
 
@@ -144,9 +144,9 @@ class DriverChecker:
         if not self._members:
             self._is_restored = state.applied_index > 0
         self._members[name] = _MemberProcess(state, self._node_of(name))
-        for (call, _), exits in self._sim.harmful_calls.exits.items():
+        for (host, call, _), exits in self._sim.harmful_calls.exits.items():
             if exits > _EXITS_MAX:
-                detail = f"one call of {call} has ended {exits} processes"
+                detail = f"one call of {call} has ended {exits} processes of {host}"
                 self._report(name, "bounded attempts", detail, _MACHINES)
 
     def _attach_once_started(self, name: str, member: _MemberProcess) -> None:

@@ -184,7 +184,6 @@ KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({
     "idempotency.step_keys": Knob((1, 2), "net.statemachine.idempotency._STEP_KEYS"),
     "lifecycle.moved_bytes": Knob((500,), "net.statemachine.lifecycle._MOVED_BYTES"),
     "rewrite.bytes_max": Knob((200, 500), "net.statemachine.rewrite._BYTES_MAX"),
-    "rewrite.counted_batches": Knob((1,), "net.statemachine.rewrite._COUNTED_BATCHES"),
     "rewrite.retry_seconds": Knob((1,), "net.statemachine.rewrite.RETRY_SECONDS"),
     "machines.backlog_per_call": Knob((2,), "net.statemachine.transaction._BACKLOG_PER_CALL"),
     "bootstrap_defrag_threshold_megabytes": Knob((1,)),

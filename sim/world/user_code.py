@@ -51,10 +51,8 @@ class HarmfulCalls:
     def __init__(self, end_process: Callable[[Process], None]) -> None:
         self.end_process = end_process
         self.is_active = False
-        #: How often each call has ended a process, by its name and the number that it has given.
-        self.exits: Counter[tuple[str, int]] = Counter()
-        #: The host and the ``UserCall.attempt`` of each of those exits. A real member keeps them on disk.
-        self.attempts: set[tuple[str, str]] = set()
+        #: How often each call has ended a process, by its host, its name and the number that it has given.
+        self.exits: Counter[tuple[str, str, int]] = Counter()
 
 
 def simulate_harm(harm: str, number: int) -> bool:
@@ -84,6 +82,7 @@ class SimUserCode:
     def __init__(
         self,
         process: Process,
+        records: dict[str, bytes],
         rng: random.Random,
         harmful_calls: HarmfulCalls,
         on_unawaited_error: Callable[[str, BaseException], None] | None,
@@ -92,6 +91,7 @@ class SimUserCode:
         self.harmful_calls = harmful_calls
         self.harm: tuple[str, int] | None = None  # what the running call has passed to ``simulate_harm``
         self._process = process
+        self._records = records
         self._rng = rng
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
@@ -144,14 +144,23 @@ class SimUserCode:
     def _exit_in(self, call: UserCall, number: int) -> None:
         """End the process, and raise ``ProcessDied``."""
         if self._process.alive:
-            self.harmful_calls.exits[call.name, number] += 1
-            self.harmful_calls.attempts.add((self._process.host.name, call.attempt))
+            self.harmful_calls.exits[self._process.host.name, call.name, number] += 1
             self.harmful_calls.end_process(self._process)
         self._process.check()
 
-    def has_stopped_in(self, attempt: str) -> bool | None:
-        """As in ``UserCode``. Other faults end a simulated process only between calls."""
-        return (self._process.host.name, attempt) in self.harmful_calls.attempts
+    def read_record(self, name: str, size: int) -> bytes:
+        """As in ``UserCode``."""
+        return self._records.get(name, b"")[:size]
+
+    def write_record(self, name: str, data: bytes) -> None:
+        """As in ``UserCode``."""
+        # After a conversion has requested an exit, a real process would not reach the rest of its batch.
+        has_exited = self.harm is not None and self.harm[0] == "exit"
+        if self._process.alive and not has_exited:
+            self._records[name] = data
+
+    def close_records(self) -> None:
+        """As in ``UserCode``. A simulated record has no file."""
 
 
 @contextmanager

@@ -155,7 +155,9 @@ class SimWorld:
         process = Process(host, host.start_count)
         clock = SimClock(process, host.clock)
         rng = SimRng(process)
-        user_code = SimUserCode(process, rng.stream("user code"), self.harmful_calls, self.on_unawaited_error)
+        user_code = SimUserCode(
+            process, host.call_records, rng.stream("user code"), self.harmful_calls, self.on_unawaited_error
+        )
         process.world = World(
             name=host.name,
             clock=clock,
@@ -426,6 +428,7 @@ class SimMachine(Host):
         super().__init__(engine, name, index)
         self.disk = SimDisk(engine, self, file_system)
         self.clock = HostClock(engine, self, epoch_ns)
+        self.call_records: dict[str, bytes] = {}  # see ``UserCode``; disk faults do not affect them
 
 
 class SimRng:

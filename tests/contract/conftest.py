@@ -25,7 +25,7 @@ def _run_real(folder: Path, body: Body) -> None:
         world = real_world("real", seed=1, log_level="fatal", environment={})
         world = replace(world, open_log=lambda _, path: RealLogFile(path, AUDIT_LOG_ROTATION))
         if hasattr(os, "register_at_fork"):  # Windows runs no state machines
-            world = replace(world, user_code=ThreadedUserCode(folder / "attempts", Watchdog(60, exits=False)))
+            world = replace(world, user_code=ThreadedUserCode(folder, Watchdog(60, exits=False)))
         with trio.fail_after(60):
             await body(world)
 

@@ -18,7 +18,6 @@ class Square:
 
     number: int
     name: str = "square"
-    attempt: str = ""
     on_unawaited_error: Callable[[str, BaseException], None] | None = None
 
     def run(self) -> object:
@@ -51,13 +50,20 @@ def test_error_of_the_job_is_raised_in_the_caller(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_attempt_that_has_returned_has_not_stopped_the_process(machine: Machine) -> None:
+def test_each_call_record_keeps_its_last_write_after_it_is_closed(machine: Machine) -> None:
     async def body(world: World) -> None:
-        def job() -> UserJob:
-            assert (yield Square(2, attempt="a1")) == 4
+        user_code = world.user_code
 
-        assert world.user_code.has_stopped_in("a1") is False
-        await world.user_code.run(job(), 60, lambda: None)
-        assert world.user_code.has_stopped_in("a1") is False
+        def job() -> UserJob:
+            user_code.write_record("commands", b"old")
+            yield Square(2)
+            user_code.write_record("commands", b"new")
+            user_code.close_records()
+            assert user_code.read_record("commands", 10) == b"new"
+            assert user_code.read_record("commands", 2) == b"ne"
+            assert user_code.read_record("queries", 10) == b""
+
+        await user_code.run(job(), 60, lambda: None)
+        user_code.close_records()
 
     machine.run(body)

@@ -57,6 +57,7 @@ from tercet.net.startup import auto_promote
 from tercet.net.statemachine import (
     clock,
     codec,
+    crash_guard,
     definition,
     evaluator,
     idempotency,
@@ -340,6 +341,8 @@ def state_machine_reference_phrases() -> list[str]:
         f"returns more than {size(definition.RESULT_BYTES_MAX)}",
         f"nested more than {codec.NESTING_MAX} levels",
         f"more than {user_code.CPU_SECONDS:g} seconds of CPU time",
+        f"gives up a call after {crash_guard.STOPS_MAX} stops",
+        f"`StateMachineError` for {crash_guard.REJECTION_SECONDS:g} seconds",
         f"A key has 1 to {requests.IDEMPOTENCY_KEY_BYTES_MAX} bytes",
         f"An outcome of more than {size(sessions.ROW_BYTES_MAX)}",
         f"beyond {size(idempotency.OUTCOME_BYTES_MAX)} per user",

@@ -34,7 +34,6 @@ class Harmful(tercet.StateMachine):
 
     @tercet.command
     def later(self, how: str) -> None:
-        # Not within 3 s of the last election, when even the first attempt of a timer is counted.
         self.set_timer("harm", 3, self.add, how)
         self.set_timer("next", 3, self.add)
 """
@@ -62,24 +61,27 @@ def supervised(cluster: Cluster) -> Iterator[list[int]]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("how", "status"), [
-    ("exit", 3),
-    pytest.param("block", 14, marks=pytest.mark.skipif(sys.platform != "linux", reason="needs POSIX timers")),
+@pytest.mark.parametrize(("how", "status", "members"), [
+    ("exit", 3, 3),
+    pytest.param("block", 14, 1, marks=pytest.mark.skipif(sys.platform != "linux", reason="POSIX timers")),
 ])  # fmt: skip
-def test_harmful_call_and_timer_each_stop_at_most_two_members(tmp_path: Path, how: str, status: int) -> None:
+def test_harmful_call_and_timer_each_stop_a_member_at_most_twice(
+    tmp_path: Path, how: str, status: int, members: int
+) -> None:
     (tmp_path / "harmful.py").write_text(_SOURCE)
     flags = ("--machine", f"{tmp_path}/harmful.py:Harmful", "--machine-call-timeout", "200ms")
     with (
-        Cluster(tmp_path / "data", 3, flags=flags) as cluster,
+        Cluster(tmp_path / "data", members, flags=flags) as cluster,
         supervised(cluster) as statuses,
-        tercet.connect_sync(cluster.endpoints, timeout=30) as db,
+        tercet.connect_sync(cluster.endpoints, timeout=120) as db,
     ):
         assert db.call("harmful.add") == 1
-        with pytest.raises(tercet.StateMachineError, match="members stopped or were blocked"):
+        with pytest.raises(tercet.StateMachineError, match="member stopped or was blocked"):
             db.call("harmful.add", how)
         assert db.call("harmful.add") == 2
         cluster.wait_healthy()
-        assert statuses == [status] * 2
+        stops_by_call = len(statuses)
+        assert 2 <= stops_by_call <= 2 * members
         if how == "block":
             assert any('harmful.py", line 10 in add' in member.log for member in cluster.members)
 
@@ -90,11 +92,11 @@ def test_harmful_call_and_timer_each_stop_at_most_two_members(tmp_path: Path, ho
             found = member.http("/v3/machine/inspect", {"machine": "harmful", "part": "TIMERS"}, timeout=2)
             return [one.get("is_suspended") for one in (found or {}).get("timers", ())] == [True]
 
-        wait_until("the timer is suspended", is_suspended)
+        wait_until("the timer is suspended", is_suspended, 120)
         assert db.call("harmful.add") == 4, "the other timer has fired"
         cluster.wait_healthy()
-        assert statuses in ([status] * 4, [status] * 3), "3 after a further election on a busy host"
-        print("exit statuses:", statuses)
+        assert 2 <= len(statuses) - stops_by_call <= 2 * members
+        assert set(statuses) == {status}
         if how == "exit":
             assert '"harm"  add ["exit"]  suspended (failures: 1' in ctl(
                 member, "machine", "timers", "harmful"

@@ -114,8 +114,6 @@ net/peers/snapshot_send.py:
   _Transfer._receive_acks: A receiver's disk must stall for seconds within a transfer, which few runs draw.
   _Transfer._resume: No peer violates the protocol.
   _Transfer._receive_frame: No peer violates the protocol.
-net/server/machines/attempt_checks.py:
-  AttemptChecks._request: The member that made an attempt must be removed before it responds, which few runs draw.
 net/server/machines/leader.py:
   Leader._reject_waiting: A leader that cannot evaluate usually steps down before a queued request expires.
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.
@@ -136,12 +134,6 @@ net/startup/recovery.py:
   _check_log_may_be_empty: The segments after a missing one must have only hard states, which is rare.
 net/statemachine/activation.py:
   Activation._read_moved_field: No table that becomes a dict is larger than --max-request-bytes.
-net/statemachine/attempts.py:
-  code_identity: All conversions and upgrades of the workloads are plain functions.
-  Attempts.decide: A second request must repeat a call whose leader stays down, which few runs draw.
-  Attempts._decide_after_unfinished_attempt: A second request must repeat a call whose leader stays down, which few runs draw.
-  Attempts._attempt_for_all_requests: A second request must repeat a call whose leader stays down, which few runs draw.
-  Attempts._delete_other_expired_attempts: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
   _check_name_and_version: The classes of the workloads are valid.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
@@ -179,16 +171,20 @@ net/statemachine/conversion.py:
   _normalize_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
   _reject_unconverted_rename: This mistake of a conversion is one of many that machine-lifecycle draws.
   _copy_hidden_attributes: A release must write a new value that lacks a hidden field with a default, which is rare.
+net/statemachine/crash_guard.py:
+  CrashGuard.start_job: A leader must be paused during a call and then deposed, which few runs draw.
+  CrashGuard.on_deposed: A leader must be paused during a call and then deposed, which few runs draw.
+  CrashGuard._set_stops: A call that was given up gets another attempt only after a minute.
+  CrashGuard._load: Disk faults do not affect simulated call records.
+  CrashGuard._set_running: Disk faults do not affect simulated call records.
+  CrashGuard._warn_once: Disk faults do not affect simulated call records.
 net/statemachine/errors.py:
   typed_error_of: Simulated clients share a process with the members, so they have every error class.
   _find_error_class: Simulated clients share a process with the members, so they have every error class.
-net/statemachine/evaluator/call_runner.py:
-  CallRunner._run_retry: A command must end two leaders before the faults heal, which few runs draw.
 net/statemachine/evaluator/quota.py:
   _net_growth: A command must clear a table while the database is full, which is rare.
 net/statemachine/evaluator/timer_runner.py:
-  TimerRunner._hold_back_suspect: A timer must end two leaders, which few runs draw.
-  TimerRunner._finish_timer: A timer must lack a thread right after an election, which few runs draw.
+  TimerRunner._finish_timer: A timer must lack a thread, or end one member twice, which few runs draw.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.

@@ -30,7 +30,6 @@ class CallRequest(_message.Message):
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     INLINE_FAILURE_FIELD_NUMBER: _builtins.int
-    IS_RETRY_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
@@ -43,10 +42,6 @@ class CallRequest(_message.Message):
     """For queries: read the member's own state, which may be stale. A command is rejected."""
     inline_failure: _builtins.bool
     """Report a failure of the method in CallResponse.failure, with details, instead of as a gRPC status."""
-    is_retry: _builtins.bool
-    """An earlier attempt got no response. The leader counts this attempt, in case the call stops members.
-    It tells requests with equal calls apart by the idempotency key, or else by session, whose id may be 0.
-    """
     idempotency_key: _builtins.str
     """For commands: at most 256 bytes. A later call of this user with the same key gets the stored outcome."""
     @_builtins.property
@@ -66,13 +61,12 @@ class CallRequest(_message.Message):
         serializable: _builtins.bool = ...,
         session: Global___Session | None = ...,
         inline_failure: _builtins.bool = ...,
-        is_retry: _builtins.bool = ...,
         held: Global___Held | None = ...,
         idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "held", b"held", "idempotency_key", b"idempotency_key", "inline_failure", b"inline_failure", "is_retry", b"is_retry", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "held", b"held", "idempotency_key", b"idempotency_key", "inline_failure", b"inline_failure", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,8 +27,10 @@ from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...response_memory import SMALL_BYTES, account_of
 from ...statemachine.call_log import CallLog, UserCodeJob
+from ...statemachine.crash_guard import CrashGuard
 from ...statemachine.definition import Definition
 from ...statemachine.errors import Failure
+from ...statemachine.fingerprints import call_fingerprints
 from ...statemachine.layout import SCHEMAS, Rows, Time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...statemachine.schema import Schema
@@ -77,6 +79,7 @@ class Queries:
         self._definitions = definitions
         self._forward = forward
         self._call_seconds = call_seconds
+        self._guard = CrashGuard(world.user_code, "queries", world.clock.monotonic)
         self._queues: dict[Client, deque[_Query]] = {}
         self._queued_bytes = Shares()  # of the requests, by client
         #: By state machine: its schema row, and the class bound to it if that is the active one.
@@ -219,6 +222,7 @@ class Queries:
         """
         clock = self._world.clock.monotonic
         result_bytes = 0
+        self._guard.start_job(log)
         for query in queries:
             calls = query.request.groups[0]
             _, definition = self._bound_classes[calls.machine]
@@ -226,15 +230,19 @@ class Queries:
             scope = Scope(definition, rows, Time())
             function = definition.methods[calls.method]
             call = Transaction(scope, function, calls.arguments[0])
+            [fingerprint] = call_fingerprints(function.fingerprint, [call.arguments])
             started = clock()
-            outcome = yield call
+            outcome = yield from self._guard.run(call, fingerprint)
             failure = log.log_and_return_failure(call, outcome)
             result = failure or outcome.result  # type: ignore[union-attr]
             query.outcome = result
             log.record_metrics(calls.machine, calls.method, 1, failure is not None, clock() - started)
             result_bytes += len(result) if isinstance(result, bytes) else 0
             if self._is_closed or result_bytes >= _RESULT_BYTES_PER_JOB:
-                return
+                break
+        evidence = self._guard.end_job()
+        if evidence is not None:
+            self._guard.on_committed(evidence)  # the outcome of a query needs no entry
 
     @property
     def is_busy(self) -> bool:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..attempts import Decision
 from ..call_log import CallLog
+from ..crash_guard import Evidence
 from ..definition import Definition
 from ..errors import Failure
 from ..layout import Time
@@ -25,7 +25,6 @@ class Progress:
         "outcomes",
         "request",
         "result_bytes",
-        "wait_reason",
     )
 
     def __init__(self, request: Request) -> None:
@@ -40,9 +39,6 @@ class Progress:
         self.is_response_full = False
         # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
         self.has_lost_lock = False
-        # A retried call may have crashed an earlier leader, so it can have to wait, for example until the log
-        # has recorded the new attempt (see ``attempts``). This is the reason; None if the call does not wait.
-        self.wait_reason: Decision | None = None
 
 
 class Batch(msgspec.Struct):
@@ -58,7 +54,7 @@ class Batch(msgspec.Struct):
     is_closed: bool = False  # the entry takes no further call
     exceeds_quota: bool = False  # a call has failed because the database is full
     problems: dict[str, str] = {}  # why an activation has failed, by state machine
-    postponed: list[str] = []  # the state machines whose activations wait for their attempts
+    evidence: Evidence | None = None  # the result of ``CrashGuard.end_job``
     log: CallLog = msgspec.field(default_factory=CallLog)
 
     @property

@@ -12,11 +12,12 @@ from tercet.core.wire.proto.machines_pb2 import ManageRequest
 
 from ...world import Interrupted
 from ..activation import Activation
-from ..attempts import GIVEN_UP, Attempts, Decision
 from ..call_log import UserCodeJob
 from ..compatibility import contents_of, why_unreadable
+from ..crash_guard import GIVEN_UP, CrashGuard
 from ..definition import Definition
 from ..errors import NOT_HELD, Failure
+from ..fingerprints import background_fingerprint
 from ..idempotency import IdempotencyKeys
 from ..layout import Time
 from ..lifecycle import Lifecycle
@@ -30,7 +31,6 @@ from .batch import Batch, Progress
 from .call_runner import CallRunner
 from .entry import EntryBuilder
 from .rewrite_runner import RewriteRunner
-from .suspects import run_if_allowed, upgrade_suspect
 from .timer_runner import TimerRunner
 
 _KEY_EXPIRY_INTERVAL_SECONDS: Final = 1  # Fixed: only schedules background work.
@@ -47,7 +47,7 @@ class Evaluator:
     Args:
         writes_max: The bytes that one call may write.
         clock: Returns monotonic seconds, for metrics.
-        member: The ID of this member.
+        guard: Admits each call of user code. It outlives the evaluator.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Evaluator:
         applied: MachineRows,
         writes_max: int,
         clock: Callable[[], float],
-        member: int,
+        guard: CrashGuard,
     ) -> None:
         """Serve those of this member's ``definitions`` whose schemas are the active ones."""
         # The replicated state, including the writes that are not applied yet.
@@ -65,7 +65,6 @@ class Evaluator:
         self._entry = EntryBuilder(applied, writes_max)
         self._rows = self._entry.rows
         self.lifecycle = Lifecycle(self._rows)
-        self.attempts = Attempts(self._rows, member)
         self._sessions: Sessions | None = None  # the first evaluation builds this index
 
         # The state machines that this member can serve, by name.
@@ -79,14 +78,12 @@ class Evaluator:
         # The schedule of the background work. Times are values of ``Time.elapsed``.
         #: When the next timer or batch of a rewrite is due; None: there is none.
         self.next_due: float | None = _IMMEDIATELY if self._served else None
-        #: The state machines whose next timer or rewrite may have crashed an earlier leader. It waits until
-        #: the log has recorded that this leader is about to run it.
-        self.awaiting_attempt: set[str] = set()
         self._next_key_expiry = _IMMEDIATELY  # when to look for expired idempotency keys
 
-        self._timers = TimerRunner(self._entry, self.attempts, clock, self.awaiting_attempt)
-        self._rewrites = RewriteRunner(self._entry, self.attempts, clock, self.awaiting_attempt)
-        self._calls = CallRunner(self._entry, self.attempts, self._timers, self._served, clock)
+        self._guard = guard
+        self._timers = TimerRunner(self._entry, guard, clock)
+        self._rewrites = RewriteRunner(self._entry, guard, clock)
+        self._calls = CallRunner(self._entry, guard, self._served, clock)
 
     @property
     def time(self) -> Time:
@@ -120,6 +117,7 @@ class Evaluator:
         This yields each call of user code to the runner of the job, which sends back its outcome. It stops
         early when the batch is closed. ``take_entry`` returns the writes afterward.
         """
+        self._guard.start_job(batch.log)
         self._entry.time = batch.time
         now = batch.time.elapsed
         if self._sessions is None:
@@ -133,10 +131,7 @@ class Evaluator:
         for definition in batch.activations:  # newly deployed classes
             yield from self._activate(batch, definition)
         is_work_due = self.next_due is not None and self.next_due <= now
-        # A timer or rewrite that may have crashed an earlier leader waits until the log has recorded the
-        # attempt to run it. It has no due time meanwhile, so each evaluation tries it again.
-        has_background_work = is_work_due or bool(self.awaiting_attempt)
-        if has_background_work:
+        if is_work_due:
             yield from self._run_timers_and_rewrites(batch)
         if self.lifecycle.has_work:  # an operation such as a deletion, which takes several entries
             self.lifecycle.advance_operation()
@@ -150,14 +145,12 @@ class Evaluator:
                 self._serve_without_user_code(batch, progress, sessions)
             if batch.is_closed:
                 break
-        if has_background_work or self._entry.has_changed_timers:
+        batch.evidence = self._guard.end_job()
+        if is_work_due or self._entry.has_changed_timers:
             self._update_next_due()
 
     def _run_timers_and_rewrites(self, batch: Batch) -> UserCodeJob:
         """For each state machine, fire the due timers, and then convert some values of an earlier class."""
-        # Work that may have crashed an earlier leader waits until the log has recorded the attempt to run it.
-        # The calls below fill this set again with the state machines whose work must still wait.
-        self.awaiting_attempt.clear()
         for machine in sorted(self._served):
             definition = self._served[machine]
             yield from self._timers.fire_due_timers(batch, definition)
@@ -169,10 +162,6 @@ class Evaluator:
         for name in self._served:
             timer_due = self._timers.next_due(name)
             rewrite_due = self._rewriters[name].next_due()
-            if name in self.awaiting_attempt:
-                # Its work may have crashed an earlier leader, so the log must first record that this leader
-                # tries it. The leader resumes the work when that entry takes effect, and not at a set time.
-                continue
             if timer_due is not None:
                 due_times.append(timer_due)
             if rewrite_due is not None:
@@ -196,30 +185,24 @@ class Evaluator:
     def _activate(self, batch: Batch, definition: Definition) -> UserCodeJob:
         """Make a class the active one, which runs its ``upgrade``.
 
-        If that fails or must wait, the state machine is listed in ``batch.problems`` or ``batch.postponed``.
+        If that fails, the state machine is listed in ``batch.problems``.
         This generator yields the call that runs the user's code, and receives its outcome.
         """
         name = definition.name
         previous_schema = self.schemas.get(name)  # None: the state machine is new
-        # An ``upgrade`` may crash the leader. As a suspect, it runs only after the log has recorded the
-        # attempt, and is given up after repeated crashes.
-        suspect = None
         if previous_schema is not None:
             reason = self._why_unreadable(definition, previous_schema)
             if reason:
                 batch.problems[name] = reason
                 return
-            if definition.has_upgrade:
-                suspect = upgrade_suspect(definition)
 
         scope = self._entry.scope(definition)
         activation = Activation(scope, previous_schema=previous_schema)
-        outcome = yield from run_if_allowed(activation, suspect, self.attempts, self.time.elapsed)
-        if outcome is Decision.GIVE_UP:
-            batch.problems[name] = f"{activation.name} {GIVEN_UP}: change it, or raise the version"
-            return
-        if isinstance(outcome, Decision):  # any other decision makes the upgrade wait
-            batch.postponed.append(name)
+        fingerprint = background_fingerprint(self._rows, name, definition.fingerprint)
+        runs_upgrade = previous_schema is not None and definition.has_upgrade
+        outcome = yield from self._guard.run(activation, fingerprint, is_permanent=runs_upgrade)
+        if outcome is GIVEN_UP:
+            batch.problems[name] = f"{activation.name} {GIVEN_UP.reason}: change it, or raise the version"
             return
         self._finish_activation(batch, definition, activation, outcome)
 

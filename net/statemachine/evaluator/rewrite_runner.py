@@ -6,14 +6,13 @@ from collections.abc import Callable
 from typing import Final
 
 from ...world import Interrupted
-from ..attempts import Attempts, Decision
 from ..call_log import UserCodeJob
+from ..crash_guard import CrashGuard
 from ..definition import Definition
 from ..rewrite import RewriteBatch, Rewriter
 from ..transaction import Outcome
 from .batch import Batch
 from .entry import EntryBuilder
-from .suspects import CRASH_REPORT_POLL_SECONDS, run_if_allowed
 
 #: A batch of values that has failed, or that needs space in a full database, is retried after this many
 #: seconds.
@@ -25,16 +24,12 @@ class RewriteRunner:
 
     Args:
         clock: Returns monotonic seconds, for metrics.
-        awaiting_attempt: The evaluator's set of that name, to which this adds state machines.
     """
 
-    def __init__(
-        self, entry: EntryBuilder, attempts: Attempts, clock: Callable[[], float], awaiting_attempt: set[str]
-    ) -> None:
+    def __init__(self, entry: EntryBuilder, guard: CrashGuard, clock: Callable[[], float]) -> None:
         self._entry = entry
-        self._attempts = attempts
+        self._guard = guard
         self._clock = clock
-        self._awaiting_attempt = awaiting_attempt
 
     def continue_rewrite(self, batch: Batch, definition: Definition, rewriter: Rewriter) -> UserCodeJob:
         """Convert some of the values that an earlier class has stored, if the next conversion is due.
@@ -47,22 +42,14 @@ class RewriteRunner:
         if due_time is None or due_time > now or batch.is_closed:
             return
 
-        # ``suspect`` is None unless the call may have crashed an earlier leader. Such a call may have to
-        # wait, and ``run_if_allowed`` then returns a ``Decision`` in place of an outcome.
-        call, suspect = rewriter.next_batch(self._entry.scope(definition), self._attempts)
+        call = rewriter.next_batch(self._entry.scope(definition), self._guard)
         started_at = self._clock()
-        outcome = yield from run_if_allowed(call, suspect, self._attempts, self._entry.time.elapsed)
-        if not isinstance(outcome, Decision):
-            self._finish_rewrite_batch(batch, rewriter, call, outcome, started_at)
-            return
-
-        if outcome is Decision.GIVE_UP:  # it has crashed too many leaders
+        outcome = yield call
+        if call.is_given_up:
             error = rewriter.give_up(call)
             batch.log.record_error(call.name, error)
-        elif outcome is Decision.AWAIT_MEMBER:  # the earlier leader has yet to report whether it crashed
-            rewriter.paused_until = now + CRASH_REPORT_POLL_SECONDS
-        else:  # the log must first record that this leader is about to run the call
-            self._awaiting_attempt.add(definition.name)
+        else:
+            self._finish_rewrite_batch(batch, rewriter, call, outcome, started_at)
 
     def _finish_rewrite_batch(
         self,

@@ -19,7 +19,6 @@ import trio
 import tercet
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.server.http.health import CHECKS, HealthChecks
-from tercet.net.statemachine.attempts import FAILURES_MAX, GIVEN_UP
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.layout import SCHEMAS
 from tercet.net.statemachine.schema import stored_schemas
@@ -402,26 +401,6 @@ def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
                     assert not any([await checks.run(own, endpoint, name) for name in names])
 
     world_for_broken_class(3, working).run(test)
-
-
-def test_conversion_that_stops_its_members_is_given_up_until_it_changes() -> None:
-    harness = filled(100)
-    deploy(harness, release({"data": Table[int, Cents]}, 2, **CENTS))
-    for _ in range(FAILURES_MAX + 1):
-        harness.restart()
-        harness.run_entry()
-        attempts = harness.evaluator.attempts
-        attempts.crash_reports |= dict.fromkeys(attempts.members_to_ask, True)
-        if attempts.members_to_ask:
-            harness.time += 1
-            harness.run_entry()  # the entry after this one, in which the batch runs, is lost
-    harness.rewrite()
-    [found] = rewrites(harness)
-    assert found.visited < 100 and GIVEN_UP in found.error
-    corrected = tercet.convert(Cents, to_version=2)(staticmethod(to_cents))
-    deploy(harness, release({"data": Table[int, Cents]}, 2, to_cents=corrected))
-    harness.rewrite()
-    assert not rewrites(harness)
 
 
 def test_import_beyond_the_quota_keeps_the_state_also_in_a_nearly_empty_database() -> None:

@@ -16,6 +16,8 @@ import trio
 from tercet.net.real import user_code
 from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.real.watchdog import Watchdog
+from tercet.net.statemachine.call_log import CallLog
+from tercet.net.statemachine.crash_guard import CrashGuard
 from tercet.net.world import Interrupted, UserJob
 
 LIMIT = 0.05
@@ -26,7 +28,6 @@ AMPLE = 30.0
 @dataclass
 class Call:
     function: Callable[[], object]
-    attempt: str = ""
     name: str = "m.call"
 
     def run(self) -> object:
@@ -170,14 +171,58 @@ async def test_call_that_waits_is_charged_only_its_cpu_time(monkeypatch: pytest.
     assert await run(new_runner(), Call(lambda: time.sleep(4 * LIMIT))) == [None]
 
 
-async def test_only_a_process_that_ends_inside_an_attempt_reports_it(tmp_path: Path) -> None:
-    runner, restarted = new_runner(tmp_path / "attempts"), new_runner(tmp_path / "attempts")
-    call = Call(lambda: (runner.has_stopped_in("a1"), restarted.has_stopped_in("a1")), attempt="a1")
-    assert await run(runner, call, seconds=AMPLE) == [(None, True)]
-    assert isinstance((await run(runner, Call(spin, attempt="a2")))[0], Interrupted)
-    assert [restarted.has_stopped_in(one) for one in ("a1", "a2", "..")] == [False] * 3
+async def run_guarded(directory: Path) -> list[OSError | None]:
+    """Run two jobs that each record a call, and return the error of the disk that each has logged."""
+    runner = new_runner(directory)
+    guard = CrashGuard(runner, "commands", time.monotonic)
+
+    def job(log: CallLog) -> UserJob:
+        guard.start_job(log)
+        assert guard.admit([7]) == 1
+        yield Call(int)
+        guard.end_job()
+
+    logs = [CallLog(), CallLog()]
+    for log in logs:
+        await runner.run(job(log), AMPLE, lambda: None)
+    runner.close_records()
+    return [log.disk_error for log in logs]
 
 
-async def test_attempt_that_cannot_be_recorded_does_not_run(tmp_path: Path) -> None:
-    (outcome,) = await run(new_runner(tmp_path / "missing" / "attempts"), Call(int, attempt="a1"))
-    assert not outcome.has_run
+@pytest.mark.parametrize("target", ["/dev/full", "/"], ids=["full", "unreadable"])
+async def test_calls_run_with_one_warning_if_their_record_fails(tmp_path: Path, target: str) -> None:
+    (tmp_path / "running-commands").symlink_to(target)
+    first, second = await run_guarded(tmp_path)
+    assert first is not None and second is None
+
+
+@pytest.mark.parametrize("size", [0, 3, 512, 5001])
+async def test_damaged_call_record_rejects_no_call(tmp_path: Path, size: int) -> None:
+    (tmp_path / "running-commands").write_bytes(b"\xa5" * size)
+    assert await run_guarded(tmp_path) == [None, None]
+
+
+async def test_event_loop_writes_no_call_record_if_no_thread_can_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", fail)
+    await run_guarded(tmp_path)
+    assert not os.listdir(tmp_path)
+
+
+async def test_cancellation_leaves_a_job_that_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_code, "_STOP_SECONDS", 0.01)
+    disk_responds = threading.Event()
+    waits = []
+
+    def job() -> UserJob:
+        waits.append(disk_responds.wait(AMPLE))
+        yield Call(int)
+
+    with trio.move_on_after(0):
+        await new_runner().run(job(), AMPLE, lambda: None)
+    assert not waits
+    disk_responds.set()

@@ -42,10 +42,10 @@ NOT_PENDING_WORK = {
     "RequestRecorder": "paths",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
     "TrafficMonitor": "_samples",
-    # The next request resets these.
+    # The next request updates these.
+    "CrashGuard": "_committed _deposed _first_rejected_at _has_warned _is_loaded",
     "DefragTurns": "_has_failed_survey",
     "Fanout": "_budget",
-    "Leader": "_is_suspect_queued",
     "Queries": "_is_closed",
     "Router": "_should_pause",
     "WriteQueue": "_entry_bytes _guaranteed_bytes _is_entry_waiting credit",

@@ -211,7 +211,6 @@ class FragileB(_Fragile, version=2):
         "election_timeout_ms": (500,),
         "rollout.retry_seconds": (1,),
         "calls.queued_bytes_max": (_QUEUED_BYTES_MAX,),
-        "rewrite.counted_batches": (16,),  # the default; fewer would not bound the exits
     },
 )
 async def run_failures(feature: FeatureClient) -> None:

@@ -53,7 +53,6 @@ _PROBES: Final[tuple[_PermissionProbe, ...]] = (
         "Call", _command_request(held=_LOST_LOCK), required_permissions={"time": WRITE, "lock": READ}
     ),
     _PermissionProbe("Call", _query_request(), required_permissions={"serials": READ}),
-    _PermissionProbe("Call", _query_request(is_retry=True), required_permissions={"serials": READ}),
     _PermissionProbe("OpenSession", _command_request(), required_permissions={"time": WRITE}),
     _PermissionProbe(
         "CallMany",

@@ -52,7 +52,7 @@ from tercet.net.node.read_index import Done, ReadIndexQueue
 from tercet.net.node.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
-from tercet.net.statemachine import attempts, transaction
+from tercet.net.statemachine import crash_guard, transaction
 from tercet.net.statemachine.activation import Activation
 from tercet.net.statemachine.conversion import StampedCodec
 from tercet.net.statemachine.idempotency import IdempotencyKeys
@@ -238,7 +238,7 @@ def test_user_code_that_keeps_ending_its_member_is_reported(
         monkeypatch.setattr(failures, mistakes, [(place, "exit")])
     outcome, _ = run_workload("machine-failures", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
-    monkeypatch.setattr(attempts, "FAILURES_MAX", 100)
+    monkeypatch.setattr(crash_guard, "STOPS_MAX", 100)
     outcome, _ = run_workload("machine-failures", nodes=1)
     assert ("driver", "bounded attempts") in [one.cause() for one in outcome.violations]
 

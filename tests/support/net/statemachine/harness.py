@@ -15,12 +15,14 @@ from tercet.core.command import Command, encode_command
 from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry
 from tercet.net.statemachine.compatibility import contents_of, why_unreadable
+from tercet.net.statemachine.crash_guard import CrashGuard
 from tercet.net.statemachine.definition import Definition, definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Batch, Progress
 from tercet.net.statemachine.evaluator.evaluator import Evaluator
 from tercet.net.statemachine.layout import Time
 from tercet.net.statemachine.requests import Action, Calls, Request
+from tercet.net.world import InlineUserCode
 from tercet.sim.testbed.world import SimulatedWorld
 
 
@@ -32,6 +34,7 @@ class Harness:
         self.backend: dict[bytes, bytes] = {}
         self.time = 1000.0
         self.room = inf
+        self.user_code = InlineUserCode()
         self._writes_max = writes_max
         assert not self.deploy(machine)
 
@@ -41,8 +44,6 @@ class Harness:
         self.restart()
         name = self.definition.name
         batch = self.run(activations=[] if self.evaluator.serves(name) else [self.definition])
-        while batch.postponed:
-            batch = self.run(activations=[self.definition])
         return batch.problems.get(name, "")
 
     def why_unreadable(self, machine: type[Any], writes_max: int = 1 << 20) -> str:
@@ -60,16 +61,10 @@ class Harness:
             self.member.custom.load(key, value)
         assert self.member.custom.groups == old.custom.groups
         definitions = {self.definition.name: self.definition}
-        self.evaluator = Evaluator(definitions, self.member.custom, self._writes_max, lambda: 0.0, 1)
+        self.guard = CrashGuard(self.user_code, "commands", lambda: self.time)
+        self.evaluator = Evaluator(definitions, self.member.custom, self._writes_max, lambda: 0.0, self.guard)
 
     def run(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
-        """Evaluate and apply one entry, and further ones while a timer waits for its attempt."""
-        batch = self.run_entry(*requests, activations=activations)
-        while self.evaluator.awaiting_attempt:
-            batch.exceeds_quota |= self.run_entry().exceeds_quota
-        return batch
-
-    def run_entry(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
         """Evaluate and apply one entry."""
         batch = Batch(Time(self.time, self.evaluator.time.shift), 0.0, self.room, requests, activations or [])
         job, outcome = self.evaluator.evaluate(batch), None
@@ -80,7 +75,8 @@ class Harness:
         payload = msgspec.msgpack.encode(self.evaluator.take_entry(term, index, 0))
         entry = Entry(term=term, index=index, data=encode_command(Command.MACHINE_WRITES, 1, index, payload))
         assert self.member.apply(entry).error is None
-        self.evaluator.attempts.replicating_token = ""
+        if batch.evidence is not None:
+            self.guard.on_committed(batch.evidence)
         for (_, key), value in self.member.take_changes().items():
             self.backend.pop(key, None)
             if value is not None:
