@@ -105,6 +105,8 @@ class MemberConfig:
     auto_compaction_mode: str = "periodic"  # or revision
     #: History to retain, in seconds (periodic mode) or revisions (revision mode); 0 disables compaction.
     auto_compaction_retention: float = 0.0
+    #: Retain less history if it would fill the quota. It has no flag, and is the default of embedded members.
+    compacts_near_quota: bool = False
     compaction_batch_limit: int = 1_000  # revisions removed per batch
     compaction_sleep_interval: float = 0.01  # seconds between batches
     strict_reconfig_check: bool = True

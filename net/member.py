@@ -639,6 +639,12 @@ class _Member:
         nursery.start_soon(self._committer.run)
         nursery.start_soon(self._committer.space.run, self.node)
         nursery.start_soon(self._compactor.run)
+        quota_bytes = self._services.quota.limit
+        if self._config.compacts_near_quota and quota_bytes > 0:
+            self._committer.on_commit.append(self._compactor.on_commit)
+            nursery.start_soon(
+                self._compactor.run_near_quota, quota_bytes, lambda: self._committer.backend.size_in_use()
+            )
         nursery.start_soon(self._corruption.run)
         nursery.start_soon(self._snapshots.run)
         nursery.start_soon(self._peers.run)

@@ -6,6 +6,9 @@ least hourly.
 
 "revision": every 5 minutes, compact all but the configured number of most recent revisions.
 
+By default, an embedded member also compacts by size (``run_near_quota``), because no retention in seconds or
+revisions bounds the bytes of the history.
+
 Unlike in etcd, a restart does not reset these timers: every member stores its samples in the file
 ``member/revision-samples``. Invariant: a sample is at least as old as its stored age. Ages count only the
 time for which the member has run, on the monotonic clock, so a wrong wall clock cannot shorten the retention.
@@ -15,6 +18,7 @@ from __future__ import annotations
 
 import posixpath
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from struct import Struct as Layout
@@ -27,11 +31,14 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.node import Node
 
+from ..common.wakeup import Waker
 from ..world import World
 
 _REVISION_SECONDS: Final = 300.0  # Fixed: only schedules background work.
 _INTERVAL_MAX: Final = 3600.0  # Fixed: only schedules background work.
 _SAMPLES_PER_INTERVAL: Final = 10
+#: Near the quota, a compaction follows each growth by the quota divided by this.
+_GROWTH_DIVISOR: Final = 16
 #: The shortest interval between two writes of the samples.
 _SAVE_SECONDS: Final = 0.5  # Fixed: only schedules background work.
 _CHECKSUM: Final = Layout(">I")  # of the rest of the file
@@ -46,12 +53,15 @@ class Compactor:
         retention: Seconds or revisions to retain. 0 disables auto compaction.
     """
 
+    OPTIONAL_TASKS = ("run_near_quota",)
+
     def __init__(self, world: World, node: Node, data_dir: str, mode: str, retention: float) -> None:
         self._world = world
         self._node = node
         self._path = posixpath.join(data_dir, "member", "revision-samples")
         self._mode = mode
         self._retention = retention
+        self._size_changed = Waker()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -61,6 +71,31 @@ class Compactor:
             await self._by_revision()
         else:
             await self._by_time()
+
+    def on_commit(self) -> None:
+        """Note that the size of the backend may have changed."""
+        self._size_changed.wake()
+
+    async def run_near_quota(self, quota_bytes: int, bytes_in_use: Callable[[], int]) -> None:
+        """While more than half of the quota is in use, retain only the latest writes. Run until cancelled.
+
+        Every member samples its revision whenever its size has grown by 1/16 of the quota, and the leader
+        compacts to the sample before the latest. So large live data alone causes no further compactions.
+        """
+        node = self._node
+        # The history from before this start counts as expired, or frequent restarts would let it grow.
+        expired_revision = sampled_revision = node.machine.revision
+        lowest_size = bytes_in_use()  # since the latest sample
+        while True:
+            await self._size_changed.sleep()
+            size = bytes_in_use()
+            lowest_size = min(lowest_size, size)
+            if size - lowest_size >= quota_bytes / _GROWTH_DIVISOR:
+                expired_revision = sampled_revision
+                sampled_revision = node.machine.revision
+                lowest_size = size
+            if node.is_leader and size > quota_bytes / 2 and expired_revision > node.machine.store.compacted:
+                await self._compact(expired_revision)
 
     async def _by_revision(self) -> None:
         """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""

@@ -43,6 +43,8 @@ from .in_process import LocalClient
 from .options import MemberOptions
 
 _Ping = Callable[[], Awaitable[None]]
+#: The default retention. The API server of Kubernetes compacts at the same interval.
+RETENTION_SECONDS = 300.0  # Fixed: a default that the caller can change.
 
 
 class MemberStopped(TercetError):
@@ -111,6 +113,8 @@ def member(
             several values accepts a list. The peer URLs default to this member's entry in
             ``initial_cluster``. ``listen_client_urls=[]`` opens no client port. Without ``log_outputs``, the
             member logs to the logger ``tercet.member``, whose level is the default of ``log_level``.
+            Without ``auto_compaction_retention``, it retains 5 minutes of history, or less if it uses more
+            than half of its quota.
 
     Returns:
         A context manager that yields a ``Client``, which calls this member without a network connection.
@@ -230,6 +234,12 @@ def _create_member(
     config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)))
     if _flag_text(flags.get("listen_client_urls")) == "":  # on a command line, this selects the default
         config = replace(config, listen_client_urls=(), advertise_client_urls=())
+    if flags.get("auto_compaction_retention") is None and flags.get("config_file") is None:
+        if config.auto_compaction_mode == "revision":
+            raise ValueError(
+                'auto_compaction_mode="revision" needs auto_compaction_retention, such as "10000"'
+            )
+        config = replace(config, auto_compaction_retention=RETENTION_SECONDS, compacts_near_quota=True)
     try:
         world = world or member_world(config)
     except OSError as problem:

@@ -21,7 +21,7 @@ from tercet.net import (
     response_memory,
 )
 from tercet.net.auth import passwords
-from tercet.net.background import corruption_check
+from tercet.net.background import compactor, corruption_check
 from tercet.net.client import lease, transaction
 from tercet.net.client.recipes import health, registry
 from tercet.net.client.rpc import lease as lease_calls
@@ -30,6 +30,7 @@ from tercet.net.config import MemberConfig, SharedLimits
 from tercet.net.discovery import catalog as dns_catalog
 from tercet.net.discovery import instance, zone
 from tercet.net.discovery import server as dns_server
+from tercet.net.embed import embedded
 from tercet.net.flags import resolve
 from tercet.net.node import fitness
 from tercet.net.node.node import Limits
@@ -190,6 +191,13 @@ def monitoring_phrases() -> list[str]:
         f"at most {warning_limiter.LINES_MAX} times in {seconds(warning_limiter.INTERVAL_SECONDS)}",
         f"A key of more than {request_summary.KEY_BYTES_MAX:,} bytes",
         f"A line has at most {size(audit.LINE_BYTES_MAX)}",
+    ]
+
+
+def embed_phrases() -> list[str]:
+    return [
+        f"retains {embedded.RETENTION_SECONDS / 60:g} minutes of history",
+        f"about 1/{compactor._GROWTH_DIVISOR} of the quota",
     ]
 
 
@@ -372,6 +380,7 @@ PAGES: dict[str, Callable[[], list[str]]] = {
     "storage.md": storage_phrases,
     "reference/members.md": members_phrases,
     "reference/monitoring.md": monitoring_phrases,
+    "embed.md": embed_phrases,
     "auth.md": auth_phrases,
     "console.md": console_phrases,
     "reference/etcd-differences.md": differences_phrases,
