@@ -18,6 +18,7 @@ from tests.support.paths import TOOLS
 #: The click command of each tool, relative to this package, and its summary.
 _SEARCHES: Final = {
     "bench": ("bench.commands:bench", "Benchmark Tercet and etcd side by side."),
+    "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),
     "soak": ("soak:main", "Load and kill real members, and check for leaks."),
     "fuzz": ("fuzz.commands:fuzz_command", "Send malformed bytes to real members."),
     "fuzz-cost": ("fuzz.cost:fuzz_cost_command", "Search for requests that stall a member."),

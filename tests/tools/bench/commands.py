@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
+from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 import click
 from rich.console import Console
@@ -15,14 +17,14 @@ from rich.table import Table
 
 from tercet.net.cli.ctl.latency_files import write_latencies
 
+from ..fixed_rate import GOOD_SHARE
 from .compare import Row, compare
+from .failover import RATE_DIVISORS, SIGNALS, STATE_MACHINE_KINDS, Recovery, Trial, measure_failover
 from .h2load import Load, LoadFailed, parse_load
 from .targets import TargetFailed, command_of
 
-if TYPE_CHECKING:
-    from .scale import ScaleRow
-
 _HISTORIES = Path("tests/jepsen_like/checkers/histories")
+_ROLES = ("follower", "leader")
 _INSTALL_HINTS = {
     "etcd37": "`python -m tests.tools install etcd` builds it. Or pass another server as --against.",
     "etcd": "On Debian: apt-get install etcd-server",
@@ -63,8 +65,6 @@ def _parse_members(_: click.Context, __: click.Parameter, value: str) -> list[in
 @click.option("--v2", is_flag=True, help="Measure the v2 API instead; both servers get --enable-v2.")
 @click.option("--kubernetes", is_flag=True,
               help="Measure CPU time under the loads of a Kubernetes API server instead.")  # fmt: skip
-@click.option("--failover", is_flag=True,
-              help="Measure the time from a leader's failure to the next write instead.")  # fmt: skip
 @click.option("--self", "harness", is_flag=True,
               help="Measure the simulator, the explorer and the checkers instead.")  # fmt: skip
 @click.option("--scale", is_flag=True, help="Measure large numbers of keys, watchers and leases instead.")
@@ -95,7 +95,6 @@ def bench(
     rounds: int,
     v2: bool,
     kubernetes: bool,
-    failover: bool,
     harness: bool,
     scale: bool,
     machines: bool,
@@ -117,8 +116,6 @@ def bench(
                 rows = _machine_rows(loads, seconds, rounds, status.update)
             elif scale:
                 rows = _scale_rows(_targets(against, v2), counts, status.update)
-            elif failover:
-                rows = _failover_rows(_targets(against, v2), rounds, status.update)
             elif kubernetes:
                 rows = _kubernetes_rows(_targets(against, v2), seconds, rounds, status.update)
             else:
@@ -131,10 +128,80 @@ def bench(
     except (LoadFailed, TargetFailed) as error:
         raise _NotRun(str(error)) from error
     if not as_json:
-        console = Console()
-        if not console.is_terminal:
-            console.width = 160  # so that a table in a file or pipe is not wrapped
-        console.print(table)
+        _print_table(table)
+
+
+@click.command()
+@click.option("--kind", "kinds", multiple=True, type=click.Choice(list(RATE_DIVISORS)),
+              default=list(RATE_DIVISORS), help="A kind of call.  [default: all]")  # fmt: skip
+@click.option("--fault", "faults", multiple=True, type=click.Choice(list(SIGNALS)), default=list(SIGNALS),
+              help="The failure of the leader.  [default: both]")  # fmt: skip
+@click.option("--via", "roles", multiple=True, type=click.Choice(_ROLES), default=_ROLES,
+              help="The client's first endpoint.  [default: both]")  # fmt: skip
+@click.option("--rate", default=500, show_default=True, type=click.IntRange(min=10),
+              help="Calls per second. Transactions get 50% of it, or 10% on one hot key.")  # fmt: skip
+@click.option("--seconds", default=20, show_default=True, type=click.IntRange(min=3),
+              help="Duration of the load after the fault.")  # fmt: skip
+@click.option("--rounds", default=1, show_default=True, type=click.IntRange(1, 20),
+              help="Number of interleaved rounds; the median is reported.")  # fmt: skip
+@click.option("--against", metavar="COMMAND", help="A server with etcd's flags.  [default: etcd37]")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line; null means never.")
+def failover(
+    kinds: tuple[str, ...],
+    faults: tuple[str, ...],
+    roles: tuple[str, ...],
+    rate: int,
+    seconds: int,
+    rounds: int,
+    against: str | None,
+    as_json: bool,
+) -> None:
+    """Fail the leader of three members while one client starts calls at a fixed rate. Use an idle host.
+
+    A call is good if it succeeds within 1 s of its scheduled time. Goodput has recovered once 95% of the
+    calls of every later second are good. Each row takes about 30 s per round, and there are 32 by default.
+
+    The exit status is 1 if Tercet does not recover, and 2 if it was overloaded before a fault, or a server
+    is missing or fails.
+    """
+    targets = _targets(against, v2=False)
+    ours: list[Recovery] = []
+
+    def rows(progress: _Progress) -> _Rows:
+        """Run the trials, and also collect Tercet's results in ``ours``."""
+        for fault, via, kind in itertools.product(faults, roles, kinds):
+            progress(f"{kind} through a {via}: {fault} the leader")
+            trial = Trial(kind, fault, via, rate // RATE_DIVISORS[kind], seconds)
+            results = measure_failover(["tercet"] if kind in STATE_MACHINE_KINDS else targets, trial, rounds)
+            ours.append(results["tercet"])
+            for target, result in results.items():
+                figures = {name: None if value == inf else value for name, value in result._asdict().items()}
+                yield {**trial._asdict(), "target": target, **figures}, {
+                    "fault": fault, "via": via, "kind": kind, "target": target, "calls/s": str(trial.rate),
+                    "good before": f"{result.good_share_before:.1%}",
+                    "succeeded after": f"{result.success_share:.1%}",
+                    "first success, ms": f"{result.first_success * 1000:,.0f}",
+                    "slowest, s": f"{result.latency_max:.1f}", "recovery, s": f"{result.recovery:g}",
+                }  # fmt: skip
+
+    try:
+        with Console(stderr=True).status("starting") as status:
+            table = _collect(rows(status.update), as_json)
+    except TargetFailed as error:
+        raise _NotRun(str(error)) from error
+    if not as_json:
+        _print_table(table)
+    if any(result.good_share_before < GOOD_SHARE for result in ours):
+        raise _NotRun("Tercet was overloaded before a fault: use an idle host, or a lower --rate")
+    if any(result.recovery == inf for result in ours):
+        raise click.ClickException(f"Tercet's goodput did not return within {seconds} s")
+
+
+def _print_table(table: Table) -> None:
+    console = Console()
+    if not console.is_terminal:
+        console.width = 160  # so that a table in a file or pipe is not wrapped
+    console.print(table)
 
 
 class _NotRun(click.ClickException):
@@ -219,17 +286,7 @@ def _machine_rows(loads: list[Load], seconds: float, rounds: int, progress: _Pro
 def _scale_rows(targets: tuple[str, str], counts: dict[str, int], progress: _Progress) -> _Rows:
     from .scale import measure_scale
 
-    return _comparison_rows(measure_scale(targets, counts, progress))
-
-
-def _failover_rows(targets: tuple[str, str], rounds: int, progress: _Progress) -> _Rows:
-    from .failover import measure_failover
-
-    return _comparison_rows(measure_failover(targets, rounds, progress))
-
-
-def _comparison_rows(measured: Iterator[ScaleRow]) -> _Rows:
-    for row in measured:
+    for row in measure_scale(targets, counts, progress):
         ours, theirs = (f"{figure:,.2f}" for figure in row.figures)
         yield row.as_json(), {
             "what": row.what, "unit": row.unit, "tercet": ours, "reference": theirs,

@@ -29,6 +29,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.jepsen_like.real.port_reservation import held_ports
 from tercet.net.common.portable import cpu_seconds
 
+from .counter import COUNTER_FLAGS
 from .h2load import Load, LoadFailed, run_h2load
 from .payloads import OPERATIONS, grpc_frame
 from .targets import Target, TargetFailed
@@ -39,7 +40,6 @@ _CALLS_PER_CALLER: Final = 1_000.0  # the same estimate per in-flight call
 _TIMEOUT_SECONDS: Final = 60.0
 _CALLS_TIMEOUT_SECONDS: Final = 300.0  # for all calls of the Python client
 _PATH: Final = "/tercetpb.Machines/Call"
-_COUNTER_CLASS: Final = "tests.tools.bench.counter:Counter"
 
 
 class MachineRow(NamedTuple):
@@ -86,7 +86,7 @@ def measure_machines(
         with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as temporary:
             directory = Path(temporary).resolve()
             progress(f"round {number}: tercet")
-            with Target("tercet", _MEMBERS, directory, ("--machine", _COUNTER_CLASS)) as target:
+            with Target("tercet", _MEMBERS, directory, COUNTER_FLAGS) as target:
                 for variant in variants:
                     samples.setdefault(variant.name, []).append(
                         _measure_variant(target, variant, load, calls)

@@ -1,14 +1,13 @@
-"""The default loads, those of Kubernetes, failover, and a missing reference."""
+"""The default loads, those of Kubernetes, and a missing reference."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from tests.tools.bench import failover, kubernetes
+from tests.tools.bench import kubernetes
 from tests.tools.bench.commands import bench
 
 
@@ -29,17 +28,6 @@ def test_kubernetes_loads_run_on_both_servers_with_mutual_tls(
     result = CliRunner().invoke(bench, ["--kubernetes", "--seconds", "0.1", "--rounds", "1"])
     assert result.exit_code == 0, result.output
     assert all(load in result.stdout for load in ("30 updates", "16 writers", "56 concurrent lists"))
-
-
-@pytest.mark.needs("etcd37")
-def test_failover_is_measured_on_both_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(failover, "_SETTLE_SECONDS", 0.0)
-    result = CliRunner().invoke(bench, ["--failover", "--rounds", "1", "--json"])
-    assert result.exit_code == 0, result.output
-    killed, frozen = map(json.loads, result.stdout.splitlines())
-    assert killed["what"].startswith("leader killed")
-    assert min(frozen["figures"]) > 200  # milliseconds: both have waited for an election timeout
 
 
 def test_missing_reference_is_reported_with_installation_instructions() -> None:
