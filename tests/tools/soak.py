@@ -4,9 +4,14 @@ The load is rate-limited and uses a bounded set of keys: puts, deletes, ranges, 
 locks, new connections and compaction. Every minute, n2 or n3 is killed with SIGKILL, every other time as the
 leader. n1 is never killed, because a restart would hide a leak.
 
+The soak runs twice: with standalone members, and with members that are embedded in a service. That service
+relies on the default compaction, runs a state machine and spread, and makes calls at a fixed arrival rate.
+From 30 to 50 s after each kill, 95% of each kind of call on each member must succeed within 1 s.
+
 A resource levels off if its median in the last third of the run exceeds that in the middle third by no more
 than its tolerance. The first third is the warm-up, so a run of less than 30 minutes does not check for leaks.
-The exit status is 1 if a resource keeps growing, a member exits, or a kind of request stops succeeding.
+The exit status is 1 if a resource keeps growing, a member exits, a kind of request stops succeeding, or
+goodput does not return.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ import time
 import urllib.error
 import urllib.request
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -33,6 +38,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import tercet
 
+from .fixed_rate import GOOD_SHARE
+from .soak_service import RATES
 from tests.support.e2e.processes import Cluster, Member
 
 MIB = 1 << 20
@@ -45,8 +52,13 @@ SAMPLE_SECONDS = 10
 KILL_SECONDS = 60
 DOWN_SECONDS = 8
 COMPACT_SECONDS = 20
+#: The seconds after each kill in which goodput must have returned. Their calls end before the next kill.
+RECOVERED_SECONDS = range(30, 50)
+MODES = ("standalone", "embedded")
+#: An embedded member's resources vary more: it has calls in flight, and 5 to 10 minutes of history.
+TOLERANCE_FACTORS = {"standalone": 1, "embedded": 3}
 #: With a short log, truncation is frequent at this load, and a restarted member often needs a snapshot.
-FLAGS = ("--snapshot-count=500", "--snapshot-catchup-entries=100")
+FLAGS = ("--snapshot-count", "500", "--snapshot-catchup-entries", "100")
 COLORS = {"n1": "#2563eb", "n2": "#d97706", "n3": "#059669"}
 
 
@@ -232,7 +244,9 @@ def plot(samples: Sequence[Sample], minutes: float) -> str:
     return "\n".join([*parts, "</svg>"])
 
 
-def verdicts(samples: Sequence[Sample], minutes: float) -> Iterator[tuple[bool, str]]:
+def verdicts(
+    samples: Sequence[Sample], minutes: float, tolerance_factor: float = 1
+) -> Iterator[tuple[bool, str]]:
     """Yield, for each member and resource, whether it passes and a line for the report."""
     for member, (column, resource) in itertools.product(COLORS, enumerate(RESOURCES)):
         if member != "n1" and resource.name in ("rss_mib", "file_mib"):
@@ -245,7 +259,7 @@ def verdicts(samples: Sequence[Sample], minutes: float) -> Iterator[tuple[bool, 
             yield False, f"{member} {resource.name:13} TOO FEW SAMPLES"
             continue
         first, middle, last = map(statistics.median, thirds)
-        allowed = max(resource.absolute, resource.relative * middle)
+        allowed = tolerance_factor * max(resource.absolute, resource.relative * middle)
         if last - middle <= allowed:
             verdict = "levels off"
         elif minutes < LEAK_CHECK_MINUTES:
@@ -256,6 +270,27 @@ def verdicts(samples: Sequence[Sample], minutes: float) -> Iterator[tuple[bool, 
             f"{member} {resource.name:13} {first:10.1f} {middle:10.1f} {last:10.1f} {last - middle:+9.1f} "
             f"{allowed:8.1f}  {verdict}"
         )  # fmt: skip
+
+
+def goodput_verdicts(
+    rows: Iterable[Sequence[str]], started: float, minutes: int
+) -> Iterator[tuple[bool, str]]:
+    """Like ``verdicts``, for each member and kind in the rows of ``soak_service``.
+
+    ``started`` is the monotonic time from which the kills count. A second without a row has no good calls.
+    """
+    good_calls: Counter[tuple[str, str, int]] = Counter()
+    for at, member, kind, good in rows:
+        kills, seconds_since_kill = divmod(float(at) - started, KILL_SECONDS)
+        if int(seconds_since_kill) in RECOVERED_SECONDS:
+            good_calls[member, kind, int(kills)] += int(good)
+    for member, (kind, rate) in itertools.product(COLORS, RATES.items()):
+        counts = [good_calls[member, kind, kills] for kills in range(minutes * 60 // KILL_SECONDS)]
+        lowest = min(counts)
+        share = lowest / (rate * len(RECOVERED_SECONDS))
+        passes = share >= GOOD_SHARE
+        verdict = "goodput returns" if passes else f"LOW GOODPUT after {counts.index(lowest)} kills"
+        yield passes, f"{member} {kind:13} at least {share:.1%} good  {verdict}"
 
 
 async def sample_until_end(load: Load, minutes: float, output: Path) -> list[Sample]:
@@ -281,51 +316,63 @@ async def sample_until_end(load: Load, minutes: float, output: Path) -> list[Sam
     return samples
 
 
-async def soak(cluster: Cluster, minutes: float, output: Path) -> bool:
+async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> bool:
     """Run the soak, print the report, and return whether it passed."""
     async with tercet.connect(cluster.endpoints) as db, trio.open_nursery() as nursery:
         load = Load(db, cluster)
+        if mode == "embedded":
+            del load.periods[load.compact]
+        started = time.monotonic()
         for request in load.periods:
             nursery.start_soon(load.repeat, request)
         nursery.start_soon(load.follow)
         nursery.start_soon(kill_periodically, cluster)
         samples = await sample_until_end(load, minutes, output)
         nursery.cancel_scope.cancel()
-    results = list(verdicts(samples, minutes))
+    results = list(verdicts(samples, minutes, TOLERANCE_FACTORS[mode]))
     for name in (request.__name__ for request in load.periods):  # an idle cluster would also level off
         succeeded = load.succeeded[name]
         failed = load.failed[name]
         results.append((succeeded > failed, f"{name:16} {succeeded} succeeded, {failed} failed"))
+    if mode == "embedded":
+        with (output / "goodput.csv").open(newline="") as file:
+            results += goodput_verdicts(csv.reader(file), started, minutes)
     print(f"\n{'median by third':16} {'first':>10} {'middle':>10} {'last':>10} {'growth':>9} {'allowed':>8}")
     print(*(line for _, line in results), sep="\n")
     return all(passed for passed, _ in results)
 
 
-@click.command(help=__doc__)
-@click.option("--minutes", type=click.IntRange(min=1), default=60, show_default=True, help="The duration.")
-@click.option("--output", type=click.Path(path_type=Path), default="build/soak", show_default=True,
-              help="The directory for samples.csv, samples.svg and the members' logs.")  # fmt: skip
-def main(minutes: int, output: Path) -> None:
-    """Start the members, run the soak, and exit with its verdict."""
-    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # stops the members too
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it in a background job
-    output = output.resolve()
+def run_soak(mode: str, minutes: int, output: Path) -> bool:
+    """Start the members, run the soak on them, and return whether it passed."""
     output.mkdir(parents=True, exist_ok=True)
-    print(
-        f"soak of {minutes} minutes; samples.csv, samples.svg and the logs are in {output}",
-        flush=True,
-    )
+    (output / "goodput.csv").unlink(missing_ok=True)
+    print(f"{mode} soak of {minutes} minutes; the samples and the logs are in {output}", flush=True)
     with tempfile.TemporaryDirectory(dir=output) as data:
         cluster = Cluster(Path(data), 3, flags=FLAGS)
         for member in cluster.members:
             member.log_path = output / member.log_path.name
             member.log_path.unlink(missing_ok=True)
+            if mode == "embedded":
+                member.program = [sys.executable, "-m", "tests.tools.soak_service", f"{output}/goodput.csv"]
         with cluster:
-            passed = trio.run(soak, cluster, minutes, output)
-    if not passed:
-        print("FAILED: see the table above")
+            return trio.run(soak, cluster, mode, minutes, output)
+
+
+@click.command(help=__doc__)
+@click.option("--minutes", type=click.IntRange(min=1), default=60, show_default=True, help="For each mode.")
+@click.option("--mode", "modes", type=click.Choice(MODES), multiple=True, default=MODES,
+              help="How the members run.  [default: both, in turn]")  # fmt: skip
+@click.option("--output", type=click.Path(path_type=Path), default="build/soak", show_default=True,
+              help="The directory for each mode's samples, plot and logs.")  # fmt: skip
+def main(minutes: int, modes: tuple[str, ...], output: Path) -> None:
+    """Run the soak in each mode, and exit with the verdict."""
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # stops the members too
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it in a background job
+    failed_modes = [mode for mode in modes if not run_soak(mode, minutes, output.resolve() / mode)]
+    if failed_modes:
+        print(f"FAILED with {' and '.join(failed_modes)} members: see the tables above")
     elif minutes < LEAK_CHECK_MINUTES:
         print(f"NOT CHECKED for leaks, which needs --minutes {LEAK_CHECK_MINUTES} or more; requests succeed")
     else:
         print("PASSED: every resource levels off")
-    sys.exit(0 if passed else 1)
+    sys.exit(1 if failed_modes else 0)

@@ -1,12 +1,14 @@
-"""The verdict of ``python -m tests.tools soak`` separates a warm-up from steady growth."""
+"""The verdict of ``python -m tests.tools soak`` detects steady growth, and goodput that does not return."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 import pytest
 
-from tests.tools.soak import COLORS, RESOURCES, Sample, verdicts
+from tests.tools.soak import COLORS, RESOURCES, Sample, goodput_verdicts, verdicts
+from tests.tools.soak_service import RATES
 
 
 @pytest.mark.parametrize(
@@ -32,3 +34,15 @@ def test_growth_does_not_fail_a_run_that_is_too_short_to_warm_up(minutes: int, p
         for member in COLORS
     ]
     assert {passed for passed, _ in verdicts(samples, minutes)} == {passes}
+
+
+@pytest.mark.parametrize(("outage", "passes"), [(range(60, 85), True), (range(60, 95), False)])
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_goodput_of_every_member_and_kind_must_return(outage: range, passes: bool, is_reported: bool) -> None:
+    rows = []
+    for second, member, kind in product(range(180), COLORS, RATES):
+        is_failing = second in outage and (member, kind) == ("n2", "query")
+        if is_reported or not is_failing:
+            rows.append((str(1000.5 + second), member, kind, str(0 if is_failing else RATES[kind])))
+    failures = [line.split()[:2] for passed, line in goodput_verdicts(rows, 1000, 3) if not passed]
+    assert failures == ([] if passes else [["n2", "query"]])
