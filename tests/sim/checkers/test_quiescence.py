@@ -53,9 +53,10 @@ NOT_PENDING_WORK = {
     "LeaseExpirer": "_deadlines _last_extensions _proposed_checkpoints",
     "V2Expiry": "_has_last_expiry_failed _tracked _tracks_old_keys",
     "WaitList": "_tasks",
+    "WarningLimiter": "_intervals",
     # ``report_work`` covers these.
     "Channel": "_pending _pending_bytes _sending",
-    "ConnectionLimiter": "_by_host _warned active",
+    "ConnectionLimiter": "_by_host active",
     "LogRetention": "_tracked",
     "Node": "_proposal_bytes_max _stopped",
     "Peer": "_attempt openings reverse_connections reverse_dials unknown was_listening",
