@@ -27,6 +27,7 @@ from .recipes.mutex import LockHandle, WaitQueue, recipe_label
 from .recipes.queue import Queue
 from .recipes.registry import Registry
 from .recipes.spread import Participant, Spread
+from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
 from .rpc.values import Compare, KeyValue, Member, Put, Status
 from .state_machines import NamedSubscription, Subscription, call_machine
@@ -71,6 +72,7 @@ class Client:
     def __init__(self, client: RpcClient, auto_sync_interval: float | None = None) -> None:
         self._rpc = client
         self._auto_sync_interval = auto_sync_interval  # see ``connect``
+        self._retry_queues = RetryQueues(client)
         self._entered: ForkGuard | None = None
         self._leadership: LeadershipSource | None = None  # set by ``tercet.member``
         self._member_name = ""  # likewise
@@ -329,7 +331,8 @@ class Client:
         """Run a function as an optimistic, serializable transaction.
 
         The function is retried if another client modifies a key that it read, so it should have no side
-        effects outside its ``Transaction``.
+        effects outside its ``Transaction``. This client's retries on the same key run one at a time, with
+        an exponential backoff while they conflict.
 
         Args:
             function: An async function that receives the ``Transaction``.
@@ -342,7 +345,7 @@ class Client:
             Conflict: ``held`` was lost, or 100 attempts in a row conflicted. Nothing was written.
             OutcomeUnknown: The commit may or may not have been applied. It is never retried.
         """
-        return await run_transaction(self._client, function, held)
+        return await run_transaction(self._client, self._retry_queues, function, held)
 
     def lease(self, ttl: int = 5) -> AbstractAsyncContextManager[Lease]:
         """Grant a lease, keep it alive during an ``async with`` block, and revoke it at exit.

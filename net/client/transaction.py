@@ -9,23 +9,22 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from inspect import isawaitable
-from typing import AnyStr, Final, TypeVar
+from typing import AnyStr, Final, Generic, NamedTuple, TypeVar
 
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import COMPACTED, TOO_MANY_OPERATIONS, RpcError
 
 from .conflict import Conflict, write_if
-from .encoding import encode, prefix_span, reader_of, span_of
+from .encoding import Span, encode, prefix_span, reader_of, span_of
 from .lease import Lease
 from .recipes.mutex import LockHandle
+from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
 from .rpc.values import Compare, Delete, GetResult, KeyValue, Operation, Put
 from .values import Listing, key_value_of
 
 Result = TypeVar("Result")
 ATTEMPTS_MAX: Final = 100
-#: Upper limit of the exponential backoff between attempts, which starts at 1 ms.
-PAUSE_SECONDS_MAX: Final = 0.05  # Fixed: only a pause between attempts.
 
 
 class Transaction:
@@ -173,30 +172,70 @@ class Transaction:
         no_newer_key = Compare.mod_revision(start, "<", self._revision + 1, end)
         return [*per_key, no_newer_key]
 
+    def _contended_spans(self) -> list[Span]:
+        """Return the keys and ranges that this attempt has both read and written.
+
+        Transactions that only read a common key do not conflict with each other.
+        """
+
+        def is_written(start: bytes, end: bytes) -> bool:
+            if start in self._writes or self._has_deleted_prefix(start):
+                return True
+            return any(start < key and (key < end or end == b"\0") for key in self._writes)
+
+        return sorted(span for span in self._reads if is_written(*span))
+
+
+class _Committed(NamedTuple, Generic[Result]):
+    """A successful attempt. The function's result may be None."""
+
+    result: Result
+
 
 async def run_transaction(
-    client: RpcClient, function: Callable[[Transaction], Awaitable[Result]], held: LockHandle | None
+    client: RpcClient,
+    retry_queues: RetryQueues,
+    function: Callable[[Transaction], Awaitable[Result]],
+    held: LockHandle | None,
 ) -> Result:
     """Run ``function`` until it commits without a conflict; see ``Client.transaction``."""
     clock = client.world.clock
-    rng = client.world.rng.stream("transactions")
-    for attempt in range(ATTEMPTS_MAX):
-        transaction = Transaction(client, held)
-        try:
-            running = function(transaction)
-            if not isawaitable(running):
-                raise TypeError(f"expected an async function that takes the transaction, got {function!r}")
-            result = await running
-            if await transaction.commit():
-                return result
-        except RpcError as error:
-            if error == TOO_MANY_OPERATIONS:
-                raise Rejected(
-                    f"{error}: every key that a transaction reads or writes counts toward --max-txn-ops "
-                    "(default 128); read fewer keys, or read one key that every writer also updates"
-                ) from error
-            if error != COMPACTED:  # retry if the snapshot revision was compacted
-                raise
-        backoff_seconds = min(PAUSE_SECONDS_MAX, 0.001 * 2**attempt)
-        await clock.sleep(rng.random() * backoff_seconds)
+    first = Transaction(client, held)
+    # A new transaction does not overtake a retry. Under a steady load, the retries would otherwise starve.
+    committed = await _attempt(first, function, lambda: retry_queues.is_retrying(first._contended_spans()))
+    if committed is not None:
+        return committed.result
+    with retry_queues.join(first._contended_spans()) as queue:
+        for _ in range(ATTEMPTS_MAX - 1):
+            async with queue.admit():
+                started_at = clock.monotonic()
+                committed = await _attempt(Transaction(client, held), function)
+                if committed is not None:
+                    queue.record_commit()
+                    return committed.result
+                queue.record_conflict(clock.monotonic() - started_at)
     raise Conflict(f"the transaction conflicted with concurrent writes {ATTEMPTS_MAX} times in a row")
+
+
+async def _attempt(
+    transaction: Transaction,
+    function: Callable[[Transaction], Awaitable[Result]],
+    must_yield: Callable[[], bool] = lambda: False,
+) -> _Committed[Result] | None:
+    """Run ``function`` once, and commit unless ``must_yield()``. Return None if it must run again."""
+    try:
+        running = function(transaction)
+        if not isawaitable(running):
+            raise TypeError(f"expected an async function that takes the transaction, got {function!r}")
+        result = await running
+        if not must_yield() and await transaction.commit():
+            return _Committed(result)
+    except RpcError as error:
+        if error == TOO_MANY_OPERATIONS:
+            raise Rejected(
+                f"{error}: every key that a transaction reads or writes counts toward --max-txn-ops "
+                "(default 128); read fewer keys, or read one key that every writer also updates"
+            ) from error
+        if error != COMPACTED:  # retry if the snapshot revision was compacted
+            raise
+    return None
