@@ -2,22 +2,22 @@
 
 A job is a key under ``name/jobs/``. It is named after a revision allocated for it, so the keys sort in
 arrival order. A worker claims a job with a leased key under ``name/claims/``, and deletes both keys in one
-transaction when it finishes.
+transaction when it finishes. ``queue_workers`` decides which job a worker claims.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import AnyStr, Generic, NamedTuple
+from typing import AnyStr, Generic
 
 from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import Lease, hold_by_lease
-from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
 from .mutex import LockHandle, owned_key
 from .ownership import guard_key
+from .queue_workers import QueueKeys, WaitingWorker
 
 
 class Job(LockHandle, Generic[AnyStr]):
@@ -38,16 +38,11 @@ class Job(LockHandle, Generic[AnyStr]):
         self.value: AnyStr = value
 
 
-class _Backlog(NamedTuple):
-    """The state of a queue that a waiting worker observes."""
-
-    first_unclaimed: bytes | None  # the number of a job; None: there is none
-    #: It makes every change of the queue a new state, so that the worker tries the same job again.
-    revision: int
-
-
 class Queue(Generic[AnyStr]):
     """A FIFO job queue, returned by ``Client.queue``.
+
+    The oldest unclaimed job goes to the worker that has waited longest, the next job to the next worker, and
+    so on. These workers claim their jobs concurrently, so their bodies may start in any order.
 
     Delivery is at least once: if a worker dies, loses contact with the cluster or raises, another worker gets
     the job. Jobs must therefore be idempotent, or protect their effects with the fencing token.
@@ -64,8 +59,7 @@ class Queue(Generic[AnyStr]):
     def __init__(self, client: RpcClient, name: AnyStr) -> None:
         self._client = client
         self._name = encode(name)
-        self._jobs_prefix = self._name + b"/jobs/"
-        self._claims_prefix = self._name + b"/claims/"
+        self._keys = QueueKeys(self._name)
         self._read: Reader[AnyStr] = reader_of(name)
 
     async def put(self, value: str | bytes) -> None:
@@ -76,14 +70,14 @@ class Queue(Generic[AnyStr]):
         """
         # This write only allocates a revision, which becomes the job's number.
         ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
-        await self._client.put(self._jobs_prefix + b"%016x" % ticket.header.revision, encode(value))
+        await self._client.put(self._keys.jobs + b"%016x" % ticket.header.revision, encode(value))
 
     async def size(self, *, serializable: bool = False) -> int:
         """Return the number of unfinished jobs, including those that are claimed.
 
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
-        start, end = prefix_span(self._jobs_prefix)
+        start, end = prefix_span(self._keys.jobs)
         result = await self._client.get(start, range_end=end, count_only=True, serializable=serializable)
         return result.count
 
@@ -109,7 +103,7 @@ class Queue(Generic[AnyStr]):
 
     async def _remove(self, job: Job[AnyStr]) -> None:
         """Delete a finished job together with its claim. Raise ``LeaseLost`` if the claim was lost."""
-        job_key = self._jobs_prefix + job.key.removeprefix(self._claims_prefix)
+        job_key = self._keys.jobs + job.key.removeprefix(self._keys.claims)
         result = await self._client.txn(
             job.conditions(),
             [Delete(job_key), Delete(job.key)],
@@ -123,37 +117,20 @@ class Queue(Generic[AnyStr]):
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait for an unclaimed job and claim it. Retry if another worker claims it first."""
-        span = prefix_span(self._name + b"/")
-        async for backlog in Observer(self._client, span, self._load_backlog, wait=True):
-            if backlog.first_unclaimed is None:
-                continue
-            job = await self._try_claim(backlog.first_unclaimed, lease)
+        worker = WaitingWorker(self._client, self._keys, lease.id)
+        while True:
+            job = await self._try_claim(await worker.choose_job(), worker.key, lease)
             if job is not None:
                 return job
-        raise AssertionError("an Observer never stops iterating")
 
-    async def _load_backlog(self) -> tuple[_Backlog, int]:
-        """Find the oldest job without a leased claim. Also return the revision of the first read."""
-        start, end = prefix_span(self._claims_prefix)
-        claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
-        claimed = {row.key.removeprefix(self._claims_prefix) for row in claims.kvs if row.lease}
-        start, end = prefix_span(self._jobs_prefix)
-        # Reading one more job than there are claims includes the oldest unclaimed job, if there is one.
-        jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(claimed) + 1)
-        numbers = (row.key.removeprefix(self._jobs_prefix) for row in jobs.kvs)
-        # The observer watches from the earlier of the two reads, so it misses no change between them.
-        revision = claims.header.revision
-        first_unclaimed = next((number for number in numbers if number not in claimed), None)
-        return _Backlog(first_unclaimed, revision), revision
-
-    async def _try_claim(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
+    async def _try_claim(self, number: bytes, worker_key: bytes, lease: Lease) -> Job[AnyStr] | None:
         """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
-        job_key = self._jobs_prefix + number
-        claim_key = self._claims_prefix + number
+        job_key = self._keys.jobs + number
+        claim_key = self._keys.claims + number
         is_unclaimed = [Compare.create_revision(job_key, ">", 0), Compare.create_revision(claim_key, "=", 0)]
         reads: list[Operation] = [Get(job_key), Get(claim_key)]
         result = await self._client.txn(
-            is_unclaimed, [Put(claim_key, b"", lease.id), *reads], reads, idempotent=True
+            is_unclaimed, [Put(claim_key, b"", lease.id), Delete(worker_key), *reads], reads, idempotent=True
         )
         jobs, claims = (response for response in result.responses if isinstance(response, GetResult))
         if not claims.kvs:  # the job is done

@@ -81,7 +81,7 @@ class _QueueModel:
         self.failures_left = 2  # the number of deliveries that may still fail on purpose
 
     async def run(self) -> None:
-        """Add jobs before and while the workers run. All must be finished, and first claimed in order."""
+        """Add jobs before and while the workers run. All must be finished, and claimed oldest first."""
         for _ in range(self.rng.choice((2, 2, 3))):
             await self._add_job()
         await self._check_size()
@@ -113,14 +113,16 @@ class _QueueModel:
             await self._add_job()
 
     def _check_order_of_first_claims(self) -> None:
-        """Check that the workers have first claimed the jobs in the order in which they were added."""
+        """Check that a job's first claim has overtaken at most one older job for each other worker."""
         # After a failed call or an early expiry, a claim may have ended before its body began. The model
         # then lacks the first claim of that job.
         has_failed_calls = any(worker.client.failed_calls for worker in self.workers)
         if self.feature.clocks_jump or has_failed_calls:
             return
-        claimed = sorted(self.added, key=lambda job: self.first_tokens[job])
-        self.feature.check_equal("the order in which the jobs were first claimed", claimed, self.added)
+        tokens = self.first_tokens
+        for position, job in enumerate(self.added):
+            overtaken = [older for older in self.added[:position] if tokens[older] > tokens[job]]
+            self.feature.check(len(overtaken) < _WORKERS, f"{job!r} was first claimed before {overtaken}")
 
     async def _add_job(self) -> None:
         """Try to add a new job. If the outcome is unknown, it is in ``attempted`` but not in ``added``."""

@@ -1,0 +1,143 @@
+"""The cost of a recipe does not grow with its waiters or its backlog."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet.net.client.recipes.queue_workers import WATCHERS_MAX
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.connection import GrpcConnection
+
+from tests.support.net.client.world import ClusterEnv, with_cluster
+
+pytestmark = pytest.mark.costly
+
+WORKERS = 20
+
+
+@pytest.fixture
+def requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The paths of the calls that all clients start, except for the periodic renewals of leases."""
+    paths: list[str] = []
+    start = GrpcConnection.start
+
+    def record(channel: GrpcConnection, path: str, *arguments: Any, **options: Any) -> Any:
+        if not path.endswith("KeepAlive"):
+            paths.append(path)
+        return start(channel, path, *arguments, **options)
+
+    monkeypatch.setattr(GrpcConnection, "start", record)
+    return paths
+
+
+async def work(done: list[int], count: int, db: tercet.Client) -> None:
+    """Run ``count`` workers, which append their jobs to ``done``."""
+
+    async def take_jobs() -> None:
+        while True:
+            async with db.queue("jobs").take(ttl=60) as job:
+                done.append(int(job.value))
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(count):
+            nursery.start_soon(take_jobs)
+
+
+@pytest.mark.parametrize("clients", [1, WORKERS])
+@pytest.mark.parametrize("has_backlog", [True, False])
+def test_queue_workers_do_not_race_for_a_job(requests: list[str], clients: int, has_backlog: bool) -> None:
+    jobs = range(40)
+
+    async def test(env: ClusterEnv) -> None:
+        done: list[int] = []
+
+        async def add_jobs() -> None:
+            for job in jobs:
+                await db.queue("jobs").put(str(job))
+                await trio.sleep(0.05)
+
+        async with env.connect() as db:
+            if has_backlog:
+                await add_jobs()
+            for client in range(clients):
+                env.start(f"w{client}", partial(work, done, WORKERS // clients))
+            await trio.sleep(1)
+            if not has_backlog:
+                await add_jobs()
+                assert done == list(jobs)
+            assert sorted(done) == list(jobs)
+            assert 5 * len(jobs) < len(requests) <= 15 * len(jobs) + 4 * WORKERS
+
+    with_cluster(test)
+
+
+def test_worker_reads_again_after_a_compaction_between_its_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    get = RpcClient.get
+
+    async def compact_and_get(client: RpcClient, *arguments: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await client.put(b"other", b"")
+        await client.compact(options["revision"] + 1)
+        return await get(client, *arguments, **options)
+
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            await db.queue("jobs").put("job")
+            monkeypatch.setattr(RpcClient, "get", compact_and_get)
+            async with db.queue("jobs").take() as job:
+                assert job.value == "job"
+
+    with_cluster(test)
+
+
+def test_concurrent_workers_get_the_oldest_jobs() -> None:
+    async def test(env: ClusterEnv) -> None:
+        held: list[int] = []
+
+        async def hold(db: tercet.Client) -> None:
+            async with db.queue("jobs").take() as job:
+                held.append(int(job.value))
+                await trio.sleep_forever()
+
+        async with env.connect() as db:
+            for job in range(12):
+                await db.queue("jobs").put(str(job))
+        for worker in range(5):
+            env.start(f"w{worker}", hold)
+        await trio.sleep(0.3)
+        assert sorted(held) == list(range(5))
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize(("dead_workers", "seconds"), [(1, 1), (WATCHERS_MAX + 2, 12)])
+def test_job_does_not_wait_for_the_leases_of_dead_idle_workers(dead_workers: int, seconds: int) -> None:
+    async def test(env: ClusterEnv) -> None:
+        done: list[int] = []
+        for host, count in (("victim", dead_workers), ("survivor", 1)):
+            env.start(host, partial(work, done, count))
+            await trio.sleep(0.5)
+        env.sim.kill("victim")
+        async with env.connect() as db:
+            await db.queue("jobs").put("7")
+        await trio.sleep(seconds)
+        assert done == [7]
+
+    with_cluster(test)
+
+
+def test_workers_whose_keys_are_deleted_wait_again() -> None:
+    async def test(env: ClusterEnv) -> None:
+        env.start("w", partial(work, [], WORKERS))
+        await trio.sleep(0.5)
+        async with env.connect() as db:
+            assert await db.delete(prefix="jobs/") == WORKERS
+            await trio.sleep(0.5)
+            assert len(await db.range(prefix="jobs/workers/")) == WORKERS
+
+    with_cluster(test)
