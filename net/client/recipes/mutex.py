@@ -132,11 +132,11 @@ async def enqueue_contender(client: RpcClient, prefix: bytes, lease: Lease, valu
     return LockHandle(key, revision, lease)
 
 
-class _Predecessor(NamedTuple):
-    """The contender directly ahead of a waiter."""
+class _Predecessors(NamedTuple):
+    """The ``size`` contenders directly ahead of a waiter, which cannot acquire until one of them leaves."""
 
-    key: bytes
-    read_revision: int  # at which it was still in the queue
+    keys: list[bytes]
+    read_revision: int  # at which they were still in the queue
 
 
 class WaitQueue:
@@ -178,7 +178,7 @@ class WaitQueue:
             await self._wait_until_acquired(held)
             return True
         # This first read is outside the timeout, so that a ``wait`` of 0 still acquires a free lock.
-        if await self._predecessor(held) is None:
+        if await self._predecessors(held) is None:
             return True
         with self._client.world.clock.timeout(wait) as scope:
             await self._wait_until_acquired(held)
@@ -188,32 +188,34 @@ class WaitQueue:
         """Wait until ``held`` has acquired. Transient errors are retried while the lease is alive."""
         while True:
             try:
-                predecessor = await self._predecessor(held)
-                if predecessor is None:
+                predecessors = await self._predecessors(held)
+                if predecessors is None:
                     return
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
-                    await self._wait_for_release(predecessor)
+                    await self._wait_for_release(predecessors)
             except (ClusterMismatch, LeaseLost):
                 raise  # these are final, but are subclasses of the errors below
             except (Compacted, OutcomeUnknown, Unreachable):
                 await self._client.world.clock.sleep(RETRY_SECONDS)
 
-    async def _wait_for_release(self, predecessor: _Predecessor) -> None:
-        """Wait until a contender may have left since ``predecessor`` was read.
+    async def _wait_for_release(self, predecessors: _Predecessors) -> None:
+        """Wait until one of ``predecessors`` may have left since they were read.
 
-        A lock's waiter watches only its predecessor; a semaphore's waiter watches all contenders.
+        A lock's waiter watches only its predecessor. A semaphore's waiter needs the whole prefix for one
+        watch, but ignores the other keys, so a release makes at most ``size`` waiters read the queue.
         """
-        key, end = (predecessor.key, b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
-        start_revision = predecessor.read_revision + 1
+        key, end = (predecessors.keys[0], b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
+        start_revision = predecessors.read_revision + 1
         async with self._client.watch(key, range_end=end, start_revision=start_revision) as watch:
             async for batch in watch:
                 for event in batch.events:
                     # A key that is overwritten without its lease leaves the queue too.
-                    if event.kind == "delete" or not is_contender(self.prefix, event.kv):
+                    has_left = event.kind == "delete" or not is_contender(self.prefix, event.kv)
+                    if has_left and event.kv.key in predecessors.keys:
                         return
 
-    async def _predecessor(self, held: LockHandle) -> _Predecessor | None:
-        """Return the contender ahead of ``held``, or None if ``held`` has acquired. Raises ``LeaseLost``.
+    async def _predecessors(self, held: LockHandle) -> _Predecessors | None:
+        """Return the contenders ahead of ``held``, or None if ``held`` has acquired. Raises ``LeaseLost``.
 
         It has acquired if fewer than ``size`` contenders are older than it.
         """
@@ -224,7 +226,7 @@ class WaitQueue:
             contenders = [row for row in older_keys if is_contender(self.prefix, row)]
         if len(contenders) < self._size:
             return None
-        return _Predecessor(contenders[0].key, revision)
+        return _Predecessors([row.key for row in contenders[: self._size]], revision)
 
     async def _older_keys(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue[bytes], ...], int]:
         """Return up to ``limit`` keys created before ``held``, newest first, and the revision of the read.

@@ -141,3 +141,23 @@ def test_workers_whose_keys_are_deleted_wait_again() -> None:
             assert len(await db.range(prefix="jobs/workers/")) == WORKERS
 
     with_cluster(test)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_release_does_not_wake_all_waiters(requests: list[str], size: int) -> None:
+    """Every third waiter gives up before it acquires."""
+    waiters = 60
+
+    async def hold(db: tercet.Client, number: int) -> None:
+        with trio.move_on_after(60 if number % 3 else 0.1 + number / 100):
+            async with db.semaphore("slots", size):
+                await trio.sleep(0.1 + number / 100)
+
+    async def test(env: ClusterEnv) -> None:
+        with trio.fail_after(25 / size):
+            async with env.connect() as db, trio.open_nursery() as nursery:
+                for number in range(waiters):
+                    nursery.start_soon(hold, db, number)
+        assert 3 * waiters < len(requests) <= (8 + 2 * size) * waiters
+
+    with_cluster(test)

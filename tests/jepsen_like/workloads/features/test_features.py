@@ -79,7 +79,7 @@ def run_workload(
 
 
 async def do_nothing(*_: object) -> None:
-    """Do nothing. As ``WaitQueue._predecessor``, report that there is no earlier waiter."""
+    """Do nothing. As ``WaitQueue._predecessors``, report that there is no earlier waiter."""
 
 
 def _look_at_first_keys(patch: pytest.MonkeyPatch) -> None:
@@ -171,7 +171,7 @@ def _deletes_nothing(*_: object) -> Steps[list[object]]:
 #: For each feature workload, a bug that it must find.
 BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
-    "lock": lambda patch: patch.setattr(WaitQueue, "_predecessor", do_nothing),
+    "lock": lambda patch: patch.setattr(WaitQueue, "_predecessors", do_nothing),
     "stale-read": _join_any_round,
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
     "concurrent-calls": _sort_renewals,
@@ -593,7 +593,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
 @pytest.mark.costly
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Locks and queues once took the leases of other contenders from such ranges."""
-    predecessor = WaitQueue._predecessor
+    predecessor = WaitQueue._predecessors
     get = RpcClient.get
     reached: set[str] = set()
 
@@ -610,7 +610,7 @@ def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.Mo
             reached.add("a claimed job")
         return result
 
-    monkeypatch.setattr(WaitQueue, "_predecessor", predecessor_and_record)
+    monkeypatch.setattr(WaitQueue, "_predecessors", predecessor_and_record)
     monkeypatch.setattr(RpcClient, "get", get_and_record)
     with keys_only_without_lease():
         outcome, _ = run_plan(
