@@ -10,16 +10,15 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.backoff import Backoff
 
 from ..world import Clock
 from .rpc.channel import LateResponse
 from .rpc.client import RpcClient
-from .rpc.errors import ClusterMismatch, Unreachable
 from .rpc.lease import GRANT_PATH, KeepAlive, trusted_until
-from .rpc.retry import RETRY_SECONDS
 from .rpc.values import LeaseGrant
 
 Resource = TypeVar("Resource")
@@ -152,6 +151,7 @@ async def hold_by_lease(
     clock = client.world.clock
     lease: Lease | None = None
     was_acquired = False
+    backoff = Backoff(client.world)
     while True:
         try:
             async with open_lease(client, ttl) as lease:
@@ -159,17 +159,15 @@ async def hold_by_lease(
                 was_acquired = True
                 yield resource
             return
-        except ClusterMismatch:
-            raise
-        except (OutcomeUnknown, Unreachable, RpcRejected) as error:
+        except (OutcomeUnknown, Unavailable, RpcRejected) as error:
             # "Not found" means that the lease was revoked, so a new lease may succeed.
-            is_final = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND
+            is_final = not isinstance(error, (OutcomeUnknown, Unavailable)) and error != LEASE_NOT_FOUND
             # Retry only before the body has started. If not even the first grant has succeeded, report that
             # like any failed request.
             was_never_granted = lease is None
             if is_final or was_acquired or was_never_granted or clock.monotonic() >= until:
                 raise
-            await clock.sleep(RETRY_SECONDS)
+            await clock.sleep(min(backoff.next_delay(), max(0.0, until - clock.monotonic())))
 
 
 @asynccontextmanager

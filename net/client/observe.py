@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, NamedTuple, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
+from tercet.net.backoff import Backoff
 
 from .encoding import Span
 from .rpc.channel import GrpcChannel
 from .rpc.client import RpcClient
 from .rpc.errors import Compacted
-from .rpc.retry import RETRY_SECONDS
 
 View = TypeVar("View")
 
@@ -79,6 +79,7 @@ class Observer(Generic[View]):
         ``_last_read`` records the progress, so a call that follows a cancelled one continues with the same
         wait or read.
         """
+        backoff = Backoff(self._client.world)
         while True:
             try:
                 if self._last_read is not None:
@@ -90,8 +91,9 @@ class Observer(Generic[View]):
                 self._last_read = None
                 if not is_transient(error):
                     raise
-                await self._client.world.clock.sleep(RETRY_SECONDS)
+                await backoff.sleep()
             else:
+                backoff.reset()
                 self._last_read = _LastRead(revision, connection)
                 if not self._has_returned_state or view != self._returned_state:
                     self._has_returned_state = True

@@ -14,6 +14,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.backoff import Backoff
 from tercet.net.statemachine.arguments import (
     arguments_to_json,
     arguments_to_stable_json,
@@ -33,7 +34,6 @@ from .observe import is_transient
 from .recipes.mutex import LockHandle, WaitQueue
 from .rpc.client import RpcClient
 from .rpc.errors import Unreachable, rpc_error
-from .rpc.retry import RETRY_SECONDS
 
 E = TypeVar("E")
 
@@ -275,13 +275,16 @@ class Subscription(Generic[E]):
                 cannot be converted or decoded. The position then stays before that event.
         """
         await trio.lowlevel.checkpoint()
+        backoff = Backoff(self._client.world)
         while not self._fetched:
             try:
                 await self._fetch()
             except TercetError as error:
                 if not is_transient(error):
                     raise
-                await self._client.world.clock.sleep(RETRY_SECONDS)
+                await backoff.sleep()
+            else:
+                backoff.reset()
         number, event = self._fetched[0]
         if event.error:
             self._after = number - 1  # fetch it again, because a corrected class may convert it
@@ -487,6 +490,7 @@ class NamedSubscription(Subscription[E]):
             position=position or 0,
             from_oldest=position is None,
         )
+        backoff = Backoff(self._client.world)
         while True:
             try:
                 return (await self._client.call(SUBSCRIPTION, request, read, idempotent=True)).position
@@ -496,4 +500,4 @@ class NamedSubscription(Subscription[E]):
                 if not is_transient(error) and NOT_ANNOUNCED not in str(error):
                     raise
             held.check()
-            await self._client.world.clock.sleep(RETRY_SECONDS)
+            await backoff.sleep()

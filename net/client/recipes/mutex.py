@@ -13,14 +13,14 @@ from contextlib import asynccontextmanager
 from math import inf
 from typing import Final, Literal, NamedTuple
 
-from tercet.core.errors import OutcomeUnknown, Rejected
+from tercet.core.errors import OutcomeUnknown, Rejected, Unavailable
+from tercet.net.backoff import Backoff
 
 from ..encoding import decode, encode
 from ..lease import Lease, LeaseLost, hold_by_lease
 from ..rpc.client import RpcClient
-from ..rpc.errors import ClusterMismatch, Compacted, Unreachable
+from ..rpc.errors import Compacted
 from ..rpc.prefix import prefix_end
-from ..rpc.retry import RETRY_SECONDS
 from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
 from .ownership import OwnedKey, guard_key
 
@@ -186,6 +186,7 @@ class WaitQueue:
 
     async def _wait_until_acquired(self, held: LockHandle) -> None:
         """Wait until ``held`` has acquired. Transient errors are retried while the lease is alive."""
+        backoff = Backoff(self._client.world)
         while True:
             try:
                 predecessors = await self._predecessors(held)
@@ -193,10 +194,11 @@ class WaitQueue:
                     return
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
                     await self._wait_for_release(predecessors)
-            except (ClusterMismatch, LeaseLost):
-                raise  # these are final, but are subclasses of the errors below
-            except (Compacted, OutcomeUnknown, Unreachable):
-                await self._client.world.clock.sleep(RETRY_SECONDS)
+                backoff.reset()
+            except LeaseLost:
+                raise  # it is final, although it is an ``OutcomeUnknown``
+            except (Compacted, OutcomeUnknown, Unavailable):
+                await backoff.sleep()
 
     async def _wait_for_release(self, predecessors: _Predecessors) -> None:
         """Wait until one of ``predecessors`` may have left since they were read.

@@ -10,18 +10,15 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from tercet.core.errors import TercetError
+from tercet.net.backoff import Backoff
 from tercet.net.common.tasks import in_background
 
 from ..encoding import decode
 from ..lease import LeaseLost
 from ..rpc.client import RpcClient
 from ..rpc.values import KeyValue
-
-#: Pause after the server cancels a watch, in seconds.
-_RETRY_SECONDS: Final = 0.25  # Fixed: only a pause between attempts.
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +81,7 @@ async def watch_while(
     """
     clock = client.world.clock
     interval = ttl / 3
+    backoff = Backoff(client.world)
     while True:
         with clock.timeout(interval):
             try:
@@ -92,7 +90,7 @@ async def watch_while(
                         if any(event.kind == "delete" or not valid(event.kv) for event in batch.events):
                             return
             except TercetError:
-                await clock.sleep(_RETRY_SECONDS)
+                await backoff.sleep()
         with suppress(TercetError):
             result = await client.get(key, timeout=interval)
             if not any(map(valid, result.kvs)):

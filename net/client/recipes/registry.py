@@ -12,6 +12,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
+from tercet.net.backoff import Backoff
 from tercet.net.common.tasks import in_background
 
 from ..encoding import Reader, encode, prefix_span, reader_of
@@ -140,6 +141,7 @@ class Registration:
         self._ttl = ttl
         self._monitor = monitor
         self._report = report
+        self._backoff = Backoff(client.world, PAUSE_SECONDS)  # between registrations
         self._written = trio.Event()  # at least once
         self._lease: Lease | None = None  # of the last write, which may have an unknown outcome
         self._reported_error: TercetError | None = None  # the last report of the current outage
@@ -165,6 +167,7 @@ class Registration:
         # The first attempt is short, so that the client leaves a silent member. Later ones have the client's
         # timeout, so that they succeed on a slow link.
         timeout: float | None = REVOKE_SECONDS
+        backoff = Backoff(self._client.world, PAUSE_SECONDS)
         with clock.timeout(self._lease.ttl) as expiry:
             while True:
                 try:
@@ -174,7 +177,7 @@ class Registration:
                     if error == LEASE_NOT_FOUND:
                         break
                 timeout = None
-                await clock.sleep(PAUSE_SECONDS)
+                await backoff.sleep()
         if expiry.cancelled_caught:
             self._report("the cluster has not confirmed the removal; the entry expires with its lease")
         return True
@@ -203,7 +206,7 @@ class Registration:
                 if not may_retry:
                     raise
                 self._report_outage(error)
-            await self._client.world.clock.sleep(PAUSE_SECONDS)
+            await self._backoff.sleep()
 
     async def _register_until_deleted(self) -> None:
         """Write the entry with a new lease, and keep that lease alive until the entry disappears."""
@@ -213,6 +216,7 @@ class Registration:
             with first_write(lease):
                 result = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
             self._written.set()
+            self._backoff.reset()
             self._reported_error = None
             self._report("registered")
             await watch_while(client, self._key, result.header.revision, lease.ttl)

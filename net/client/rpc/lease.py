@@ -11,11 +11,12 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.backoff import INITIAL_SECONDS, Backoff
 
 from .channel import GrpcChannel
 from .errors import ClusterMismatch, RequestTimedOut
 from .protocols import Caller
-from .retry import LEARNERS_MAX, RETRY_SECONDS
+from .retry import LEARNERS_MAX
 from .values import LeaseGrant, LeaseState
 
 GRANT_PATH: Final = "/etcdserverpb.Lease/LeaseGrant"
@@ -236,6 +237,7 @@ class KeepAlive:
         seconds_left = self.alive_until - clock.monotonic()
         hedge_delay = self._hedge_delay(seconds_left)
         self._ttl = 0.0  # it stays 0 unless ``_attempt`` stores the TTL of a successful renewal
+        backoff = Backoff(self._client.world)
         with clock.timeout(seconds_left):
             async with trio.open_nursery() as attempts:
                 while not attempts.cancel_scope.cancel_called:  # the first response cancels it
@@ -250,7 +252,9 @@ class KeepAlive:
                         await failed.wait()
                     if hedge_timeout.cancelled_caught:
                         self._client.rotate_from(connection)
-                    await clock.sleep(RETRY_SECONDS)
+                    # The pauses shrink again near the deadline, or one could outlast both outage and lease.
+                    pause_max = max(INITIAL_SECONDS, (self.alive_until - clock.monotonic()) / 8)
+                    await clock.sleep(min(backoff.next_delay(), pause_max))
         return self._ttl > 0
 
     def _hedge_delay(self, seconds_left: float) -> float:

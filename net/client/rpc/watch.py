@@ -26,6 +26,7 @@ from typing import Final, NoReturn
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.backoff import Backoff
 
 from .channel import Call, GrpcChannel
 from .errors import ClusterMismatch, ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled
@@ -88,6 +89,7 @@ class Watch:
         self._resume = resume
         self.next_revision = start_revision  # 0: from now on
         self.reconnects = 0
+        self._backoff = Backoff(client.world)
         # The history that the watch has seen.
         self._restores: int | None = None  # those of the client at the first stream
         self._cluster_id = 0  # 0: not known
@@ -212,7 +214,7 @@ class Watch:
         if not self._resume:
             raise ConnectionLost("the stream of a watch ended")
         self.reconnects += 1
-        await self._client.world.clock.sleep(RETRY_SECONDS)
+        await self._backoff.sleep()
 
     async def _open(self) -> None:
         """Create the watch on any endpoint that responds.
@@ -349,6 +351,7 @@ class Watch:
         A watch without a start revision starts after it. If the member is below a revision that the watch has
         seen, start check 2.
         """
+        self._backoff.reset()
         if not self.next_revision:
             self.next_revision = self._replay_from = revision + 1
         if self._track_progress:

@@ -161,3 +161,15 @@ def test_release_does_not_wake_all_waiters(requests: list[str], size: int) -> No
         assert 3 * waiters < len(requests) <= (8 + 2 * size) * waiters
 
     with_cluster(test)
+
+
+def test_watch_backs_off_while_its_member_has_no_leader(requests: list[str]) -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with tercet.connect("n1:2379") as db, db.watch("key") as events:
+            env.sim.kill("n2")
+            env.sim.kill("n3")
+            with trio.move_on_after(20):
+                await anext(events)
+        assert 5 < requests.count("/etcdserverpb.Watch/Watch") < 40
+
+    with_cluster(test, members=3)

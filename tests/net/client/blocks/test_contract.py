@@ -23,11 +23,12 @@ import anyio
 import pytest
 
 import tercet
+from tercet.net.backoff import Backoff
 from tercet.net.client import lease
 from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
-from tercet.net.client.recipes import registry, spread
+from tercet.net.client.recipes import spread
 from tercet.net.client.rpc import lease as rpc_lease
 
 from tests.support.net.client.blocks.member import BOUND, TTL, Member, Ticked, Ticker, member_options
@@ -132,8 +133,7 @@ def setting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setting]:
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the client notice a loss, and recover from it, without waiting."""
     monkeypatch.setattr(rpc_lease, "RENEWAL_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(lease, "RETRY_SECONDS", 0.001)
-    monkeypatch.setattr(registry, "PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(Backoff, "next_delay", lambda _: 0.001)
     monkeypatch.setattr(spread, "PAUSE_SECONDS", 0.001)
 
 
