@@ -22,8 +22,8 @@ from tercet.net import (
 )
 from tercet.net.auth import passwords
 from tercet.net.background import compactor, corruption_check
-from tercet.net.client import lease, transaction
-from tercet.net.client.recipes import health, registry
+from tercet.net.client import lease, retry_queue, transaction
+from tercet.net.client.recipes import health, queue_workers, registry
 from tercet.net.client.rpc import lease as lease_calls
 from tercet.net.common import warning_limiter
 from tercet.net.config import MemberConfig, SharedLimits
@@ -322,6 +322,9 @@ def client_reference_phrases() -> list[str]:
         f"clock drift stays below {1 - lease_calls.TRUSTED_FRACTION:.0%}",
         f"At the next renewal, within {seconds(lease_calls.RENEWAL_SECONDS_MAX)}",
         f"waits at most {seconds(lease.REVOKE_SECONDS)} for the revocation",
+        f"delays the next retry by at most {seconds(retry_queue.EXCLUSIVE_SECONDS)}",
+        f"backs off exponentially, for up to {seconds(retry_queue.PAUSE_SECONDS_MAX)}",
+        f"takes the job over after {seconds(queue_workers.TAKEOVER_SECONDS)}",
     ]
 
 

@@ -44,6 +44,7 @@ from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client import lease
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
+from tercet.net.client.recipes.queue_workers import WaitingWorker
 from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
@@ -594,7 +595,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Locks and queues once took the leases of other contenders from such ranges."""
     predecessor = WaitQueue._predecessors
-    get = RpcClient.get
+    is_leased = WaitingWorker._is_leased
     reached: set[str] = set()
 
     async def predecessor_and_record(*arguments: Any) -> Any:
@@ -603,15 +604,13 @@ def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.Mo
             reached.add("a contended lock")
         return earlier
 
-    async def get_and_record(*arguments: Any, **options: Any) -> GetResult:
-        result = await get(*arguments, **options)
-        # A worker requests one job more than others have claimed.
-        if options.get("keys_only") and len(result.kvs) > 1:
+    def is_leased_and_record(worker: WaitingWorker, key: bytes) -> bool:
+        if b"/claims/" in key and is_leased(worker, key):
             reached.add("a claimed job")
-        return result
+        return is_leased(worker, key)
 
     monkeypatch.setattr(WaitQueue, "_predecessors", predecessor_and_record)
-    monkeypatch.setattr(RpcClient, "get", get_and_record)
+    monkeypatch.setattr(WaitingWorker, "_is_leased", is_leased_and_record)
     with keys_only_without_lease():
         outcome, _ = run_plan(
             seeded_plan(
