@@ -49,7 +49,7 @@ _STORED_STOPS_MAX: Final = (_RECORD_BYTES - _RUNNING_BYTES) // _FINGERPRINT_BYTE
 class Evidence(msgspec.Struct):
     """The fingerprints of those calls of a job whose stops depend on what becomes of its outcomes."""
 
-    suspects: list[int] = []
+    suspects: set[int] = set()
     slow_calls: list[int] = []
 
 
@@ -73,7 +73,6 @@ class CrashGuard:
         self._clock = clock
         self._slow_seconds = slow_seconds
         self._is_loaded = False
-        self._has_warned = False
         self._stops = array("I")  # a fingerprint for each stop, newest first
         self._suspects: frozenset[int] = frozenset()  # the same fingerprints
         self._first_rejected_at: dict[int, float] = {}
@@ -89,7 +88,7 @@ class CrashGuard:
         self._running_since = 0.0
 
     def start_job(self, log: CallLog) -> None:
-        """Bring the stops up to date. ``log`` receives the first error of the disk."""
+        """Bring the stops up to date. ``log`` receives an error of the disk."""
         self._log = log
         if not self._is_loaded:
             self._load()
@@ -113,8 +112,7 @@ class CrashGuard:
         if first in self._suspects:
             if self._is_given_up(first, is_permanent):
                 return 0
-            if first not in self._evidence.suspects:
-                self._evidence.suspects.append(first)
+            self._evidence.suspects.add(first)
         if not self._suspects.isdisjoint(fingerprints):  # a suspect must not be blamed for its neighbor
             fingerprints = [first]
         self._set_running(fingerprints)
@@ -171,7 +169,7 @@ class CrashGuard:
         try:
             record = self._user_code.read_record(self._record_name, _RECORD_BYTES)
         except OSError as problem:
-            self._warn_once(problem)
+            self._log.disk_error = problem
             return
         self._is_loaded = True
         fingerprints = array("I", record.ljust(_RECORD_BYTES, b"\0"))
@@ -186,11 +184,6 @@ class CrashGuard:
         try:
             self._user_code.write_record(self._record_name, record.ljust(_RECORD_BYTES, b"\0"))
         except OSError as problem:
-            self._warn_once(problem)
+            self._log.disk_error = problem
         self._running = fingerprints
         self._running_since = self._clock()  # after the write, so that a slow disk makes no call slow
-
-    def _warn_once(self, problem: OSError) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            self._log.disk_error = problem

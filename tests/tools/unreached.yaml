@@ -177,7 +177,6 @@ net/statemachine/crash_guard.py:
   CrashGuard._set_stops: A call that was given up gets another attempt only after a minute.
   CrashGuard._load: Disk faults do not affect simulated call records.
   CrashGuard._set_running: Disk faults do not affect simulated call records.
-  CrashGuard._warn_once: Disk faults do not affect simulated call records.
 net/statemachine/errors.py:
   typed_error_of: Simulated clients share a process with the members, so they have every error class.
   _find_error_class: Simulated clients share a process with the members, so they have every error class.
@@ -200,7 +199,7 @@ net/statemachine/preview.py:
   _Reader._show_extension: No workload stores a msgpack extension type other than a timestamp.
 net/statemachine/rewrite.py:
   RewriteBatch._convert_timer: No release removes the command of a timer whose conversion is still pending.
-  RewriteBatch.skip_value.fail_to_convert: The conversion of an event must be interrupted twice, which few runs draw.
+  RewriteBatch.skip_value.fail_to_convert: A conversion must be interrupted twice, which few runs draw.
 net/statemachine/schema.py:
   _check_conversion_order: No conversion moves a nested record that an earlier version converts.
   Merger._merge_into_union: This incompatible schema is one of many that machine-lifecycle draws.

@@ -190,10 +190,9 @@ async def run_guarded(directory: Path) -> list[OSError | None]:
 
 
 @pytest.mark.parametrize("target", ["/dev/full", "/"], ids=["full", "unreadable"])
-async def test_calls_run_with_one_warning_if_their_record_fails(tmp_path: Path, target: str) -> None:
+async def test_calls_run_with_a_warning_if_their_record_fails(tmp_path: Path, target: str) -> None:
     (tmp_path / "running-commands").symlink_to(target)
-    first, second = await run_guarded(tmp_path)
-    assert first is not None and second is None
+    assert None not in await run_guarded(tmp_path)
 
 
 @pytest.mark.parametrize("size", [0, 3, 512, 5001])

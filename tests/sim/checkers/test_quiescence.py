@@ -43,7 +43,7 @@ NOT_PENDING_WORK = {
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
     "TrafficMonitor": "_samples",
     # The next request updates these.
-    "CrashGuard": "_committed _deposed _first_rejected_at _has_warned _is_loaded",
+    "CrashGuard": "_committed _deposed _first_rejected_at _is_loaded",
     "DefragTurns": "_has_failed_survey",
     "Fanout": "_budget",
     "Queries": "_is_closed",
