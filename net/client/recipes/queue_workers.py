@@ -15,7 +15,6 @@ from math import inf
 from typing import Final
 
 from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import COMPACTED, FUTURE_REVISION
 
 from ...backoff import Backoff
 from ..encoding import prefix_span
@@ -24,6 +23,8 @@ from ..rpc.client import RpcClient
 from ..rpc.values import Get, GetResult, KeyValue, Operation, Put
 from .mutex import RECHECK_SECONDS
 
+#: The number of jobs in a worker's first read. With more workers than that, it may need a second one.
+FIRST_JOB_LIMIT: Final = 32
 #: The greatest distance at which a worker watches the whole queue.
 WATCHERS_MAX: Final = 8
 #: A worker takes over a job that stays unclaimed for this time, multiplied by its distance.
@@ -53,6 +54,7 @@ class WaitingWorker:
         self._client = client
         self._keys = keys
         self._lease_id = lease_id
+        self._job_limit = FIRST_JOB_LIMIT
         #: All claims and workers, and at least the jobs that belong to them.
         self._rows: dict[bytes, KeyValue[bytes]] = {}
         self._oldest_job: bytes | None = None  # of the unclaimed ones
@@ -66,8 +68,7 @@ class WaitingWorker:
                 revision = await self._load()
                 number = self._choice() or await self._wait(revision)
             except TercetError as error:
-                # A compaction or a restore can come between the two reads of ``_load``.
-                if not is_transient(error) and error not in (COMPACTED, FUTURE_REVISION):
+                if not is_transient(error):
                     raise
                 await backoff.sleep()
                 continue
@@ -77,23 +78,22 @@ class WaitingWorker:
 
     async def _load(self) -> int:
         """Read the queue at one revision, and return that. Create the worker's key if it was missing."""
-        # etcd 3.7 omits leases with ``keys_only``.
-        operations: list[Operation] = [
-            Get(*prefix_span(self._keys.claims)),
-            Get(*prefix_span(self._keys.workers)),
-        ]
-        if not self._is_leased(self.key):
-            operations.insert(0, Put(self.key, b"", self._lease_id))
-        result = await self._client.txn((), operations, idempotent=True)
-        revision = result.header.revision
-        rows = [row for read in result.responses if isinstance(read, GetResult) for row in read.kvs]
-        start, end = prefix_span(self._keys.jobs)
-        jobs = await self._client.get(
-            start, range_end=end, revision=revision, keys_only=True, limit=len(rows) + 1
-        )
-        self._rows = {row.key: row for row in (*rows, *jobs.kvs)}
-        self._track_oldest_job()
-        return revision
+        while True:
+            operations: list[Operation] = [
+                Get(*prefix_span(self._keys.claims)),  # etcd 3.7 omits leases with ``keys_only``
+                Get(*prefix_span(self._keys.workers)),
+                Get(*prefix_span(self._keys.jobs), keys_only=True, limit=self._job_limit),
+            ]
+            if not self._is_leased(self.key):
+                operations.insert(0, Put(self.key, b"", self._lease_id))
+            result = await self._client.txn((), operations, idempotent=True)
+            claims, workers, jobs = (read for read in result.responses if isinstance(read, GetResult))
+            self._rows = {row.key: row for row in (*claims.kvs, *workers.kvs, *jobs.kvs)}
+            needed_jobs = len(claims.kvs) + len(workers.kvs)
+            if not jobs.more or needed_jobs <= self._job_limit:
+                self._track_oldest_job()
+                return result.header.revision
+            self._job_limit = 2 * needed_jobs
 
     async def _wait(self, revision: int) -> bytes | None:
         """Watch the changes after ``revision``. Return a job's number, or None to read the queue again."""

@@ -9,8 +9,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client.recipes.queue_workers import WATCHERS_MAX
-from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.recipes.queue_workers import FIRST_JOB_LIMIT, WATCHERS_MAX
 from tercet.net.client.rpc.connection import GrpcConnection
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -71,31 +70,14 @@ def test_queue_workers_do_not_race_for_a_job(requests: list[str], clients: int, 
                 await add_jobs()
                 assert done == list(jobs)
             assert sorted(done) == list(jobs)
-            assert 5 * len(jobs) < len(requests) <= 15 * len(jobs) + 4 * WORKERS
-
-    with_cluster(test)
-
-
-def test_worker_reads_again_after_a_compaction_between_its_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    get = RpcClient.get
-
-    async def compact_and_get(client: RpcClient, *arguments: Any, **options: Any) -> Any:
-        monkeypatch.undo()
-        await client.put(b"other", b"")
-        await client.compact(options["revision"] + 1)
-        return await get(client, *arguments, **options)
-
-    async def test(env: ClusterEnv) -> None:
-        async with env.connect() as db:
-            await db.queue("jobs").put("job")
-            monkeypatch.setattr(RpcClient, "get", compact_and_get)
-            async with db.queue("jobs").take() as job:
-                assert job.value == "job"
+            assert 5 * len(jobs) < len(requests) <= 13 * len(jobs) + 4 * WORKERS
 
     with_cluster(test)
 
 
 def test_concurrent_workers_get_the_oldest_jobs() -> None:
+    workers = FIRST_JOB_LIMIT + 3
+
     async def test(env: ClusterEnv) -> None:
         held: list[int] = []
 
@@ -105,12 +87,12 @@ def test_concurrent_workers_get_the_oldest_jobs() -> None:
                 await trio.sleep_forever()
 
         async with env.connect() as db:
-            for job in range(12):
+            for job in range(workers + 5):
                 await db.queue("jobs").put(str(job))
-        for worker in range(5):
+        for worker in range(workers):
             env.start(f"w{worker}", hold)
         await trio.sleep(0.3)
-        assert sorted(held) == list(range(5))
+        assert sorted(held) == list(range(workers))
 
     with_cluster(test)
 
