@@ -102,9 +102,10 @@ class WaitingWorker:
         clock = self._client.world.clock
         distance = self._distance()
         if distance <= WATCHERS_MAX:
+            number = None
             with clock.timeout(RECHECK_SECONDS):
-                return await self._watch_queue(revision)
-            return None
+                number = await self._watch_queue(revision)
+            return number
         watched = self._workers_ahead()[-WATCHERS_MAX]
         with clock.timeout(distance * TAKEOVER_SECONDS):  # the workers ahead may all be dead
             async with self._client.watch(watched.key, start_revision=revision + 1) as watch:
