@@ -122,6 +122,10 @@ SNAPSHOT_TOO_SLOW = RpcRejected(
 )
 #: There was no leader, or no room in its log, before the request's deadline. The request was never proposed.
 NOT_PROPOSED = RpcUnavailable(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+#: A state machine call has waited until its start deadline (``net.common.deadlines``).
+NOT_STARTED = RpcUnavailable(
+    Status.RESOURCE_EXHAUSTED, "tercet: the call could not start in time; the cluster is overloaded or slow"
+)
 #: The member has restarted and has not yet applied everything that it may have acknowledged before.
 NOT_READY = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
 #: The member accepts no entries (``net.node.fitness``). The write was not proposed.

@@ -38,7 +38,7 @@ class ErrorCause(Enum):
 
 ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
     ErrorCause.UNAVAILABLE: (
-        errors.LEADER_CHANGED, errors.NO_LEADER, errors.NOT_CAPABLE, errors.NOT_LEADER,
+        errors.LEADER_CHANGED, errors.NO_LEADER, errors.NOT_CAPABLE, errors.NOT_LEADER, errors.NOT_STARTED,
         errors.NOT_PROPOSED, errors.NOT_READY, errors.TIMEOUT_WAIT_APPLIED, errors.TOO_MANY_REQUESTS,
         errors.PAUSED, errors.RESPONSE_EXCEEDS_MEMORY, errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
         # A client that is bound to a new member reaches it before its promotion.

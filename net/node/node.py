@@ -469,6 +469,15 @@ class Node:
         if self._waker.task is not None:
             self._waker.wake()
 
+    def when_applied(self, index: int, done: ReadDone) -> None:
+        """Call ``done(None)`` once the committed entry at ``index`` is applied, or ``done(RpcUnknown)``."""
+        if index <= self.applied_index:
+            done(None)
+        elif self._stopped:
+            done(rpc_errors.STOPPED)
+        else:
+            self._reads.enqueue_confirmed(index, done, self._default_deadline)
+
     def confirm_leadership(self, done: ReadDone) -> None:
         """Like ``read_index``, but do not wait for the committed entries to be applied."""
         if self._stopped:

@@ -77,6 +77,10 @@ class ReadIndexQueue:
         """Call ``done(None)`` when a read is safe, or ``done(error)`` after the monotonic ``deadline``."""
         self._waiting.append((done, deadline))
 
+    def enqueue_confirmed(self, index: int, done: Done, deadline: float) -> None:
+        """Like ``enqueue``, for a read whose read index is known, so that it needs no round."""
+        self._confirmed.append((index, [(done, deadline)]))
+
     def enqueue_confirmation(self, done: Done, deadline: float) -> None:
         """Like ``enqueue``, but call ``done(None)`` once the round is confirmed, without waiting to apply."""
         has_completed = False
@@ -190,6 +194,7 @@ class ReadIndexQueue:
             readers[:] = [(done, deadline) for done, deadline in readers if deadline > now]
         # Without a quorum, each retry would otherwise leave an empty list behind.
         self._requested = {context: readers for context, readers in self._requested.items() if readers}
+        self._confirmed = [(index, readers) for index, readers in self._confirmed if readers]
         return expired
 
     def report_waits(self, report: WorkReport, now: float, *, has_leader: bool) -> None:

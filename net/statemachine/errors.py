@@ -27,11 +27,6 @@ from .models import create_decoder
 
 #: Part of the rejection of a call that may succeed once more members have started.
 NOT_ANNOUNCED: Final = "is not available until a majority of the voters has announced it"
-#: The failure of a batched call that was not run.
-RESPONSE_FULL: Final = (
-    "the earlier results of this request are too large: send this call again, with the same sequence number "
-    "if it is a retry"
-)
 #: Longer messages are cut, because a gRPC status travels in a header.
 MESSAGE_CHARACTERS_MAX: Final = 2048
 #: The size of a declared error as JSON.
@@ -100,6 +95,12 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
 #: The JSON result or the failure of each call of a group.
 Outcomes: TypeAlias = list[bytes | Failure]
+#: The failure of a batched call that was not run.
+RESPONSE_FULL: Final = Failure(
+    Status.RESOURCE_EXHAUSTED,
+    "the earlier results of this request are too large: send this call again, with the same sequence number "
+    "if it is a retry",
+)
 #: The failure of a call whose lock was lost.
 NOT_HELD: Final = Failure(Status.FAILED_PRECONDITION, "the lock is no longer held", rpc.CallFailure.NOT_HELD)
 

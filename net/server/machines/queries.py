@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
 from typing import Final
 
 import msgspec
@@ -22,6 +23,7 @@ from tercet.core.group import Group
 from tercet.core.rpc_errors import RpcError
 
 from ...call import Client, UnaryCall
+from ...common.deadlines import start_deadline
 from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...parts import MemberParts
@@ -49,6 +51,7 @@ class _Query(msgspec.Struct):
     call: UnaryCall
     request: Request
     done: Done
+    deadline: float  # the start deadline, in monotonic seconds
     outcome: bytes | Failure | None = None
     reserved_bytes: int = 0  # in its connection's account
 
@@ -65,12 +68,12 @@ class Queries:
 
     def __init__(
         self, world: World, parts: MemberParts, definitions: Mapping[str, Definition],
-        forward: Callable[[Request, float | None, Done, Client], None], call_seconds: float,
+        forward: Callable[[UnaryCall, Request, Done], None], call_seconds: float,
     ) -> None:  # fmt: skip
         """Create empty queues. Queries make progress only while ``run`` is running.
 
         Args:
-            forward: Receives a query that this member cannot serve, with its deadline, callback and client.
+            forward: Receives a query that this member cannot serve, with its call and its callback.
             call_seconds: The time limit of one query.
         """
         self._world = world
@@ -93,7 +96,9 @@ class Queries:
             done(rpc_errors.TOO_MANY_REQUESTS)
             return
         self._queued_bytes.add(call.client, request.size)
-        self._enqueue(_Query(call, request, done))
+        now = self._world.clock.monotonic()
+        deadline = inf if call.deadline is None else start_deadline(now, call.deadline)
+        self._enqueue(_Query(call, request, done, deadline))
 
     def _enqueue(self, query: _Query) -> None:
         self._queues.setdefault(query.call.client, deque()).append(query)
@@ -156,8 +161,10 @@ class Queries:
         )
         if error is not None:
             query.done(error)
+        elif query.deadline <= self._world.clock.monotonic():
+            query.done(rpc_errors.NOT_STARTED)
         elif not self._has_active_class(calls.machine):
-            self._forward(query.request, query.call.deadline, query.done, query.call.client)
+            self._forward(query.call, query.request, query.done)
         elif not query.call.responded:
             return True
         query.release()
@@ -188,12 +195,16 @@ class Queries:
         job = self._evaluate(queries, defaultdict(Group, self._node.machine.custom.groups), log)
         await self._world.user_code.run(job, self._call_seconds, self._close_job)
         log.publish(self._world.probe)
-        for query in queries:
-            if query.outcome is None:
+        for query in reversed(queries):
+            if query.outcome is None:  # it keeps its place, so that the oldest query is always first
                 self._queued_bytes.add(query.call.client, query.request.size)
-                self._enqueue(query)
-            else:
+                self._queues.setdefault(query.call.client, deque()).appendleft(query)
+        for query in queries:
+            if query.outcome is not None:
                 self._respond(query, revision, query.outcome)
+                # Only the clients whose queries have run have had their turn.
+                if query.call.client in self._queues:
+                    self._queues[query.call.client] = self._queues.pop(query.call.client)
 
     def _respond(self, query: _Query, revision: int, outcome: bytes | Failure) -> None:
         """Respond to a query. If there is no memory for a large result, discard it and retry the query."""

@@ -3,6 +3,8 @@
 A request is sent again only after a response that shows that it had no effect. After any other failure, only
 the client can retry it safely, with its session.
 
+A follower responds only after it has applied the entries of a request, so that its own later reads show them.
+
 The memory of results is bounded by backpressure. A request waits here while its client has unread responses.
 The leader returns forwarded requests unstarted while it holds too many results for followers.
 """
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from math import floor, log
 from typing import Final, NamedTuple
 
 import msgspec
@@ -19,19 +22,23 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
+from ...call import UnaryCall
 from ...channel import RESPONSE_CHANNEL, Channel
+from ...common.deadlines import start_deadline
 from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...common.work import WorkReport
+from ...node.future import wait_for
 from ...parts import MemberParts
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...world import Clock
-from .leader import BACKLOG, Leader, Recipient
+from .leader import BACKLOG, Leader
 
 _METHOD: Final = "machine_calls"
 _RETRY_SECONDS: Final = 0.02  # Fixed: only a pause between attempts.
 _SEND_AGAIN: Final = (rpc_errors.NOT_LEADER, rpc_errors.NO_LEADER, BACKLOG)
 _FORWARDS_MAX: Final = 128  # in flight, or queued by the transport
+_DEADLINE_RATIO: Final = 1.2  # the most by which the remaining times in one forwarded batch differ
 _FORWARD_BYTES: Final = 1 << 20
 #: The leader starts no forwarded request while it holds more results for followers. One entry can add one
 #: result of the maximum size, and a response still fits into a frame.
@@ -42,9 +49,9 @@ class _Waiting(NamedTuple):
     """A request that has no outcome yet."""
 
     request: Request
-    deadline: float  # monotonic seconds
+    deadline: float  # the start deadline, in monotonic seconds
     done: Done
-    client: Recipient
+    call: UnaryCall
 
 
 class _Error(msgspec.Struct, frozen=True):
@@ -55,8 +62,16 @@ class _Error(msgspec.Struct, frozen=True):
     is_definite: bool
 
 
-_decode_requests: Final = msgspec.msgpack.Decoder(list[Request]).decode
-_decode_responses: Final = msgspec.msgpack.Decoder(list[tuple[Response | None, _Error | None]]).decode
+class _Outcomes(msgspec.Struct, frozen=True, array_like=True):
+    """The response to a batch of forwarded requests."""
+
+    applied_index: int  # of the leader; it includes the entries of all the responses
+    outcomes: list[tuple[Response | None, _Error | None]]
+
+
+#: Each request has the seconds until its start deadline.
+_decode_requests: Final = msgspec.msgpack.Decoder(list[tuple[Request, float]]).decode
+_decode_outcomes: Final = msgspec.msgpack.Decoder(_Outcomes).decode
 
 
 class _Total(msgspec.Struct):
@@ -92,7 +107,7 @@ class _Forwarded:
 class Router:
     """Routes the requests that one member receives, and serves those that followers forward to it."""
 
-    PENDING_WORK = ("_queue", "_request_bytes", "_forwards", "_held_results.size")
+    PENDING_WORK = ("_queue", "_request_bytes", "_forwards", "_held_results.size", "_unapplied_bytes")
 
     def __init__(self, clock: Clock, parts: MemberParts, leader: Leader) -> None:
         """Register the handler for forwarded requests, so create only one per node."""
@@ -104,12 +119,17 @@ class Router:
         self._request_bytes = Shares()  # of the requests without an outcome, by client
         self._forwards = 0
         self._held_results = _Total()
+        self._unapplied_bytes = 0  # of the leader's responses whose entries this member has yet to apply
         self._should_pause = False  # the last attempt has not reached a leader, or must wait for memory
         self._waker = Waker()
         parts.peer_calls.register(_METHOD, self._serve)
 
-    def submit(self, request: Request, deadline: float | None, done: Done, client: Recipient) -> None:
-        """Call ``done`` once. ``deadline`` is in monotonic seconds, and is capped by the request timeout."""
+    def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
+        """Call ``done`` once. The deadline of ``call`` is capped by the request timeout."""
+        client = call.client
+        if self._node.fitness.rejects_requests:  # this member would not apply the request's entry
+            done(rpc_errors.PAUSED)
+            return
         if not self._request_bytes.admits(client, QUEUED_BYTES_MAX, request.size):
             done(rpc_errors.TOO_MANY_REQUESTS)
             return
@@ -119,15 +139,18 @@ class Router:
             self._request_bytes.add(client, -request.size)
             done(outcome)
 
-        latest = self._clock.monotonic() + self._node.limits.request_timeout
-        deadline = latest if deadline is None else min(deadline, latest)
-        self._route(_Waiting(request, deadline, finish, client))
+        now = self._clock.monotonic()
+        latest = now + self._node.limits.request_timeout
+        deadline = latest if call.deadline is None else min(call.deadline, latest)
+        self._route(_Waiting(request, start_deadline(now, deadline), finish, call))
 
     def _route(self, waiting: _Waiting) -> None:
         """Submit a request here if this member leads. Otherwise queue it for forwarding."""
         if self._node.is_leader:
             on_outcome = partial(self._on_outcome, waiting)
-            self._leader.submit(waiting.request, waiting.deadline, on_outcome, waiting.client)
+            self._leader.submit(
+                waiting.request, waiting.deadline, on_outcome, waiting.call.client, call=waiting.call
+            )
         else:
             self._enqueue(waiting)
 
@@ -155,21 +178,25 @@ class Router:
                 while True:
                     if not self._queue:
                         await self._waker.sleep()
-                    if self._should_pause or not node.leader_id or self._forwards >= _FORWARDS_MAX:
+                    if self._should_pause or not self._can_forward():
                         self._should_pause = False
                         await self._clock.sleep(_RETRY_SECONDS)
-                    can_forward = bool(node.leader_id) and self._forwards < _FORWARDS_MAX
                     # With a limit of 0 bytes, this only fails the expired requests.
-                    batch = self._take_batch(_FORWARD_BYTES if can_forward else 0)
+                    batch = self._take_batch(_FORWARD_BYTES if self._can_forward() else 0)
                     if node.is_leader:  # it was elected meanwhile, or is retrying its own requests
                         for waiting in batch:
                             self._route(waiting)
-                    elif batch:
-                        self._forwards += 1
-                        nursery.start_soon(self._forward, node.leader_id, batch)
+                    else:
+                        for group in _grouped_by_deadline(batch, self._clock.monotonic()):
+                            self._forwards += 1
+                            nursery.start_soon(self._forward, node.leader_id, group)
         finally:
             for waiting in self._queue:
                 waiting.done(rpc_errors.STOPPED)
+
+    def _can_forward(self) -> bool:
+        has_room = self._forwards < _FORWARDS_MAX and self._unapplied_bytes < FORWARDED_RESULT_BYTES
+        return has_room and bool(self._node.leader_id)
 
     def _take_batch(self, bytes_left: int) -> list[_Waiting]:
         """Remove requests of about ``bytes_left`` in total, and fail the expired ones at the front.
@@ -178,12 +205,17 @@ class Router:
         """
         batch = []
         behind = []
+        has_responded = False
         now = self._clock.monotonic()
         while self._queue and (bytes_left > 0 or self._queue[0].deadline <= now):
             waiting = self._queue.popleft()
-            if waiting.deadline <= now:
-                waiting.done(rpc_errors.NOT_PROPOSED)
-            elif waiting.client.is_behind:
+            if waiting.deadline <= now or waiting.call.responded:
+                # The client moves to another member after NO_LEADER, but not after an overload.
+                leader_id = self._node.leader_id
+                reaches_leader = self._node.is_leader or self._node.connected_since(leader_id) is not None
+                waiting.done(rpc_errors.NOT_STARTED if reaches_leader else rpc_errors.NO_LEADER)
+                has_responded = True
+            elif waiting.call.client.is_behind:
                 behind.append(waiting)
             else:
                 batch.append(waiting)
@@ -191,19 +223,23 @@ class Router:
         for waiting in behind:
             self._should_pause = True
             self._enqueue(waiting)
+        if has_responded:
+            self._parts.flush()
         return batch
 
     async def _forward(self, leader_id: int, batch: list[_Waiting]) -> None:
         """Send requests to the leader in one call. Each gets an outcome, which is STOPPED on cancellation."""
         outcomes: list[Response | RpcError] = [rpc_errors.STOPPED] * len(batch)
         try:
-            payload = msgspec.msgpack.encode([waiting.request for waiting in batch])
+            now = self._clock.monotonic()
+            payload = msgspec.msgpack.encode([(waiting.request, waiting.deadline - now) for waiting in batch])
             encoded_responses = await self._parts.peer_calls.forward(
                 leader_id, _METHOD, payload, self._node.limits.request_timeout
             )
-            outcomes = [
-                response or _rpc_error(error) for response, error in _decode_responses(encoded_responses)
-            ]
+            decoded = _decode_outcomes(encoded_responses)
+            if any(response is not None for response, _ in decoded.outcomes):
+                await self._wait_until_applied(decoded.applied_index, len(encoded_responses))
+            outcomes = [response or _rpc_error(error) for response, error in decoded.outcomes]
         except RpcError as error:
             outcomes = [error] * len(batch)
         except msgspec.MsgspecError:
@@ -214,6 +250,14 @@ class Router:
             for waiting, outcome in zip(batch, outcomes, strict=False):
                 self._on_outcome(waiting, outcome)
             self._parts.flush()
+
+    async def _wait_until_applied(self, index: int, result_bytes: int) -> None:
+        """Hold results until this member has applied ``index``. Raises ``RpcUnknown``."""
+        self._unapplied_bytes += result_bytes
+        try:
+            await wait_for(partial(self._node.when_applied, index))
+        finally:
+            self._unapplied_bytes -= result_bytes
 
     async def _serve(self, payload: bytes) -> bytes:
         """Respond to a follower when all of its requests have an outcome."""
@@ -229,18 +273,18 @@ class Router:
             if len(outcomes) == len(requests):
                 finished.set()
 
-        deadline = self._clock.monotonic() + self._node.limits.request_timeout
+        now = self._clock.monotonic()
         results = _Forwarded(self._held_results, RESPONSE_CHANNEL.get(None))
         try:
-            for position, request in enumerate(requests):
+            for position, (request, seconds) in enumerate(requests):
+                deadline = now + min(self._node.limits.request_timeout, seconds)
                 self._leader.submit(request, deadline, partial(done, position), results, results.add)
             if requests:
                 await finished.wait()
         finally:
             results.close()
-        return msgspec.msgpack.encode(
-            [_encodable_outcome(outcomes.pop(position)) for position in range(len(requests))]
-        )
+        ordered = [_encodable_outcome(outcomes.pop(position)) for position in range(len(requests))]
+        return msgspec.msgpack.encode(_Outcomes(self._node.applied_index, ordered))
 
     def report_work(self, report: WorkReport) -> None:
         """Report the calls on their way to the leader."""
@@ -250,6 +294,18 @@ class Router:
             if not self._forwards and not self._leader.has_calls:
                 held = sum(call[0].size for call in self._queue)
                 report.counter(self, "_request_bytes", self._request_bytes.total, held)
+
+
+def _grouped_by_deadline(batch: list[_Waiting], now: float) -> list[list[_Waiting]]:
+    """Split a batch into requests with about the same time left.
+
+    The leader responds to a batch as a whole, so a request that may wait long would make the others time out.
+    """
+    groups: dict[int, list[_Waiting]] = {}
+    for waiting in batch:
+        seconds = max(waiting.deadline - now, _RETRY_SECONDS)
+        groups.setdefault(floor(log(seconds, _DEADLINE_RATIO)), []).append(waiting)
+    return list(groups.values())
 
 
 def _encodable_outcome(outcome: Response | RpcError) -> tuple[Response | None, _Error | None]:

@@ -4,7 +4,8 @@ From its proposal to the backend's commit, a write is in memory several times: i
 store and the backend's transaction. The *backlog* estimates the bytes in that state. While it exceeds its
 limit, further writes wait here, where they exist once, and connections take turns.
 
-A waiting write has not been proposed, so its errors are definite.
+A waiting write has not been proposed, so its errors are definite. It is rejected at its start deadline
+(``net.common.deadlines``).
 
 The writes of other members also fill the backlog, and could starve those that wait here. Each backend commit
 therefore guarantees the waiting writes a number of bytes, which only this member's own proposals can block.
@@ -23,6 +24,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
+from tercet.net.common.deadlines import start_deadline
 from tercet.net.common.fairness import FairQueue, Shares
 from tercet.net.common.wakeup import Waker
 from tercet.net.parts import MemberParts
@@ -52,6 +54,7 @@ class _Write(NamedTuple):
 
     call: UnaryCall
     propose: Callable[[UnaryCall, float], None]
+    start_deadline: float
     deadline: float
 
 
@@ -137,13 +140,14 @@ class WriteQueue:
         """
         if not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX):
             raise rpc_errors.TOO_MANY_REQUESTS.fresh()
-        deadline = self._clock.monotonic() + self._node.limits.request_timeout
+        now = self._clock.monotonic()
+        deadline = now + self._node.limits.request_timeout
         if call.deadline is not None:
             deadline = min(deadline, call.deadline)
         if not self._writes:  # the first waiting write hurries the backend commit that makes room
             self._committer.is_urgent = True
             self._waker.wake()
-        self._writes.append(call.client, _Write(call, propose, deadline))
+        self._writes.append(call.client, _Write(call, propose, start_deadline(now, deadline), deadline))
         self._queued_bytes.add(call.client, len(call.message))
 
     async def run(self) -> None:
@@ -155,7 +159,7 @@ class WriteQueue:
             else:
                 self._committer.is_urgent = False
                 await self._waker.sleep()
-            self._fail_expired(self._clock.monotonic(), rpc_errors.NOT_PROPOSED)
+            self._fail_expired(self._clock.monotonic(), rpc_errors.TOO_MANY_REQUESTS)
             while self._propose_step():
                 await trio.lowlevel.checkpoint()
             self._flush()
@@ -205,7 +209,7 @@ class WriteQueue:
 
     def _fail_expired(self, now: float, error: RpcError) -> None:
         """Remove the oldest writes of each connection for as long as they are overdue or abandoned."""
-        expired = self._writes.remove_while(lambda write: write.deadline <= now or write.call.responded)
+        expired = self._writes.remove_while(lambda write: write.start_deadline <= now or write.call.responded)
         for write in expired:
             call = write.call
             self._queued_bytes.add(call.client, -len(call.message))

@@ -21,10 +21,10 @@ class Progress:
     __slots__ = (
         "has_lost_lock",
         "is_complete",
-        "is_response_full",
         "outcomes",
         "request",
         "result_bytes",
+        "skip_reason",
     )
 
     def __init__(self, request: Request) -> None:
@@ -34,9 +34,9 @@ class Progress:
         self.outcomes: list[list[bytes | Failure]] = []
         self.result_bytes = 0  # the total size of ``outcomes``
         self.is_complete = False  # every call has an outcome
-        # Set by the leader if it holds too many unsent results. The remaining calls then fail without
-        # running.
-        self.is_response_full = False
+        # Set by the leader if it holds too many unsent results, or if the request is overdue. The remaining
+        # calls then fail with this, without running.
+        self.skip_reason: Failure | None = None
         # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
         self.has_lost_lock = False
 

@@ -83,9 +83,9 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     requests: list[object] = []
     submit = Leader.submit
 
-    def record(leader: Leader, request: Any, *rest: Any) -> None:
+    def record(leader: Leader, request: Any, *rest: Any, **named: Any) -> None:
         requests.append(request)
-        submit(leader, request, *rest)
+        submit(leader, request, *rest, **named)
 
     monkeypatch.setattr(Leader, "submit", record)
     return requests

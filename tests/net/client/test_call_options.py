@@ -378,7 +378,7 @@ def test_batches_end_early_when_their_results_exceed_the_leaders_limit(
             await db.call(Till.add, 0)
             for applied in (3, 6):  # the first request has released its memory
                 response = await db._client.call(CALL_MANY, request, machines_pb2.CallManyResponse.FromString)
-                assert [one.message for one in response.groups[0].failures] == [RESPONSE_FULL] * 7
+                assert [one.message for one in response.groups[0].failures] == [RESPONSE_FULL.message] * 7
                 assert await db.call(Till.read) == applied
 
     with_cluster(test, options=OPTIONS)

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.rpc_errors import NOT_PROPOSED, RpcError
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.frames import FRAME, ErrorCode, FrameType, reset_frame
@@ -23,7 +23,6 @@ from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net import request_memory
 from tercet.net.client.rpc import Put, RpcClient, open_client
-from tercet.net.client.rpc.errors import RequestTimedOut
 from tercet.net.client.rpc.framing import ClientFraming
 from tercet.net.dial import Dialer
 from tercet.net.http_client import http_request
@@ -397,8 +396,8 @@ def test_readyz_fails_while_a_write_would_wait_for_the_disk() -> None:
         async with cluster.client("c1") as client:
             sim.host("n1").disk.commit_ns = 5_000_000_000
             await client.put(b"k", bytes(BACKLOG))
-            with pytest.raises(RequestTimedOut):
-                await client.put(b"k", bytes(2_000), timeout=3.5)
+            with pytest.raises(RpcError, match="too many requests"):
+                await client.put(b"k", bytes(2_000), timeout=4.6)
             status, body = await readyz()
             assert status == 503
             assert body.count(b"[-]") == body.count(b"[-]fitness failed") == 1
@@ -426,7 +425,7 @@ def test_waiting_writes_delay_no_tiny_write_and_time_out_without_an_effect() -> 
                 except RpcError as error:
                     errors.append(error.message)
         await member.world.clock.sleep(0.5)
-        assert set(errors) == {NOT_PROPOSED.message}
+        assert set(errors) == {TOO_MANY_REQUESTS.message}
         assert (await member.client.get(b"many")).kvs[0].version == 20 - len(errors)
 
     with patch.object(write_queue, "TINY_BYTES", 100):

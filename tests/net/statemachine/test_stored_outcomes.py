@@ -110,7 +110,7 @@ def test_repeated_retries_count_toward_the_result_limit_of_a_request(monkeypatch
     progress = Progress(Request(Identity("", 0), [*[first] * 10, second], 0))
     harness.run(progress)
     failures = [one.message for (one,) in progress.outcomes if isinstance(one, Failure)]
-    assert failures == [RESPONSE_FULL] * 8
+    assert failures == [RESPONSE_FULL.message] * 8
     assert [harness.request(one)[0].strip() for one in (first, second)] == ["1", "2"]
 
 
