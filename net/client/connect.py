@@ -13,7 +13,7 @@ from ..tls.settings import ClientTls
 from ..world import World
 from .client import Client
 from .rpc.client import RpcClient
-from .rpc.connection import PROBE_FRACTION, KeepaliveParams
+from .rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
 from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 
 DEFAULT_ENDPOINT = "localhost:2379"
@@ -98,7 +98,8 @@ def connect(
         settings = client_tls(world, str(tls), "" if password else user)
         if not password:
             login = None  # the certificate authenticates the user
-    keepalive = KeepaliveParams(wait_for_settings=True, probe=timeout * PROBE_FRACTION)
+    probe = timeout * PROBE_FRACTION
+    keepalive = KeepaliveParams(dial=min(DEFAULT_KEEPALIVE.dial, probe), wait_for_settings=True, probe=probe)
     client = RpcClient(
         world,
         urls,

@@ -199,7 +199,7 @@ async def _run(
         client = LocalClient(
             embedded.world, running.methods,
             embedded.config.advertise_client_urls or embedded.config.initial_advertise_peer_urls,
-            request_timeout=timeout, login=login,
+            has_leader=lambda: running.node.leader_id != 0, request_timeout=timeout, login=login,
         )  # fmt: skip
         client.ping_application = ping_application
         with embedded.shielded():

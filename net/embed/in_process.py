@@ -13,7 +13,9 @@ from typing import Final
 import trio
 
 from tercet.core.rpc_errors import RpcError, unimplemented
+from tercet.core.wire.grpc import parse_timeout
 from tercet.net.call import Methods, StreamHandler, UnaryHandler, UnaryTask
+from tercet.net.common.deadlines import TIMEOUT_HEADER
 from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.server.traffic.monitor import EMBEDDED, traffic_of
 from tercet.net.world import World
@@ -35,6 +37,7 @@ class LocalClient(RpcClient):
         world: The member's host.
         methods: The member's gRPC handlers.
         endpoints: The URLs that name the member in errors.
+        has_leader: Returns whether the member knows a leader.
         request_timeout: See ``open_client``, which also describes ``login``.
     """
 
@@ -44,17 +47,19 @@ class LocalClient(RpcClient):
         methods: Methods,
         endpoints: Sequence[str],
         *,
+        has_leader: Callable[[], bool],
         request_timeout: float,
         login: tuple[str, str] | None = None,
     ) -> None:
         super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
         self._methods = methods
+        self._has_leader = has_leader
 
     async def connection(self) -> GrpcChannel:
         """Return the in-process channel. Never blocks."""
         if self._current is None or not self._current.usable:
             assert self._tasks is not None, "the client must be entered first"
-            self._current = LocalChannel(self.world, self._methods, self._tasks)
+            self._current = LocalChannel(self.world, self._methods, self._tasks, self._has_leader)
         return self._current
 
 
@@ -64,12 +69,20 @@ class LocalChannel(GrpcChannel):
     is_behind = False  # responses are handed to the caller without buffering
     response_copies = 3  # the client joins the parts, parses them, and extracts the values
 
-    def __init__(self, world: World, methods: Methods, tasks: ShieldedTasks) -> None:
+    def __init__(
+        self, world: World, methods: Methods, tasks: ShieldedTasks, has_leader: Callable[[], bool]
+    ) -> None:
         super().__init__(world.clock)
         #: Records the unary calls.
         self.traffic = traffic_of(methods)
         self._methods = methods
         self._tasks = tasks
+        self._has_leader = has_leader
+        self._clock = world.clock
+
+    def lacks_leader(self) -> bool:
+        """See ``GrpcChannel``."""
+        return not self._has_leader()
 
     def start(self, path: str, metadata: Metadata = ()) -> Call:
         """Open a call. Its handler starts with the first message."""
@@ -77,7 +90,10 @@ class LocalChannel(GrpcChannel):
             raise NotProcessed("the in-process channel has been retired")
         unary = self._methods.unary.get(path)
         if unary is not None:
-            return UnaryCall(self, path, unary, dict(metadata), self._tasks)
+            call = UnaryCall(self, path, unary, dict(metadata), self._tasks)
+            if TIMEOUT_HEADER in call.metadata:
+                call.deadline = self._clock.monotonic() + parse_timeout(call.metadata[TIMEOUT_HEADER])
+            return call
         stream = self._methods.stream.get(path)
         if stream is not None:
             return StreamingCall(self, path, stream, dict(metadata), self._tasks)
@@ -117,10 +133,9 @@ def _noop_handler(_: object) -> None:
 class UnaryCall(Call):
     """A unary call, shared by the client and the handler (``net.call.UnaryCall``)."""
 
-    __slots__ = ("_handler", "_started", "_tasks", "message", "metadata", "path", "scope")
+    __slots__ = ("_handler", "_started", "_tasks", "deadline", "message", "metadata", "path", "scope")
 
     client_common_name = ""  # there is no certificate; users authenticate with a token
-    deadline = None  # the client cancels the call when it times out
 
     def __init__(
         self,
@@ -138,6 +153,7 @@ class UnaryCall(Call):
         self.scope: trio.CancelScope | None = None  # of the handler's task, if it has one
         self.metadata = metadata
         self.message = b""
+        self.deadline: float | None = None
 
     @trio.lowlevel.enable_ki_protection
     def send(self, message: bytes, *, end: bool = False) -> None:

@@ -88,6 +88,10 @@ class GatewayConnection:
         self._in_flight: deque[_Exchange] = deque()  # in-flight requests, in response order
         self._sending = trio.Lock()
 
+    def lacks_leader(self) -> bool:
+        """Return False, because this connection does not probe its member."""
+        return False
+
     async def unary(
         self,
         path: str,

@@ -166,9 +166,10 @@ class BlockingClient:
             self._disconnect()
             unreachable = Unreachable(self._why_unreachable())
             # Report the error of the last attempt, if there was one. Dial errors since then become its cause.
-            if retry.error_at_timeout is None:
+            error = retry.error_at_timeout()
+            if error is None:
                 raise unreachable from None
-            raise retry.error_at_timeout from (unreachable if self._dial_errors else None)
+            raise error from (unreachable if self._dial_errors else None)
         # The first response determines the cluster to which later connections must lead.
         if self._identity is not None and not self._identity.cluster_id:
             self._identity.cluster_id = cluster_id_of(path, response)

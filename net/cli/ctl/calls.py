@@ -9,6 +9,7 @@ from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import NO_LEADER, TIMEOUT, UNHEALTHY, RpcError
 from tercet.net.client.rpc.errors import ClusterMismatch, ConnectionLost, RequestTimedOut, Unreachable
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
+from tercet.net.client.rpc.retry import timeout_advice
 from tercet.net.common.address import read_url
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
@@ -114,16 +115,11 @@ def report_error(error: TercetError) -> str:
     """Log the cause of an error if etcdctl's message for it has none, and return that message."""
     if cause := cause_of(error):
         log_cause(cause)
-    if _suggests_lost_quorum(error) and LOST_QUORUM_ADVICE not in cause:
+    if error in (NO_LEADER, UNHEALTHY):
         log("warn", "the cluster may have no quorum; 'tercet top' shows its state", hint=LOST_QUORUM_ADVICE)
+    elif error == TIMEOUT:
+        log("warn", timeout_advice(lacks_leader=False))
     return error_text(error)
-
-
-def _suggests_lost_quorum(error: BaseException | None) -> bool:
-    """Return whether a member has received the request, but has failed as it does without a quorum."""
-    if isinstance(error, RpcError):
-        return error.message in (NO_LEADER.message, TIMEOUT.message, UNHEALTHY.message)
-    return isinstance(error, RequestTimedOut) and not isinstance(error.__cause__, Unreachable)
 
 
 def cause_of(error: BaseException | None) -> str:

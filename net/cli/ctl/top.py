@@ -29,7 +29,6 @@ from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import wants_token
 from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess
-from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import BlockingClient
@@ -245,9 +244,9 @@ def _describe_member_error(error: TercetError | None) -> str:
     """Return why one member has no status. None means that it has no client URL."""
     if error is None:
         return "it has not started yet, or it has no client port and no other member reaches it"
-    description = _describe(error)
-    # One member may be cut off from a working cluster. Only the summary can say that the quorum is lost.
-    return "the request timed out" if LOST_QUORUM_ADVICE in description else description
+    if isinstance(error, RequestTimedOut) and error.__cause__ is None:
+        return "the request timed out"  # without its advice to run this command
+    return _describe(error)
 
 
 def _read_login(user: str, password: str) -> tuple[str, str] | None:

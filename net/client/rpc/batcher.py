@@ -3,7 +3,7 @@
 A single call is sent immediately. While its request is in flight, later calls accumulate in a batch, which is
 sent when that request completes or after ``WAIT_SECONDS``. Callers that receive a result and immediately call
 again join that batch. A batch costs one request, one log entry and one response, so the cost per call falls
-as concurrency rises.
+as concurrency rises. Its calls share a session and a timeout, so retries form batches of their own.
 
 Batching affects only latency. Each call has its own result or error, and cancelling one call does not affect
 the others. A rejected batch has no effect; if a single call may be the cause, each call is retried
@@ -15,20 +15,22 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 from google.protobuf.message import DecodeError
 
 from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import NOT_STARTED, RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.common.deadlines import timeout_metadata
 from tercet.net.common.wakeup import WaitList
+from tercet.net.statemachine.errors import RESPONSE_FULL
 from tercet.net.world import Clock
 
 from .errors import rpc_error
-from .retry import timeout_error
+from .retry import PROBED_BYTES_MAX, timeout_error
 
 CALL: Final = "/tercetpb.Machines/Call"
 CALL_MANY: Final = "/tercetpb.Machines/CallMany"
@@ -38,8 +40,10 @@ BATCH_CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
 #: The initial estimate of a result's size. The leader holds all results of a batch in memory together.
 RESULT_BYTES: Final = 4 << 10
-#: The maximum time that a batch waits for the previous request.
+#: A batch waits this long for the previous request.
 WAIT_SECONDS: Final = 0.005  # Fixed: it only delays a call.
+#: Or this share of the age of the oldest request in flight, so that a slow member gets fewer, larger batches.
+_WAIT_SHARE: Final = 1 / 16
 
 #: Status codes that a single call in a batch may have caused.
 _PER_CALL_CODES: Final = (
@@ -54,6 +58,7 @@ class _Call(Protocol):
 
     messages: deque[bytes]
     error: TercetError | None
+    is_retryable: bool
     on_end: Callable[[], None] | None
 
     def send(self, message: bytes, *, end: bool = False) -> None: ...
@@ -64,7 +69,7 @@ class _Connection(Protocol):
     """The subset of ``connection.GrpcConnection`` that this module uses."""
 
     def start(self, path: str, metadata: Metadata = ()) -> _Call: ...
-    async def unary(self, path: str, message: bytes, metadata: Metadata = ()) -> bytes: ...
+    def probe_during(self, call: Any, path: str) -> None: ...
 
 
 class ClientSession:
@@ -92,7 +97,9 @@ class ClientSession:
 class _Batch:
     """The calls of one request. They are concurrent, so they may be reordered to group them by command."""
 
-    def __init__(self, deadline: float, session: ClientSession, session_id: int) -> None:
+    def __init__(
+        self, deadline: float, timeout_header: Metadata, session: ClientSession, session_id: int
+    ) -> None:
         """Create an empty batch, whose first caller enforces ``deadline``."""
         self._session = session
         self.session_id = session_id  # of all calls; 0: none
@@ -102,6 +109,7 @@ class _Batch:
         self.size = 0  # of the arguments and the expected results, in bytes
         self.result_bytes = 0  # per call, in the response
         self.deadline = deadline  # the deadline of all calls, in monotonic seconds
+        self.timeout_header = timeout_header  # at its creation
         self.metadata: Metadata = ()
         #: Woken when the batch ends, or when the caller that enforces its deadline leaves.
         self.callers = WaitList()
@@ -130,8 +138,8 @@ class _Batch:
         if not self.calls and self._request is not None:
             self._request.cancel()
 
-    def send(self, connection: _Connection) -> None:
-        """Send the request, unless all its calls were cancelled."""
+    def send(self, connection: _Connection, now: float) -> None:
+        """Send the request, unless all its calls were cancelled. ``now`` is in monotonic seconds."""
         if not self.calls:
             self.end(None)
             return
@@ -139,13 +147,17 @@ class _Batch:
         is_single_call = len(sequences_by_command) == 1 and len(sequences_by_command[0]) == 1
         path = CALL if is_single_call else CALL_MANY
         message = self._call_request() if is_single_call else self._call_many_request()
+        metadata = self.metadata + timeout_metadata(round(self.deadline - now, 3))
         try:
-            self._request = request = connection.start(path, self.metadata)
+            self._request = request = connection.start(path, metadata)
         except TercetError as error:
             self.end(error)
             return
         request.on_end = partial(self._on_response, request, sequences_by_command)
-        request.send(message.SerializeToString(), end=True)
+        data = message.SerializeToString()
+        request.is_retryable = self.session_id != 0 and len(data) <= PROBED_BYTES_MAX
+        connection.probe_during(request, CALL)
+        request.send(data, end=True)
 
     def _call_request(self) -> rpc.CallRequest:
         """Return the request for a batch with exactly one call."""
@@ -227,8 +239,10 @@ class CallBatcher:
     def __init__(self, connection: _Connection, clock: Clock) -> None:
         self._connection = connection
         self._clock = clock
-        self._open_batch: _Batch | None = None  # not sent yet, so calls can join it
+        #: The batches that are not sent yet, so that calls can join them, by session and timeout.
+        self._open_batches: dict[tuple[int, Metadata], _Batch] = {}
         self._last_sent: _Batch | None = None
+        self._sent_at: dict[_Batch, float] = {}  # while its first caller waits; oldest first
         self._result_bytes = RESULT_BYTES  # per call, in the last successful response
 
     async def call(
@@ -263,13 +277,12 @@ class CallBatcher:
         """
         if len(arguments) > BYTES_MAX:
             return None
-        if self._open_batch is not None and self._open_batch.session_id != session_id:
-            self._send_if_open(self._open_batch)  # all calls of a batch must belong to one session
-        batch = self._open_batch
+        timeout_header = timeout_metadata(timeout)
+        batch = self._open_batches.get((session_id, timeout_header))
         is_first = batch is None
         if batch is None:
-            batch = _Batch(self._clock.monotonic() + timeout, session, session_id)
-            self._open_batch = batch
+            batch = _Batch(self._clock.monotonic() + timeout, timeout_header, session, session_id)
+            self._open_batches[session_id, timeout_header] = batch
         batch.join(command, sequence, arguments, metadata)
         batch.size += self._result_bytes  # an estimate of this call's result, to bound the response too
 
@@ -294,11 +307,18 @@ class CallBatcher:
                 batch.leave(command, sequence)
             if is_first:
                 self._send_if_open(batch)  # send it for the other callers even if this one was cancelled
+                del self._sent_at[batch]
                 batch.share_deadline()
 
         if batch.error is None:
             self._result_bytes = batch.result_bytes
-            return batch.results[sequence]
+            result = batch.results[sequence]
+            if isinstance(result, str) or result.code != Code.RESOURCE_EXHAUSTED:
+                return result
+            # The leader may have run only the first calls of the batch.
+            if result.message == NOT_STARTED.message:
+                raise _copy_of(NOT_STARTED)
+            return None if result.message == RESPONSE_FULL.message else result
         if batch.call_count > 1 and _may_be_caused_by_one_call(batch.error):
             return None  # the cause may be another call, so this one must be sent on its own
         raise _copy_of(batch.error)
@@ -309,16 +329,21 @@ class CallBatcher:
         if previous_batch is None or (previous_batch.has_ended and previous_batch.call_count == 1):
             return  # there are no concurrent callers
         if not previous_batch.has_ended:
-            with self._clock.timeout(WAIT_SECONDS):
+            now = self._clock.monotonic()
+            oldest_sent_at = next(iter(self._sent_at.values()), now)
+            with self._clock.timeout(max(WAIT_SECONDS, (now - oldest_sent_at) * _WAIT_SHARE)):
                 await previous_batch.callers.sleep()
         await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
 
     def _send_if_open(self, batch: _Batch) -> None:
         """Send ``batch``, unless another of its callers has sent it already."""
-        if batch is self._open_batch:
-            self._open_batch = None
+        key = (batch.session_id, batch.timeout_header)
+        if batch is self._open_batches.get(key):
+            del self._open_batches[key]
             self._last_sent = batch
-            batch.send(self._connection)
+            now = self._clock.monotonic()
+            self._sent_at[batch] = now
+            batch.send(self._connection, now)
 
 
 def _may_be_caused_by_one_call(error: TercetError) -> bool:

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final, Self
+from typing import Self
 
 import trio
 
@@ -18,9 +18,7 @@ from tercet.net.world import Clock
 from .batcher import CallBatcher
 from .errors import message_too_large, rpc_error
 from .response import Reply, framed
-
-#: The largest request whose server is probed. On a slow link, a PING would wait behind a larger one.
-PROBED_BYTES_MAX: Final = 16 << 10
+from .retry import PROBED_BYTES_MAX
 
 
 class Call(Reply):
@@ -155,6 +153,10 @@ class GrpcChannel(ABC):
         self.usable = True  # new calls may be started
 
     @abstractmethod
+    def lacks_leader(self) -> bool:
+        """Return whether the member is known to have no leader."""
+
+    @abstractmethod
     def start(self, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> Call:
         """Open a call. Its headers are sent with its first message.
 
@@ -179,7 +181,7 @@ class GrpcChannel(ABC):
         """Cancel a call."""
 
     def probe_during(self, call: Call, path: str) -> None:  # noqa: B027 - an embedded member needs no probe
-        """Fail a retryable call of the method ``path`` with ``RequestTimedOut`` if the server is silent."""
+        """Detect a silent server during a call of the method ``path``; see ``KeepaliveParams.probe``."""
 
     async def unary(
         self,
@@ -194,7 +196,7 @@ class GrpcChannel(ABC):
         """
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
-        if is_retryable and len(message) <= PROBED_BYTES_MAX:
+        if not is_retryable or len(message) <= PROBED_BYTES_MAX:
             self.probe_during(call, path)
         response: bytes | None = None
         is_kept = False

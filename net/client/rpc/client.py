@@ -5,13 +5,15 @@ response is retried too, because reads are idempotent. A write is not, unless th
 (see the planted bug retry-non-idempotent): it raises ``OutcomeUnknown``, and the caller decides. All I/O goes
 through the ``World`` interfaces, so the same client drives real and simulated clusters.
 
+A backlog adds no work: waiting calls share one dial and one login, and the pauses between attempts grow.
+
 A client with a ``ClusterIdentity`` treats an endpoint of another cluster like one that it cannot connect to.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
 from functools import partial
 from types import TracebackType
@@ -22,14 +24,15 @@ from google.protobuf.message import DecodeError
 from trio.lowlevel import current_trio_token
 
 from tercet.core import rpc_errors
-from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.core.incarnation import Incarnation
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import IncarnationResponse
+from tercet.net.backoff import Backoff
 from tercet.net.common.address import Address, read_url
-from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
+from tercet.net.common.deadlines import timeout_metadata
 from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.dial import Dialer
 from tercet.net.tls.settings import ClientTls
@@ -42,7 +45,8 @@ from .errors import ClusterMismatch, NotProcessed, Unreachable
 from .identity import INCARNATION_PATH, ClusterIdentity, OtherCluster, cluster_id_of, identity_queries
 from .lease import LeaseCalls
 from .range_stream import RANGE_STREAM, may_be_long
-from .retry import RETRY_SECONDS, RetryState, wants_token
+from .retry import RETRY_SECONDS, RETRY_SECONDS_MAX, RetryState, timeout_advice, wants_token
+from .single_flight import SingleFlight
 from .values import (
     Compare,
     Delete,
@@ -64,6 +68,7 @@ from .values import (
     read_txn,
 )
 from .watch import Watch
+from .window import CallWindow, not_sent_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -182,7 +187,8 @@ class RpcClient(LeaseCalls):
         self._dial_errors: dict[str, OSError] = {}  # by URL, since the last successful dial
         self._has_range_stream = True  # False once a member reports that it lacks RangeStream
         self._current: GrpcChannel | None = None
-        self._connecting = trio.Lock()
+        self._flights: SingleFlight | None = None
+        self._windows: dict[str, CallWindow] = {}  # of the current connection, by method
         self._dials: dict[_DialKey, trio.CancelScope] = {}
         self._dial_ended = trio.Event()  # set when the newest attempt has ended, or any has succeeded
         self._nursery_manager: AbstractAsyncContextManager[trio.Nursery]
@@ -194,6 +200,7 @@ class RpcClient(LeaseCalls):
         self._loop = current_trio_token()
         self._nursery_manager = trio.open_nursery()
         self._tasks = ShieldedTasks(await self._nursery_manager.__aenter__())
+        self._flights = SingleFlight(self._tasks)
         return self
 
     async def __aexit__(
@@ -507,8 +514,17 @@ class RpcClient(LeaseCalls):
         """Return whether a stream that failed with ``error`` should be opened on the next endpoint."""
         return error.code in (Code.UNAVAILABLE, Code.CANCELLED, Code.UNKNOWN) or self.reached_learner(error)
 
+    async def share(self, key: Hashable, operation: Callable[[], Awaitable[None]]) -> None:
+        """Run ``operation`` once for all concurrent callers with this ``key``; see ``SingleFlight.run``."""
+        assert self._flights is not None, "the client must be entered first"
+        await self._flights.run(key, operation)
+
     async def renew_token(self) -> None:
-        """Obtain a new token, or drop the token if authentication has been disabled."""
+        """Obtain a new token, or drop it if authentication was disabled. Concurrent callers share a login."""
+        if self._login is not None:
+            await self.share("login", self._log_in_if_enabled)
+
+    async def _log_in_if_enabled(self) -> None:
         try:
             await self.log_in()
         except RpcError as error:
@@ -549,36 +565,104 @@ class RpcClient(LeaseCalls):
         """
         retry = RetryState(path, request.SerializeToString(), idempotent)
         retry.metadata = metadata
+        if timeout is None:
+            timeout = self.request_timeout
         try:
-            return read(await self._call(retry, timeout))
+            return read(await self.send_with_retries(self._send, retry, timeout))
         except Rejected as error:
             retry.check_definite(error)
             raise
 
-    async def _call(self, retry: RetryState, timeout: float | None) -> bytes:
-        """Retry until there is a response, a final error or a timeout.
+    async def send_with_retries(
+        self,
+        send: Callable[[GrpcChannel, RetryState, float], Awaitable[Response]],
+        retry: RetryState,
+        timeout: float,
+    ) -> Response:
+        """Make attempts until there is a response, a final error, or ``timeout`` seconds have passed.
 
         After a timeout, the client moves on to the next endpoint. It raises the error that ``retry`` has
         recorded, or ``Unreachable`` if no attempt was made.
+
+        Args:
+            send: Makes one attempt. It takes the connection, ``retry``, and the seconds that are left.
         """
-        connection: GrpcChannel | None = None
-        response: bytes | None = None
-        with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:
-            while response is None:
-                connection = await self.connection()
-                response = await self._attempt(connection, retry)
-        if not scope.cancelled_caught:
-            return response
-        # Another call may have left this connection already, and found a working one.
-        if connection is not None:
+        self.check_loop()
+        clock = self.world.clock
+        deadline = clock.monotonic() + timeout
+        seconds_left = timeout
+        connection = self.current_connection
+        backoff: Backoff | None = None  # created for the first retry, which most calls do not need
+        with clock.timeout(timeout):
+            while True:
+                if connection is None or backoff is not None:
+                    connection = await self.connection()
+                    seconds_left = deadline - clock.monotonic()
+                token = self._token_for(retry.path)
+                try:
+                    return await send(connection, retry, seconds_left)
+                except (RpcError, NotProcessed, OutcomeUnknown) as error:
+                    decision = retry.decide(error, has_token=bool(token), has_login=self.has_login)
+                    if decision.switch_endpoint:
+                        self.rotate_from(connection)
+                    if decision.give_up:
+                        raise
+                backoff = backoff or Backoff(self.world, maximum=RETRY_SECONDS_MAX)
+                if decision.log_in:
+                    await self._replace_token(token, backoff)
+                else:
+                    await backoff.sleep()
+        raise self._on_timeout(connection, retry, timeout)
+
+    def _on_timeout(self, connection: GrpcChannel | None, retry: RetryState, timeout: float) -> TercetError:
+        """Leave the member if it may be the cause of a call's timeout, and return the call's error."""
+        if connection is None:
+            return self._unreachable()
+        # The member is not at fault if the call has reached it late, as the oldest ones do after an outage.
+        had_time = retry.attempt_seconds >= timeout / 2
+        is_slow = retry.path in self._windows and self._windows[retry.path].is_slow
+        if had_time and not is_slow:
             self.rotate_from(connection)
-        if retry.error_at_timeout is not None:
-            raise retry.error_at_timeout
-        raise self._unreachable()
+        return retry.error_at_timeout(connection.lacks_leader()) or not_sent_error(retry.path)
+
+    def _token_for(self, path: str) -> tuple[tuple[str, str], ...]:
+        # Other calls keep the old token during a renewal; without a token they would be rejected.
+        return () if path == AUTHENTICATE else self.metadata
+
+    async def _replace_token(self, rejected: tuple[tuple[str, str], ...], backoff: Backoff) -> None:
+        """Log in, unless another call has replaced the ``rejected`` token already."""
+        while self.metadata == rejected:
+            try:
+                return await self.renew_token()
+            except (OutcomeUnknown, Unavailable):  # a shared login can time out before this call does
+                await backoff.sleep()
+
+    async def _send(self, connection: GrpcChannel, retry: RetryState, seconds_left: float) -> bytes:
+        """Send a request once, with its timeout, and return the response."""
+        invoke = connection.concatenated_stream if retry.path == RANGE_STREAM else connection.unary
+        clock = self.world.clock
+        window = self._windows.get(retry.path)
+        if window is None:
+            window = self._windows[retry.path] = CallWindow(clock, retry.path, self.request_timeout)
+        if seconds_left == math.inf:  # such a call, as Lock, can last for any time: it must not delay others
+            window = CallWindow(clock, retry.path, self.request_timeout)
+        timeout = max(seconds_left, self.request_timeout)
+        if not window.try_enter():
+            seconds_left = await window.enter(seconds_left)
+        started = clock.monotonic()
+        response = None
+        try:
+            metadata = self._token_for(retry.path) + retry.metadata + timeout_metadata(seconds_left)
+            retry.begin(seconds_left)
+            response = await invoke(retry.path, retry.message, metadata, retry.idempotent)
+            return response
+        finally:
+            window.leave(started, timeout, response is not None)
 
     @contextmanager
     def opening(self, stream: str) -> Iterator[None]:
         """Limit the opening of a stream, such as "a watch", to the request timeout. Raise ``Unreachable``."""
+        connection = self._current
         with self.world.clock.timeout(self.request_timeout) as scope:
             yield
         if not scope.cancelled_caught:
@@ -586,9 +670,8 @@ class RpcClient(LeaseCalls):
         self.rotate()
         if self._dial_errors:
             raise self._unreachable()
-        raise Unreachable(
-            f"timed out opening {stream}; the cluster may have no quorum ({LOST_QUORUM_ADVICE})"
-        )
+        lacks_leader = connection is not None and connection.lacks_leader()
+        raise Unreachable(f"timed out opening {stream}; {timeout_advice(lacks_leader)}")
 
     def _unreachable(self) -> Unreachable:
         """Return the error for a timeout while connecting, with the cause for each endpoint."""
@@ -604,26 +687,6 @@ class RpcClient(LeaseCalls):
         failed = self._dial_errors
         return ", ".join(f"{url} ({failed[url]})" if url in failed else url for url in self.endpoints)
 
-    async def _attempt(self, connection: GrpcChannel, retry: RetryState) -> bytes | None:
-        """Send the request once. Return the response, raise a final error, or return None for a retry."""
-        retry.begin()
-        # Other calls keep the old token during a renewal; without a token they would be rejected.
-        metadata = () if retry.path == AUTHENTICATE else self.metadata
-        try:
-            invoke = connection.concatenated_stream if retry.path == RANGE_STREAM else connection.unary
-            return await invoke(retry.path, retry.message, metadata + retry.metadata, retry.idempotent)
-        except (RpcError, NotProcessed, OutcomeUnknown) as error:
-            decision = retry.decide(error, has_token=bool(metadata), has_login=self.has_login)
-            if decision.switch_endpoint:
-                self.rotate_from(connection)
-            if decision.give_up:
-                raise
-        if decision.log_in:
-            await self.renew_token()
-        else:
-            await self.world.clock.sleep(RETRY_SECONDS)
-        return None
-
     async def connection(self) -> GrpcChannel:
         """Return the current connection, or dial the endpoints round-robin until one accepts.
 
@@ -634,19 +697,22 @@ class RpcClient(LeaseCalls):
             ClusterMismatch: Every endpoint has been tried, and more than half belong to another cluster.
         """
         self.check_loop()
-        current = self._current
-        if current is not None and current.usable:
-            return current
-        async with self._connecting:
-            attempts = 0
-            while (current := self.current_connection) is None:
-                if attempts >= len(self._endpoints) and self._is_cluster_replaced():
-                    raise ClusterMismatch(
-                        f"the cluster was restored or replaced: {self._describe_endpoints()}"
-                    )
-                await self._dial_next()
-                attempts += 1
-            return current
+        while (current := self.current_connection) is None:
+            await self.share("dial", self._dial_until_connected)
+        return current
+
+    async def _dial_until_connected(self) -> None:
+        """Dial one endpoint after another. The pause after each lap through them grows."""
+        backoff = Backoff(self.world, maximum=RETRY_SECONDS_MAX)
+        attempts = 0
+        while self.current_connection is None:
+            if attempts >= len(self._endpoints) and self._is_cluster_replaced():
+                raise ClusterMismatch(f"the cluster was restored or replaced: {self._describe_endpoints()}")
+            await self._dial_next()
+            attempts += 1
+            if self.current_connection is None:
+                is_end_of_lap = attempts % len(self._endpoints) == 0
+                await self.world.clock.sleep(backoff.next_delay() if is_end_of_lap else RETRY_SECONDS)
 
     def _is_cluster_replaced(self) -> bool:
         """Return whether more than half of the endpoints belong to another cluster.
@@ -663,8 +729,7 @@ class RpcClient(LeaseCalls):
         """Start an attempt on the next endpoint, and wait until it is time for another one.
 
         That is when this attempt has ended, any attempt has succeeded, or ``KeepaliveParams.dial`` has
-        passed. If there is still no connection, this pauses. It also calls ``on_unreachable`` once per
-        outage, when all endpoints have been tried.
+        passed. This also calls ``on_unreachable`` once per outage, when all endpoints have been tried.
         """
         previous_connection = self._current
         dial = self._start_dial()
@@ -678,7 +743,6 @@ class RpcClient(LeaseCalls):
         if has_tried_all_endpoints and not self._outage_reported:
             self._outage_reported = True
             self.on_unreachable(f"cannot connect to {self._describe_endpoints()}")
-        await self.world.clock.sleep(RETRY_SECONDS)
 
     def _start_dial(self) -> _Dial:
         """Start an attempt on the next endpoint in a background task, and advance the rotation."""
@@ -741,6 +805,7 @@ class RpcClient(LeaseCalls):
         elif url in urls:  # the endpoints have changed during the attempt
             self._rotation = urls.index(url)
         self._current = channel
+        self._close_windows()
         self._dial_errors.clear()
         self._outage_reported = False
         for scope in self._dials.values():
@@ -821,7 +886,7 @@ class RpcClient(LeaseCalls):
                     has_leader = True
                     nursery.cancel_scope.cancel()
 
-        with self.world.clock.timeout(self._keepalive.dial):
+        with self.world.clock.timeout(max(self._keepalive.dial, DEFAULT_KEEPALIVE.dial)):
             async with trio.open_nursery() as nursery:
                 for endpoint in self._endpoints:
                     nursery.start_soon(query, endpoint)
@@ -898,6 +963,7 @@ class RpcClient(LeaseCalls):
         """Wrap a new transport connection in a gRPC channel."""
         channel = GrpcConnection(self.world, connection, authority, self._keepalive)
         channel.receive_limit = self.receive_limit
+        channel.on_unresponsive = self.rotate_from
         return channel
 
     def rotate(self) -> None:
@@ -911,6 +977,12 @@ class RpcClient(LeaseCalls):
             self._current = None
             self._rotation += 1
             connection.retire()
+            self._close_windows()
+
+    def _close_windows(self) -> None:
+        for window in self._windows.values():
+            window.close()
+        self._windows.clear()
 
 
 def _request_incarnation(channel: GrpcConnection) -> Call:

@@ -6,7 +6,7 @@ GOAWAY's last stream ID, was never processed; any other request that was sent ma
 
 The client retires a connection when a call fails or times out on it. Its open calls continue as long as the
 server responds to a PING. Otherwise the retryable ones, such as watches, end and move to the next endpoint.
-A retryable request does not wait for its timeout to find a silent server: see ``KeepaliveParams.probe``.
+A request does not wait for its timeout to find a silent server: see ``KeepaliveParams.probe``.
 
 The client knows nothing of the distance to its member, so it measures the round trip of each connection. A
 server gets at least two such round trips to respond to a PING.
@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, cast
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import NO_LEADER
 from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
 from tercet.net.channel import Channel
@@ -30,7 +31,7 @@ from tercet.net.world import Connection, World
 from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
-from .identity import cluster_id_of
+from .identity import STATUS_PATH, cluster_id_of
 from .retry import timeout_error
 
 PENDING_BYTES_MAX: Final = 64 << 20
@@ -56,8 +57,8 @@ class KeepaliveParams:
     #: Send no request before the server's SETTINGS frame, as gRPC does. It costs one round trip, and makes a
     #: rejected client certificate (TLS 1.3) or a wrong protocol a dial error instead of an unknown outcome.
     wait_for_settings: bool = False
-    #: Silence during a retryable request before a PING. After as much silence again, the request fails, so
-    #: that the client can retry it on the next endpoint. None: the request waits until its timeout.
+    #: Silence during a request before a PING. After as much silence again, new calls go to the next endpoint,
+    #: and the retryable ones fail so that they can follow. None: a request waits until its timeout.
     probe: float | None = None
 
     def __post_init__(self) -> None:
@@ -104,6 +105,9 @@ class GrpcConnection(GrpcChannel):
         self._handshake_ended = trio.Event()  # the server's SETTINGS arrived, or the connection closed
         self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
+        self._lacks_leader = False  # as the member has reported since the last successful call
+        #: Called with this connection when a probe finds its server silent or without a leader.
+        self.on_unresponsive: Callable[[GrpcChannel], None] = lambda channel: None
         #: Called once, with the first cluster ID in a response, before the response's caller runs.
         self.on_cluster_id: Callable[[int], None] | None = None
         #: The methods of the open calls, while ``on_cluster_id`` is set.
@@ -125,6 +129,10 @@ class GrpcConnection(GrpcChannel):
     def idle(self) -> bool:
         """Whether no call is open."""
         return not self._calls
+
+    def lacks_leader(self) -> bool:
+        """See ``GrpcChannel``. Only a probe finds that out."""
+        return self._lacks_leader
 
     def start(self, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> Call:
         """Open a stream. Raise ``NotProcessed`` if the connection is closed or at its stream limit."""
@@ -299,6 +307,7 @@ class GrpcConnection(GrpcChannel):
             self._paths_for_cluster_id.pop(call, None)
         request = self._probed.pop(call, None)
         if request is not None and error is None:
+            self._lacks_leader = False
             # A member that is starting delays its SETTINGS, so a response may give a better estimate.
             self._round_trip_seconds = min(self._round_trip_seconds, self._received_at - request.started_at)
         call.finish(error)
@@ -345,7 +354,7 @@ class GrpcConnection(GrpcChannel):
         return self._received_at < pinged_at
 
     async def _probe(self, seconds: float) -> None:
-        """Fail the probed calls once the server is silent; see ``KeepaliveParams.probe``."""
+        """Leave the server once it is silent during a call; see ``KeepaliveParams.probe``."""
         clock = self._world.clock
         while self._probed:
             oldest = next(iter(self._probed))
@@ -356,12 +365,35 @@ class GrpcConnection(GrpcChannel):
                 continue
             if await self._is_silent_after_ping(seconds):
                 for call, request in list(self._probed.items()):
-                    self._reset_call(call, timeout_error(request.path))
+                    # Any other call waits until its timeout, because the server may only be paused.
+                    if call.is_retryable:
+                        self._reset_call(call, timeout_error(request.path))
+                self._probed.clear()
+                self.on_unresponsive(self)
             else:
+                if not oldest.ended:
+                    self._query_leader()
                 # The server is only slow. Pause before the next PING, because a Go server closes the
                 # connection at the fourth early PING without a response in between.
                 await clock.sleep(seconds)
         self._is_probing = False
+
+    def _query_leader(self) -> None:
+        """Ask the member whether it has a leader. Like etcd, it checks ``hasleader`` before any login."""
+        try:
+            call = self.start(STATUS_PATH, (("hasleader", "true"),))
+        except NotProcessed:
+            return
+
+        def on_end() -> None:
+            call.on_end = None  # break the reference cycle
+            self._lacks_leader = call.error == NO_LEADER
+            if self._lacks_leader:  # it may be cut off from a working majority
+                self.on_unresponsive(self)
+
+        call.is_retryable = True  # so that it does not keep a retired connection to a silent server open
+        call.on_end = on_end
+        call.send(b"", end=True)
 
     async def _monitor_retired(self) -> None:
         """End the retryable calls of a retired connection once its server is silent.

@@ -50,6 +50,10 @@ class NotProcessed(Unavailable):
     """The server closed the connection or refused the stream before it processed the request."""
 
 
+class NotSent(Unavailable):
+    """The request has waited behind the client's earlier ones for so long that it could not finish."""
+
+
 class RequestTimedOut(OutcomeUnknown):
     """No response arrived within the call's timeout."""
 

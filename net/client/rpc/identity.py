@@ -30,7 +30,7 @@ LOCAL_CLUSTER_ID: Final = 0x6E68C324724D3F65
 LOCAL_FALLBACKS: Final = ("127.0.0.1:22379", "127.0.0.1:32379")
 
 INCARNATION_PATH: Final = "/tercetpb.ClusterHealth/Incarnation"
-_STATUS: Final = "/etcdserverpb.Maintenance/Status"
+STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
 _TXN: Final = "/etcdserverpb.KV/Txn"
 #: The methods whose responses do not start with a header. A proxy forwards them too.
 _WITHOUT_HEADER: Final = ("/grpc.", "/tercetpb.Machines/Export")
@@ -100,12 +100,12 @@ def identity_queries(token: Metadata) -> Iterator[tuple[str, Metadata]]:
 
     None of them needs a quorum or changes anything. ``token`` is the client's metadata, which may be empty.
     """
-    yield _STATUS, ()
+    yield STATUS_PATH, ()
     # With auth enabled, Status needs a user, but a transaction without operations needs no permission.
     yield _TXN, ()
     # Only a learner of etcd with auth enabled rejects both.
     if token:
-        yield _STATUS, token
+        yield STATUS_PATH, token
 
 
 def cluster_id_of(path: str, response: bytes) -> int:

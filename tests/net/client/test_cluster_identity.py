@@ -56,7 +56,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     start = GrpcConnection.start
 
     def record(connection: GrpcConnection, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> Call:
-        calls.append(" ".join([path.rpartition("/")[2], *dict(metadata)]))
+        calls.append(" ".join([path.rpartition("/")[2], *dict(metadata).keys() - {"grpc-timeout"}]))
         return start(connection, path, metadata)
 
     monkeypatch.setattr(GrpcConnection, "start", record)

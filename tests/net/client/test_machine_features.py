@@ -76,8 +76,13 @@ def test_guide_example_runs(block: int) -> None:
 def lose_responses(patch: pytest.MonkeyPatch, then: Callable[[], object] = lambda: None) -> None:
     """Make every first attempt fail after the member has applied it."""
     end = _Batch.end
+    lost: set[int] = set()  # sequence numbers
 
     def lose(batch: _Batch, error: tercet.TercetError | None) -> None:
+        if lost >= batch.results.keys():
+            end(batch, error)
+            return
+        lost.update(batch.results)
         end(batch, error or ConnectionLost("the response was lost"))
         then()
 

@@ -324,7 +324,7 @@ def test_errors_state_the_cause_and_the_next_step() -> None:
             await db.put("a", "1")
             for member in ("n2", "n3"):
                 setting.sim.crash(member)
-            with pytest.raises(tercet.OutcomeUnknown, match="Put timed out; the cluster may have no quorum"):
+            with pytest.raises(tercet.OutcomeUnknown, match="Put timed out; the member has no leader"):
                 await db.put("a", "2")
             with pytest.raises(TypeError, match="expected str or bytes, got 3; serialize it first"):
                 await db.put("a", 3)  # type: ignore[arg-type]

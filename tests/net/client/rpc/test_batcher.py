@@ -26,6 +26,9 @@ class MalformedConnection:
     def start(self, path: str, metadata: Any = ()) -> Call:
         return Call(self, 1)  # type: ignore[arg-type]  # what a call needs of a connection
 
+    def probe_during(self, call: Call, path: str) -> None:
+        pass
+
     def pump(self, call: Call) -> None:
         self.calls.append(call)
         if len(self.calls) == 2:
@@ -46,6 +49,9 @@ class SilentConnection:
     def start(self, path: str, metadata: Any = ()) -> Call:
         self.calls.append(Call(self, 1))  # type: ignore[arg-type]
         return self.calls[-1]
+
+    def probe_during(self, call: Call, path: str) -> None:
+        pass
 
     def pump(self, call: Call) -> None:
         pass

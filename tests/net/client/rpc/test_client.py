@@ -396,7 +396,7 @@ class _AuthDisabledConnection:
     async def unary(self, path: str, message: bytes, metadata: object, is_retryable: bool) -> bytes:
         await trio.lowlevel.checkpoint()
         self.requested.append(path.rpartition("/")[2])
-        if metadata:
+        if "token" in str(metadata):
             raise rpc_errors.INVALID_AUTH_TOKEN.fresh()
         if path.endswith("/Authenticate"):
             raise rpc_errors.AUTH_NOT_ENABLED.fresh()

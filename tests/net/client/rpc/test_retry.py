@@ -29,7 +29,8 @@ def sent_state(idempotent: bool = False) -> RetryState:
         (ConnectionLost("gone"), FAIL_OVER, GIVE_UP_AND_SWITCH),
         (rpc_error(UNAVAILABLE, "the server says no"), FAIL_OVER, GIVE_UP_AND_SWITCH),
         (rpc_error(UNAVAILABLE, "etcdserver: request timed out"), FAIL_OVER, GIVE_UP_AND_SWITCH),
-        (rpc_error(UNAVAILABLE, "etcdserver: leader changed"), FAIL_OVER, GIVE_UP_AND_SWITCH),
+        (rpc_error(UNAVAILABLE, "etcdserver: leader changed"), RetryDecision(), GIVE_UP),
+        (rpc_error(4, "context deadline exceeded"), FAIL_OVER, GIVE_UP_AND_SWITCH),
         (rpc_error(UNKNOWN, "auth: user name is empty"), GIVE_UP, GIVE_UP),
         (PERMISSION_DENIED, GIVE_UP, GIVE_UP),
     ],
@@ -48,14 +49,16 @@ def test_learner_rejection_is_retried_on_a_few_other_endpoints() -> None:
     assert decisions[-1] == GIVE_UP_AND_SWITCH
 
 
-def test_invalid_token_is_renewed_once() -> None:
+def test_invalid_token_is_renewed_twice() -> None:
     state, error = sent_state(), rpc_error(16, "etcdserver: invalid auth token")
+    assert state.decide(error, has_token=True) == LOG_IN
     assert state.decide(error, has_token=True) == LOG_IN
     assert state.decide(error, has_token=True) == GIVE_UP
 
 
-def test_missing_user_triggers_one_login_if_there_are_credentials() -> None:
+def test_missing_user_triggers_two_logins_if_there_are_credentials() -> None:
     state, error = sent_state(), rpc_error(3, "etcdserver: user name is empty")
+    assert state.decide(error, has_token=False, has_login=True) == LOG_IN
     assert state.decide(error, has_token=False, has_login=True) == LOG_IN
     assert state.decide(error, has_token=False, has_login=True) == GIVE_UP
     assert sent_state().decide(error, has_token=False, has_login=False) == GIVE_UP
@@ -74,11 +77,11 @@ def test_stale_auth_revision_is_retried_up_to_a_limit() -> None:
 
 def test_sent_request_has_unknown_outcome_unless_reported_not_processed() -> None:
     state = RetryState("/a/B", b"", False)
-    assert state.error_at_timeout is None
+    assert state.error_at_timeout() is None
     state.begin()
-    assert isinstance(state.error_at_timeout, RequestTimedOut)
+    assert isinstance(state.error_at_timeout(), RequestTimedOut)
     state.decide(NotProcessed("refused"), has_token=False)
-    assert isinstance(state.error_at_timeout, NotProcessed)
+    assert isinstance(state.error_at_timeout(), NotProcessed)
 
 
 def test_write_with_unknown_outcome_is_not_retried_even_if_an_earlier_attempt_was_rejected() -> None:

@@ -1,0 +1,69 @@
+"""Duplicate suppression: concurrent callers share one run of an operation, such as a login.
+
+The operation runs in a background task. If one of its callers ran it, a backlog could keep it from ever
+finishing: the oldest caller would start it and time out, and the next one would start it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Hashable
+from copy import copy
+from dataclasses import dataclass, field
+
+import trio
+
+from tercet.net.common.tasks import ShieldedTasks
+
+
+@dataclass(slots=True)
+class _Flight:
+    """One run of an operation."""
+
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
+    caller_count: int = 0
+    error: Exception | None = None
+
+
+class SingleFlight:
+    """The shared operations of one client, which run in ``tasks``."""
+
+    def __init__(self, tasks: ShieldedTasks) -> None:
+        self._tasks = tasks
+        self._flights: dict[Hashable, _Flight] = {}
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self, key: Hashable, operation: Callable[[], Awaitable[None]]) -> None:
+        """Start ``operation`` unless one with this ``key`` is running, and wait for its end.
+
+        Each caller raises a copy of the operation's exception. The last caller that leaves cancels it.
+        """
+        await trio.lowlevel.checkpoint_if_cancelled()
+        flight = self._flights.get(key)
+        if flight is None or flight.ended.is_set():
+            flight = _Flight()
+            self._tasks.start_soon(_run_flight, flight, operation)
+            self._flights[key] = flight
+        flight.caller_count += 1
+        try:
+            await flight.ended.wait()
+        finally:
+            flight.caller_count -= 1
+            if not flight.caller_count and self._flights.get(key) is flight:
+                del self._flights[key]
+                flight.scope.cancel()
+        if flight.error is not None:
+            raise copy(flight.error) from flight.error.__cause__
+
+
+async def _run_flight(flight: _Flight, operation: Callable[[], Awaitable[None]]) -> None:
+    try:
+        with flight.scope:
+            await operation()
+    except Exception as error:
+        flight.error = error
+    except trio.Cancelled:
+        flight.error = RuntimeError("the client has been closed")
+        raise
+    finally:
+        flight.ended.set()
