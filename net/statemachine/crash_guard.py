@@ -12,8 +12,8 @@ makes a call a suspect, which is recorded alone and runs without delay. Its stop
 call has a committed outcome. A return is not enough: a timer that sets itself again may crash in its third
 run of an entry, and every leader would repeat the first two.
 
-The record fits into one sector, so a power cut leaves some earlier version of it. It needs no fsync, because
-a call does not cut the power, and no checksum, because a damaged fingerprint matches no call.
+The record needs no fsync, because a call does not cut the power. It needs no checksum, because each
+fingerprint stands alone, and a damaged one matches no call.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ GIVEN_UP: Final = Interrupted("was not run again, because this member stopped or
 #: A call gets another attempt this long after its first rejection, because the cause may have gone away.
 REJECTION_SECONDS: Final = 60.0  # Fixed: it only limits how often a harmful call runs.
 #: One write of the record covers up to this many calls.
-CALLS_PER_WRITE: Final = 16
+CALLS_PER_WRITE: Final = 128
 
 # The record has the fingerprints of the running calls, and then one for each stop. Zeros pad both parts.
-_RECORD_BYTES: Final = 512
+_RECORD_BYTES: Final = 4096
 _FINGERPRINT_BYTES: Final = 4
 _RUNNING_BYTES: Final = CALLS_PER_WRITE * _FINGERPRINT_BYTES
 _STORED_STOPS_MAX: Final = (_RECORD_BYTES - _RUNNING_BYTES) // _FINGERPRINT_BYTES
@@ -92,9 +92,9 @@ class CrashGuard:
         self._log = log
         if not self._is_loaded:
             self._load()
-        while self._committed:
-            harmless = self._committed.popleft()
-            self._set_stops(stop for stop in self._stops if stop != harmless)
+        if self._committed:
+            harmless = {self._committed.popleft() for _ in range(len(self._committed))}
+            self._set_stops(stop for stop in self._stops if stop not in harmless)
         while self._deposed:
             self._count_stop(self._deposed.popleft())
 
@@ -113,7 +113,8 @@ class CrashGuard:
             if self._is_given_up(first, is_permanent):
                 return 0
             self._evidence.suspects.add(first)
-        if not self._suspects.isdisjoint(fingerprints):  # a suspect must not be blamed for its neighbor
+        # A suspect must not be blamed for its neighbor.
+        if self._suspects and not self._suspects.isdisjoint(fingerprints):
             fingerprints = [first]
         self._set_running(fingerprints)
         return len(fingerprints)

@@ -92,15 +92,15 @@ def suspended(harness: Harness) -> int:
     return suspended_count(harness.member.custom.groups, "jobs")
 
 
-@pytest.mark.parametrize("position", [0, 5, CALLS_PER_WRITE, 39])
+@pytest.mark.parametrize("position", [0, 5, CALLS_PER_WRITE, 139])
 def test_call_is_rejected_after_two_stops_and_the_rest_of_its_batch_runs(
     harness: Harness, position: int
 ) -> None:
     fatal.add(str(position))
     outcomes: list[Any] = []
-    assert count_stops(harness, lambda: outcomes.extend(harness.request(batch_of(40)))) == 2
+    assert count_stops(harness, lambda: outcomes.extend(harness.request(batch_of(140)))) == 2
     assert GIVEN_UP.reason in outcomes.pop(position).message
-    assert outcomes == [None] * 39
+    assert outcomes == [None] * 139
 
 
 def test_rejected_call_gets_one_attempt_after_a_while_and_new_ones_after_a_release(harness: Harness) -> None:
