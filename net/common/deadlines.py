@@ -23,14 +23,21 @@ def start_deadline(now: float, deadline: float) -> float:
     return now + (deadline - now) * WAIT_SHARE
 
 
+def rounded_timeout(seconds: float) -> float:
+    """Round a timeout up to two significant digits, so that many requests have the same one."""
+    if seconds > _TIMEOUT_SECONDS_MAX:
+        return seconds
+    milliseconds = max(1, round(seconds * 1000))
+    step: int = 10 ** max(0, len(str(milliseconds)) - 2)
+    return ceil(milliseconds / step) * step / 1000
+
+
 @lru_cache(maxsize=64)
 def timeout_metadata(seconds: float) -> tuple[tuple[str, str], ...]:
     """Return the gRPC metadata that announces a timeout; none if it is too long for the header.
 
-    It is rounded up to two significant digits, because both sides cache the header blocks that repeat.
+    It is rounded, because both sides cache the header blocks that repeat.
     """
     if seconds > _TIMEOUT_SECONDS_MAX:
         return ()
-    milliseconds = max(1, round(seconds * 1000))
-    step = 10 ** max(0, len(str(milliseconds)) - 2)
-    return ((TIMEOUT_HEADER, f"{ceil(milliseconds / step) * step}m"),)
+    return ((TIMEOUT_HEADER, f"{rounded_timeout(seconds) * 1000:.0f}m"),)

@@ -97,9 +97,7 @@ class ClientSession:
 class _Batch:
     """The calls of one request. They are concurrent, so they may be reordered to group them by command."""
 
-    def __init__(
-        self, deadline: float, timeout_header: Metadata, session: ClientSession, session_id: int
-    ) -> None:
+    def __init__(self, deadline: float, timeout: float, session: ClientSession, session_id: int) -> None:
         """Create an empty batch, whose first caller enforces ``deadline``."""
         self._session = session
         self.session_id = session_id  # of all calls; 0: none
@@ -109,7 +107,7 @@ class _Batch:
         self.size = 0  # of the arguments and the expected results, in bytes
         self.result_bytes = 0  # per call, in the response
         self.deadline = deadline  # the deadline of all calls, in monotonic seconds
-        self.timeout_header = timeout_header  # at its creation
+        self.timeout = timeout  # in seconds, from its creation
         self.metadata: Metadata = ()
         #: Woken when the batch ends, or when the caller that enforces its deadline leaves.
         self.callers = WaitList()
@@ -240,7 +238,7 @@ class CallBatcher:
         self._connection = connection
         self._clock = clock
         #: The batches that are not sent yet, so that calls can join them, by session and timeout.
-        self._open_batches: dict[tuple[int, Metadata], _Batch] = {}
+        self._open_batches: dict[tuple[int, float], _Batch] = {}
         self._last_sent: _Batch | None = None
         self._sent_at: dict[_Batch, float] = {}  # while its first caller waits; oldest first
         self._result_bytes = RESULT_BYTES  # per call, in the last successful response
@@ -263,7 +261,7 @@ class CallBatcher:
             command: The names of the state machine and the method.
             arguments: The JSON arguments, as in a ``CallRequest``.
             metadata: The request metadata, including the auth token.
-            timeout: The timeout in seconds.
+            timeout: The timeout in seconds. Only calls with equal timeouts share a batch.
             session: The client's sequence numbers.
             session_id: The ID of the session; 0: none.
             sequence: The call's sequence number.
@@ -277,12 +275,11 @@ class CallBatcher:
         """
         if len(arguments) > BYTES_MAX:
             return None
-        timeout_header = timeout_metadata(timeout)
-        batch = self._open_batches.get((session_id, timeout_header))
+        batch = self._open_batches.get((session_id, timeout))
         is_first = batch is None
         if batch is None:
-            batch = _Batch(self._clock.monotonic() + timeout, timeout_header, session, session_id)
-            self._open_batches[session_id, timeout_header] = batch
+            batch = _Batch(self._clock.monotonic() + timeout, timeout, session, session_id)
+            self._open_batches[session_id, timeout] = batch
         batch.join(command, sequence, arguments, metadata)
         batch.size += self._result_bytes  # an estimate of this call's result, to bound the response too
 
@@ -337,7 +334,7 @@ class CallBatcher:
 
     def _send_if_open(self, batch: _Batch) -> None:
         """Send ``batch``, unless another of its callers has sent it already."""
-        key = (batch.session_id, batch.timeout_header)
+        key = (batch.session_id, batch.timeout)
         if batch is self._open_batches.get(key):
             del self._open_batches[key]
             self._last_sent = batch

@@ -114,6 +114,9 @@ class CallWindow:
         now = self._clock.monotonic()
         latency = now - started
         target = timeout * _TARGET_SHARE
+        if latency < target / 2 and not self._waiting and now >= self._overloaded_until:  # the usual case
+            self._in_flight -= 1
+            return
         if has_succeeded and latency > target / 2:
             self._slow_until = now + timeout
         # One window of responses can raise the limit by 50%, and one of timeouts lowers it to the minimum.
