@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol
@@ -23,6 +23,7 @@ from tercet.core.errors import TercetError
 from tercet.core.mvcc.record import Record
 from tercet.core.raft.state import RaftState
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.embed.in_process import LocalClient
 from tercet.net.node.node import Node
 from tercet.net.world import World
 
@@ -32,23 +33,24 @@ from .checkers.convergence import ConvergenceChecker
 from .checkers.defragmentation import DefragmentationChecker
 from .checkers.quiescence import QuiescenceChecker
 from .checkers.raft_probes import ProbeStep
-from .cluster import Cluster, StepListener
+from .cluster import Cluster, SimMember, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
 from .engine.seeds import SchedulerHook
 from .engine.stalls import interrupt_stalls
-from .faults.catalog import Schedule
+from .faults.catalog import Fault, Schedule
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
 from .faults.health_drill import health_drill
 from .faults.knobs import Knobs, member_options, override_knobs
 from .faults.mixed_settings import generate_settings
+from .faults.operator import LOGIN, Task
 from .faults.runbooks import follow_runbook
 from .objects import Component, ObjectId
 from .simulation import Simulation
 from .timeline import ElectionEvent, TimelineEvent
 from .violation import Checker, Violation
-from .world.host import LogLine
+from .world.host import CURRENT_PROCESS, LogLine, ProcessDied
 from .world.user_code import RunawayCall
 from .world.world import Program, SimWorld
 
@@ -60,6 +62,8 @@ _FINISH_SECONDS = 30.0  # timeout for clients to finish their last operations
 _HALF_OPEN_SECONDS = 0.5  # for the FINs of the stopped clients to arrive
 _POLL_SECONDS = 0.25
 _FAILURE_POLL_NS = 50_000_000
+_CALL_SECONDS = 5.0  # the default timeout of ``tercet.member``
+_AUTH_HOST = "admin"
 _UNUSED_KEY = b"\0probe"
 
 
@@ -112,6 +116,15 @@ class ClientContext(Protocol):
         Args:
             endpoint: Index of the only member to use. None uses all, in a different rotation for each client.
             login: Credentials, for clusters that may enable authentication.
+        """
+
+    async def run_embedded(
+        self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str]
+    ) -> None:
+        """Run a program in a member's process, with the in-process client, until it returns.
+
+        Faults pause and kill it together with that member. It starts again when the member does, or on
+        another member after a removal. Only the simulator supports this.
         """
 
 
@@ -172,6 +185,50 @@ class _SimClientContext:
         rotated = urls[first:] + urls[:first]
         chosen = rotated if endpoint is None else rotated[:1]
         return open_client(self.world, chosen, request_timeout=request_timeout, login=login)
+
+    async def run_embedded(
+        self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str]
+    ) -> None:
+        """See ``ClientContext``."""
+        cluster = self._cluster
+        has_returned = False
+
+        def is_serving(member: SimMember) -> bool:
+            has_started = member.node is not None and cluster.members[member.name].ready.is_set()
+            return has_started and member.is_running and member.name in cluster.names
+
+        async def run_in(member: SimMember) -> None:
+            """Move this task to the member's process, and run the program once."""
+            nonlocal has_returned
+            CURRENT_PROCESS.set(member.process)
+            running = cluster.members[member.name]
+            client = LocalClient(
+                member.world,
+                running.methods,
+                member.config.advertise_client_urls,
+                has_leader=lambda: running.node.leader_id != 0,
+                request_timeout=_CALL_SECONDS,
+                login=login,
+            )
+            try:
+                await member.world.clock.sleep(0.001)  # lasts while the member is paused
+                async with client:
+                    await program(client)
+                has_returned = True
+            except* (ProcessDied, Exception):
+                if member.process.alive:  # otherwise it only unwinds, like any program that was killed
+                    raise
+
+        while not has_returned:
+            member = cluster.registered.get(cluster.names[self.number % len(cluster.names)])
+            if member is None or not is_serving(member):
+                await self._sim.sleep(_POLL_SECONDS)
+                continue
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run_in, member)
+                while is_serving(member) and not has_returned:
+                    await self._sim.sleep(_POLL_SECONDS)
+                nursery.cancel_scope.cancel()
 
 
 class Experiment(Protocol):
@@ -239,6 +296,9 @@ class Setup(msgspec.Struct, frozen=True):
         entry_bytes: In a run with a lasting fault, the size of the largest entry that the clients write.
             It enables ``checkers.buffers`` and ``checkers.defragmentation``; None omits them.
         threads: Let the clients run threads and asyncio (``sim.host_os``), which slows the run down.
+        peer_latency_ms: The delay between members in each direction, which healing does not remove. With 0,
+            they are as close as all other hosts.
+        has_auth: Enable authentication until the clients have finished, or until a fault ``auth`` ends.
         observer: Returns the context manager within which the cluster runs, as ``ClusterRecorder.observing``
             does. It must not affect the run.
     """
@@ -264,6 +324,8 @@ class Setup(msgspec.Struct, frozen=True):
     hypothetical: bool = True
     entry_bytes: int | None = None
     threads: bool = False
+    peer_latency_ms: int = 0
+    has_auth: bool = False
     observer: Callable[[Cluster], AbstractContextManager[None]] | None = None
 
 
@@ -287,6 +349,8 @@ def run_simulation(setup: Setup) -> Result:
         _add_checkers_of_lasting_faults(simulation, setup.entry_bytes)
     if setup.mixed_settings:
         simulation.cluster.vary = partial(generate_settings, fixed=setup.options)
+    if setup.peer_latency_ms:
+        simulation.cluster.on_registered.append(partial(_set_peer_latency, simulation, setup.peer_latency_ms))
     run = _Run(setup, simulation, changes)
 
     started = time.process_time()
@@ -301,6 +365,12 @@ def _add_checkers_of_lasting_faults(simulation: Simulation, entry_bytes: int) ->
         BufferChecker(simulation.cluster, entry_bytes, simulation.report),
         DefragmentationChecker(simulation.cluster, simulation.report),
     )
+
+
+def _set_peer_latency(simulation: Simulation, latency_ms: int, _new_member: SimMember) -> None:
+    names = simulation.cluster.names
+    for link in simulation.sim.network.links(names, names):
+        link.latency = latency_ms * 1_000_000
 
 
 def _host_scheduler() -> SchedulerHook:
@@ -356,6 +426,7 @@ class _Run:
         # When the fsyncs that began before healing have ended, in seconds. A slow disk lasts until then.
         self._disks_idle_at = 0.0
         self._recovered: int | None = None
+        self._auth_task = Task(Fault(0, "auth"), target="")  # see ``Setup.has_auth``
         self._has_stalled = False  # the watchdog repeats its report until the run ends
         self._logs_before_drill: dict[str, list[LogLine]] = {}
 
@@ -442,6 +513,8 @@ class _Run:
     async def _run_safety_phase(self) -> None:
         """Start the cluster and the clients, and play the fault schedule."""
         await self.simulation.boot()
+        if self.setup.has_auth:
+            self.sim.start(_AUTH_HOST, self._keep_auth_enabled)
         for context in self._contexts:
             self.sim.start(context.host, self._client_program(context))
         self.nemesis.play(self.setup.schedule)
@@ -465,9 +538,16 @@ class _Run:
             return
         self._recovered = self.sim.engine.now
         await self._finish_clients()
+        if self.setup.has_auth:
+            self._auth_task.ending = True
+            await self._wait_after_healing(lambda: not self.sim.running(_AUTH_HOST))
         is_quiescent = await self._check_quiescence()
         if is_quiescent:
             await self._check_convergence()
+
+    async def _keep_auth_enabled(self, world: World) -> None:
+        async with open_client(world, self.cluster.endpoints, login=LOGIN) as client:
+            await self.operator.authenticate(client, self._auth_task)
 
     async def _run_final_drill(self) -> None:
         """Follow the runbook or run the alarm drill, if the run has one and the replay finds no violation.
@@ -644,7 +724,7 @@ class _AvailabilityProbe:
 
     async def _poll(self, name: str, url: str, world: World) -> None:
         """Repeat the read and the write on one member until both succeed, and count the failures."""
-        async with self._cluster.client("probe", (url,), 2.0) as client:
+        async with open_client(world, (url,), request_timeout=2.0, login=LOGIN) as client:
             while name in self.errors:
                 try:
                     await client.get(b"\0", limit=1)

@@ -132,6 +132,12 @@ properties:
   fresh read:
     - Stale read
     - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.
+  recovery of goodput:
+    - The load did not recover
+    - Operations arrive at a fixed rate. Soon after all faults have healed, each one must succeed in time again, without a pause in the load.
+  constant cost:
+    - A backlog raised the cost of operations
+    - The requests per operation must not grow with the backlog. Otherwise a busy cluster can stay overloaded after a fault has healed.
   progress during a fault:
     - Slowness stopped the cluster
     - While a quorum can communicate, every request must complete within a bound that follows from the lasting fault.

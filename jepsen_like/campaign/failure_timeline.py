@@ -31,6 +31,7 @@ from tercet.sim.violation import Violation
 
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation, Txn, Watch, WatchBatch
+from ..history.load import SAMPLE
 from ..history.timeline import describe, describe_batch, describe_watch
 from .run_events import join_events
 
@@ -39,7 +40,7 @@ _PROCESS_NUMBER: Final = re.compile(r"\b(?:process|client) (\d+)\b")
 #: A shorter operation only marks an event.
 INSTANT_NS: Final = 1000
 #: The notes that record a check. The violation has their content.
-_CHECKS: Final = (".checked", ".wrong", "check_operations")
+_CHECKS: Final = (".checked", ".wrong", "check_operations", SAMPLE)
 
 
 class FailureTimeline(msgspec.Struct, frozen=True):

@@ -43,6 +43,8 @@ from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..workloads.accepted_errors import find_unjustified_no_space
+from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
+from ..workloads.fixed_rate.kinds import LOAD_KINDS, PEER_LATENCY_MS, with_full_throughput
 from ..workloads.kv import KvClient
 from ..workloads.pacing import Pacing
 from ..workloads.progress import progress_workload
@@ -103,6 +105,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     fail_fast: bool = False  # stop soon after the first violation
     hypothetical_checks: bool = True  # also check events that the run does not have; see ``concrete``
     pacing: Pacing = Pacing()
+    loads: Loads = Loads()  # of the workload fixed-rate
 
     @classmethod
     def of(cls, *, schedule: str = "", **fields: object) -> Plan:
@@ -268,6 +271,13 @@ def _simulate(
         entry_bytes=None if conditions is None else conditions.entry_bytes,
         observer=None if recorder is None else recorder.observing,
     )
+    if plan.main_workload == FIXED_RATE:
+        setup = msgspec.structs.replace(
+            setup,
+            knobs=with_full_throughput(knobs),
+            peer_latency_ms=PEER_LATENCY_MS,
+            has_auth=plan.loads.has_auth,
+        )
     plant_bug = mutation_named(plan.mutation)
     with plant_bug():
         return run_simulation(setup)
@@ -402,6 +412,8 @@ def workload_for(plan: Plan) -> Clients:
     if plan.main_workload.endswith(".py"):
         return UserWorkload(plan.seed, plan.main_workload, plan.pause_ms)
     main = msgspec.structs.replace(WORKLOADS[plan.main_workload], pause_ms=plan.pause_ms)
+    if plan.main_workload == FIXED_RATE:
+        main = msgspec.structs.replace(main, client=plan.loads)
     if plan.endpoints and isinstance(main.client, KvClient):
         # The clients reach an existing cluster through gRPC proxies, which have no JSON gateway.
         main = msgspec.structs.replace(main, client=msgspec.structs.replace(main.client, gateway=False))
@@ -429,6 +441,9 @@ def require_valid_plan(plan: Plan) -> None:
         raise ValueError(f"need clients >= 1 and pause_ms >= 1, got {plan.clients} and {plan.pause_ms}")
     if plan.runbook and plan.runbook not in RUNBOOKS:
         raise ValueError(unknown_name_message("runbook", plan.runbook, tuple(RUNBOOKS)))
+    for kind in plan.loads.kinds:
+        if kind not in LOAD_KINDS:
+            raise ValueError(unknown_name_message("load", kind, LOAD_KINDS))
     if plan.lasting:
         conditions_of(plan.lasting, plan.seed, plan.nodes)  # validates a stored plan
     require_valid_schedule(plan.schedule, plan.hosts, plan.seconds)

@@ -35,6 +35,8 @@ from tercet.sim.faults.knobs import KNOBS, generate_knobs
 from tercet.sim.faults.operator import WITH_PEERS
 from tercet.sim.faults.runbooks import RUNBOOKS, VOTERS_MIN
 
+from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
+from ..workloads.fixed_rate.kinds import LOAD_KINDS
 from ..workloads.pacing import Pacing
 from ..workloads.registry import WORKLOADS, knobs_for, needed_faults
 from ..workloads.user import user_faults
@@ -57,12 +59,14 @@ PHASES: Final = 4
 _EVENT_PHASE_MS: Final = 4500
 _SCENARIO_PHASE_MS: Final = (3500, 9500)  # bounds
 _RANDOM_PHASE_MS: Final = 8000
+_OUTAGE_MS: Final = 3500
 _NOISE_MS_MAX: Final = 1200  # the duration of a random fault between faults at events
 _KNOBS_PER_RUN: Final = 4  # in addition to those that the seed draws
 _PAUSES_MS: Final = (500, 1500, 2500)  # of the main workload
 _FINAL_FRACTION: Final = 0.25  # of the feature workloads make a final iteration
 _RUNBOOK_FRACTION: Final = 0.3  # of the runs that can have one
 _LIMIT_FRACTION_MAX: Final = 0.4  # of a run, so that the workloads also make progress under other faults
+_LOADS_PER_RUN: Final = 3
 _ATTEMPTS: Final = 3  # to pick a row all of whose faults the constraints allow
 
 
@@ -134,9 +138,12 @@ def draw_plan(choices: Choices, constraints: Constraints) -> Plan:
     )
     draft.is_noisy = draft.pick("noise") == "noisy"
 
-    has_one_phase = choices.is_opening or constraints.seconds is not None
+    has_fixed_rate = draft.plan.main_workload == FIXED_RATE  # its requests grow with the duration
+    has_one_phase = choices.is_opening or constraints.seconds is not None or has_fixed_rate
     for _ in range(1 if has_one_phase else pattern.phases):
         draft.add_phase(pattern.phase(draft))
+    if has_fixed_rate and constraints.seconds is None and "scenario" not in constraints.only:
+        draft.add_phase(_outage_phase(draft))
     for name, probability in draft.candidates("extra").items():
         if draft.rng.random() < probability:
             draft.add_faults(TABLE["extra"][name].faults(draft, 0))
@@ -225,11 +232,22 @@ class _Draft:
 
     def pick_cluster_and_workloads(self) -> None:
         size = self.pick("size")
-        factors = ("main", "machine", *["feature"] * self._constraints.feature_count, "bridges")
-        workloads = (*map(self.pick, factors), *self._constraints.features)
+        main = self.pick("main")
+        if main == FIXED_RATE:
+            self._pick_loads()
+        factors = ("machine", *["feature"] * self._constraints.feature_count, "bridges")
+        workloads = (main, *map(self.pick, factors), *self._constraints.features)
         self._size = int(size)
         self._workloads = tuple(dict.fromkeys(filter(None, workloads)))
         self.update(nodes=self._size, workloads=self._workloads)
+
+    def _pick_loads(self) -> None:
+        kinds = tuple(self.pick("load") for _ in range(_LOADS_PER_RUN))
+        is_embedded = self.pick("load client") == "embedded"
+        has_auth = self.pick("load access") == "authenticated"
+        self.update(loads=Loads(kinds, is_embedded, has_auth))
+        # These have time limits that assume nearby members, and some lower the limits of state machines.
+        self.weights |= {factor: {} for factor in ("machine", "feature", "bridges", "runbook")}
 
     def pick_faults(self, factor: str, at: int) -> Sequence[Fault]:
         """Pick a row, and return its faults. Prefer one that loses none of them to the constraints."""
@@ -335,6 +353,11 @@ def _lasting_phase(draft: _Draft) -> _Phase:
     return _Phase((), round(conditions.seconds * 1000))
 
 
+def _outage_phase(draft: _Draft) -> _Phase:
+    """One outage that lasts until healing, so that a load at a fixed rate has a backlog by then."""
+    return _Phase(draft.pick_faults("outage", 0), _OUTAGE_MS)
+
+
 def _overlapping_phase(draft: _Draft) -> _Phase:
     """Several scenarios at random times."""
     total_ms = draft.phase_ms(_RANDOM_PHASE_MS)
@@ -381,6 +404,18 @@ def _event(name: str, draft: _Draft, at: int) -> list[Fault]:
 
 def _failpoint(kind: str, draft: _Draft, at: int) -> list[Fault]:
     return reach_failpoint(draft.rng, kind, draft.members, draft.rng.choice(draft.members), at)
+
+
+def _leader_outage(kind: str, _draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, kind, _OUTAGE_MS, (LEADER,))]
+
+
+def _member_outage(kind: str, draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, kind, _OUTAGE_MS, (draft.rng.choice(draft.members),))]
+
+
+def _cluster_outage(kind: str, draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, kind, _OUTAGE_MS, (name,)) for name in draft.members]
 
 
 def _workload_faults(draft: _Draft, _at: int) -> Sequence[Fault]:
@@ -435,7 +470,11 @@ def _with_peers(kind: str, draft: _Draft, at: int) -> list[Fault]:
 
 # -- the table ------------------------------------------------------------------------------------
 
-_DRAWN: Final = {name: Row(weight=workload.weight) for name, workload in WORKLOADS.items() if workload.drawn}
+_DRAWN: Final = {
+    name: Row(weight=workload.weight, is_late=name == FIXED_RATE)
+    for name, workload in WORKLOADS.items()
+    if workload.drawn
+}
 _FEATURES: Final = [name for name in _DRAWN if WORKLOADS[name].is_feature]
 #: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
 _BACKEND_ERRORS: Final = (
@@ -479,6 +518,16 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
     "feature": {name: _DRAWN[name] for name in _FEATURES if "machines" not in WORKLOADS[name].options},
     # This workload needs simulated threads, which about double the CPU time of a run.
     "bridges": {"": Row(weight=30), "client-bridges": Row()},
+    "load": dict.fromkeys(LOAD_KINDS, Row()),
+    "load client": {"remote": Row(weight=2), "embedded": Row()},
+    "load access": {"anonymous": Row(), "authenticated": Row()},
+    "outage": {
+        "leader loses power": Row(faults=partial(_leader_outage, "power-cut")),
+        "leader freezes": Row(faults=partial(_leader_outage, "pause")),
+        "member loses power": Row(faults=partial(_member_outage, "power-cut")),
+        "cluster freezes": Row(faults=partial(_cluster_outage, "pause")),
+        "cluster is killed": Row(faults=partial(_cluster_outage, "kill")),
+    },
     "settings": {"mixed": Row(weight=4), "uniform": Row()},
     "runbook": {name: Row(members=VOTERS_MIN, is_late=True) for name in RUNBOOKS},
     # Random faults may prevent the effect of the others, so some runs have none.

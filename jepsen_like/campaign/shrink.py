@@ -28,6 +28,7 @@ from tercet.sim.faults.catalog import KINDS, Fault, Trait
 from tercet.sim.faults.client_faults import hits_members
 from tercet.sim.shrink import ObservedFaults, fault_complexity, simpler_faults, simpler_kinds, timed_faults
 
+from ..workloads.fixed_rate.driver import FIXED_RATE
 from ..workloads.recorder import Activity, Idle
 from .plan import Plan, RunResult, without_impossible_faults
 
@@ -165,7 +166,9 @@ class _Shrinker:
         self._remove_parts()
         self._remove_start(min((fault.at for fault in self.plan.schedule), default=0) - _LEAD_MS)
         self._remove_operations(_WHOLE_RUN_MS)
-        self._apply(_default_settings, self._simpler_kinds, _fewer_hosts, _shorter_fault_phase)
+        self._apply(
+            _simpler_loads, _default_settings, self._simpler_kinds, _fewer_hosts, _shorter_fault_phase
+        )
         self._remove_operations(4096, 1024)
         self._remove_operations(_WHOLE_RUN_MS, in_one_process=True)
         self._reset_knobs()
@@ -319,6 +322,15 @@ def _shorter_fault_phase(plan: Plan) -> Iterator[Plan]:
         seconds = float(round(max(seconds, 1.0)))
         if seconds < min(plan.seconds, plan.until or inf):
             yield replace(plan, seconds=seconds)
+
+
+def _simpler_loads(plan: Plan) -> Iterator[Plan]:
+    if plan.main_workload != FIXED_RATE:
+        return
+    for kind in plan.loads.kinds:
+        yield replace(plan, loads=replace(plan.loads, kinds=(kind,)))
+    yield replace(plan, loads=replace(plan.loads, is_embedded=False))
+    yield replace(plan, loads=replace(plan.loads, has_auth=False))
 
 
 def _default_settings(plan: Plan) -> Iterator[Plan]:

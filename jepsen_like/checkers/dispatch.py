@@ -17,13 +17,14 @@ from .hash_kv import check_hashes
 from .inline import check_features, is_feature_operation
 from .lease import check_leases
 from .linearizable import check_linearizable
+from .load import check_load
 from .models import MODELS, Counter, Register
 from .user import check_user_workload
 from .v2 import check_v2, validate_v2
 from .verdict import Limits, Verdict
 from .watch import check_watches
 
-MODEL_NAMES = ("etcd", "user", "v2", *sorted(MODELS))
+MODEL_NAMES = ("etcd", "load", "user", "v2", *sorted(MODELS))
 
 
 def validate_operation(model: str | None, header: Header, operation: Operation) -> None:
@@ -42,12 +43,12 @@ def validate_operation(model: str | None, header: Header, operation: Operation) 
 def _model_name(model: str | None, header: Header) -> str:
     """Return the name of the model to use. Raise ``ValueError`` if it does not fit the history.
 
-    Only a model in ``MODELS`` can replace the header's, and nothing can replace "v2" or "user".
+    Only a model in ``MODELS`` can replace the header's, and nothing can replace "load", "v2" or "user".
     """
     name = model or header.model
     if name not in MODEL_NAMES:
         raise ValueError(f"unknown model {name!r}: need one of {', '.join(MODEL_NAMES)}")
-    if name != header.model and (name not in MODELS or header.model in ("v2", "user")):
+    if name != header.model and (name not in MODELS or header.model in ("load", "v2", "user")):
         raise ValueError(f"the {name} model does not fit a history of the {header.model} model")
     return name
 
@@ -82,6 +83,8 @@ def _check_main(history: History, model: str | None, limits: Limits | None, *, c
         return _check_etcd(history, limits)
     if name == "v2":
         return check_v2(history)
+    if name == "load":
+        return check_load(history)
     if name == "user":
         return check_user_workload(history)
     if history.watches:

@@ -9,6 +9,7 @@ from tercet.core.suggest import unknown_name_message
 
 from . import (
     auto_compaction,
+    backlog,
     bridges,
     clients,
     corruption_check,
@@ -40,7 +41,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness, shared_limits, slowness, bridges, health,
+        deferred_work, liveness, shared_limits, slowness, bridges, health, backlog,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -53,6 +53,10 @@ class RealClientContext:
     def running_node(self, endpoint: str) -> None:
         """Return None: real members run in other processes."""
 
+    async def run_embedded(self, program: object, login: tuple[str, str]) -> None:
+        """Raise ``ValueError``: real members run in other processes."""
+        raise ValueError("an embedded client runs only in the simulator")
+
     def should_retry(self) -> bool:
         """Return False: real clients never retry an operation with an unknown outcome."""
         return False

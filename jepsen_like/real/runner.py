@@ -43,6 +43,7 @@ from ..campaign.plan import (
 )
 from ..campaign.planner import campaign_plans
 from ..campaign.store import save_run
+from ..workloads.fixed_rate.driver import FIXED_RATE
 from ..workloads.registry import WORKLOADS, is_limited
 from .fault_atlas import ProcessFaultAtlas
 from .load import RealClientContext, longest_write_gap_ms
@@ -114,8 +115,8 @@ def require_supported(plan: Plan) -> None:
     parse_program(plan.against)
     if plan.mutation:
         raise ValueError("--mutation: bugs can be planted only in the simulator")
-    for name in plan.features:
-        if WORKLOADS[name].needs_threads:
+    for name in plan.workloads:
+        if name == FIXED_RATE or (name in plan.features and WORKLOADS[name].needs_threads):
             raise ValueError(f"--workload {name} runs only in the simulator: omit --against")
     options = workload_for(plan).options
     names = ",".join(plan.workloads)

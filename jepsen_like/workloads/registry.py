@@ -22,6 +22,8 @@ from tercet.sim.faults.knobs import draw_value
 
 from ..history.format import Header, History
 from . import features as feature_modules
+from .fixed_rate.driver import FIXED_RATE, Loads
+from .fixed_rate.kinds import Orders
 from .kv import KvClient, Requests, lease_client
 from .recorder import Recorder
 from .registers import Registers, run_registers
@@ -126,6 +128,14 @@ _MAIN: Final = (
         KvClient(Requests({"cas": 45, "drop": 10, "get": 25, "list": 20}, plain=True), limited=True),
         drawn=False,
         summary="Only the requests that Kubernetes needs.",
+    ),
+    Workload(
+        FIXED_RATE,
+        Loads(),
+        checker="load",
+        # A client's token expires on the other members, as it does in a service that has run for minutes.
+        options={"machines": (definition_of(Orders),), "auth_token_ttl": 2},
+        summary="Calls of every kind at a [fixed arrival rate](#load-at-a-fixed-rate), also after healing.",
     ),
 )
 

@@ -15,6 +15,10 @@ from tercet.core.mvcc import evaluate
 from tercet.core.v2 import store as v2_store
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign import choices
+from tercet.jepsen_like.checkers.load import COST_FACTOR
+from tercet.jepsen_like.history import load
+from tercet.jepsen_like.workloads.fixed_rate.driver import BACKLOG_SECONDS_MAX
+from tercet.jepsen_like.workloads.fixed_rate.kinds import LOAD_KINDS, PEER_LATENCY_MS
 from tercet.net import (
     connection_limits,
     member,
@@ -266,6 +270,12 @@ def campaigns_phrases() -> list[str]:
 
 def faults_phrases() -> list[str]:
     return [
+        f"The members are {PEER_LATENCY_MS} ms apart",
+        *(f"| `{name}` | {kind.rate:.2g} |" for name, kind in LOAD_KINDS.items()),
+        f"the arrivals of {BACKLOG_SECONDS_MAX:g} s are pending",
+        f"Within {load.RECOVERY_SECONDS:g} s after healing, there are {load.STEADY_SECONDS:g} s",
+        f"more than {load.LATENCY_SECONDS_MAX:g} s from its scheduled time",
+        f"more than {COST_FACTOR:g} times the requests",
         f"within {run._HEAL_SECONDS:g} seconds of healing",
     ]
 

@@ -55,7 +55,7 @@ def test_every_workload_is_valid_without_faults(workload: str) -> None:
     allowed = KEY_ERRORS | ({NO_SPACE.message} if workload == "quota" else set())
     assert {o.error for o in failed} <= allowed, "no other error is allowed without faults"
     client = WORKLOADS[workload].client
-    if not isinstance(client, KvClient) or client.watchers:
+    if workload == "v2" or (isinstance(client, KvClient) and client.watchers):
         assert any(batch.events for watch in record.history.watches for batch in watch.batches)
 
 

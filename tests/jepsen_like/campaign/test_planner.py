@@ -13,6 +13,7 @@ from tercet.jepsen_like.campaign.lasting import LASTING_FAULTS
 from tercet.jepsen_like.campaign.plan import Plan, require_valid_plan
 from tercet.jepsen_like.campaign.planner import PHASES, TABLE, campaign_plans
 from tercet.jepsen_like.campaign.scenarios import FAILPOINTS, SCENARIOS, reach_failpoint
+from tercet.jepsen_like.workloads.fixed_rate.kinds import LOAD_KINDS
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.sim.faults.catalog import AT_POINTS, Fault, parse_kinds
 from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
@@ -65,6 +66,13 @@ def test_block_uses_every_scenario(first: int, monkeypatch: pytest.MonkeyPatch) 
     assert set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3)) >= {
         f"kill:{name}" for name in SCENARIOS
     }
+
+
+@FIRST_SEEDS
+def test_block_has_every_load_and_every_client_at_a_fixed_rate(first: int) -> None:
+    loads = [plan.loads for plan in plans_from(first) if plan.workloads == ("fixed-rate",)]
+    assert {kind for load in loads for kind in load.kinds} == set(LOAD_KINDS)
+    assert len({(load.is_embedded, load.has_auth) for load in loads}) == 4
 
 
 def test_later_runs_chain_phases_that_each_have_faults_at_events() -> None:

@@ -103,6 +103,10 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "failed-proposal-keeps-bytes": SearchHint("isolate", (3,), "register", 200, clients=3),
         "read-does-not-wake-node": SearchHint("all", (3,), "register", 100, 2.0),
         "closed-stream-keeps-watchers": SearchHint("reset", (3,), "watch", 200, 2.0),
+        "backlog-serializes-commands": SearchHint(
+            "scenarios:power-loss-all", (3,), "fixed-rate", seconds=4.0
+        ),
+        "every-call-logs-in": SearchHint("scenarios:power-loss-all", (3,), "fixed-rate", seconds=6.0),
         "read-authorized-at-arrival": SearchHint("all", (3,), "revoked-reads"),
         "renewal-counts-after-apply": SearchHint("slow-apply", (3,), "lease-expiry"),
         "revoked-leases-delay-expiry": SearchHint("all", (3,), "leases"),
