@@ -5,7 +5,7 @@ Each row has a label and a track. Bars outside the time window are omitted. Band
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 
 import msgspec
@@ -27,6 +27,14 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True):
     step: int = NO_STEP  # trace step that a click opens
 
 
+class Plot(msgspec.Struct, frozen=True):
+    """Step functions on a vertical axis from 0 to ``top``."""
+
+    curves: Mapping[str, Sequence[tuple[float, float, float]]]  # (begin, end, value), by CSS class
+    top: float
+    unit: str
+
+
 class Row(msgspec.Struct, frozen=True, kw_only=True):
     """A labeled track of bars for one operation, fault or member."""
 
@@ -35,6 +43,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     css_class: str = ""
     small: str = ""  # secondary label
     step: int = NO_STEP
+    plot: Plot | None = None  # drawn over the bars
 
 
 class Window(msgspec.Struct, frozen=True):
@@ -78,16 +87,36 @@ def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -
     parts = ['<div class="chart">']
     for row in rows:
         shown = [bar for bar in row.bars if window.overlaps(bar)]
-        if shown:
+        if shown or row.plot:
             bars = "".join(_bar(window, bar) for bar in shown)
+            plot = _plot(window, row.plot) if row.plot else ""
             label = _link(escape(shortened(row.label, _MAX_LABEL_CHARS)), row.step)
             small = f" <small>{escape(row.small)}</small>" if row.small else ""
             parts.append(
                 f'<div class="row {row.css_class}"><p>{label}{small}</p>'
-                f'<div class="track">{background}{ticks}{bars}</div></div>'
+                f'<div class="track">{background}{ticks}{bars}{plot}</div></div>'
             )
     labels = "".join(_label(window.percent(tick), f"{tick:.9g}{window.unit}") for tick in window.ticks())
     return "".join([*parts, f'<div class="row axis"><p></p><div class="track">{labels}</div></div></div>'])
+
+
+def _plot(window: Window, plot: Plot) -> str:
+    """Render the curves as an SVG that stretches to its track. A curve is 0 where it has no step."""
+    paths = []
+    for css_class, steps in plot.curves.items():
+        commands = []
+        right = None
+        for begin, end, value in steps:
+            left = window.percent(begin)
+            if right is None:
+                commands.append(f"M{left} 100")
+            elif left > right:
+                commands.append(f"V100H{left}")
+            right = window.percent(end)
+            commands.append(f"V{100 - 100 * value / plot.top:.1f}H{right}")
+        paths.append(f'<path class="{css_class}" d="{"".join(commands)}V100"/>')
+    svg = f'<svg viewBox="0 -2 100 104" preserveAspectRatio="none">{"".join(paths)}</svg>'
+    return f"{svg}<b>{plot.top:g}{plot.unit}</b><b>0</b>"
 
 
 def _label(percent: float, text: str) -> str:

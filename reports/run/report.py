@@ -40,6 +40,7 @@ from tercet.sim.timeline import PanicEvent, ViolationEvent
 
 from ..player.page import play_of, render_page
 from .chart import NO_STEP, Bar, Row, Window, draw_chart
+from .load import load_section
 from .logs import log_table
 from .story import number_labels, render_stories
 from .timeline import Steps, event_rows, line_row, member_rows
@@ -94,7 +95,8 @@ def render_report(run: StoredRun, name: str) -> str:
         "DETAILS": _details(further_text),
         "PANICS": _panics(run),
         "STORY": story_html + player.hypothetical_link,
-        "CHARTS": _charts(whole_run, story_rows, faults, player.members),
+        "CHARTS": load_section(run.history, whole_run, _bands(story_rows, faults))
+        + _charts(whole_run, story_rows, faults, player.members),
         "APPENDIX": _folded_section("Member logs", logs)
         + _folded_section("Latencies", latencies)
         + _reproduction(run, name),
@@ -247,17 +249,22 @@ def _charts(
     whole_run: Window, story_rows: Sequence[Row], faults: Sequence[Row], members: Sequence[Row]
 ) -> str:
     """Return the chart of the whole run, preceded by one of the marked calls if they are too short in it."""
-    # Faults and the violation are also drawn behind every row.
-    bands = [msgspec.structs.replace(bar, step=NO_STEP, title="") for row in faults for bar in row.bars]
-    for row in story_rows:
-        if row.css_class == "wrong":  # the row of the violation
-            bands.append(Bar(begin=row.bars[0].begin, end=row.bars[0].end, css_class="violation"))
+    bands = _bands(story_rows, faults)
     rows = [*faults, *members, *story_rows]
     html = f"<h2>Whole run</h2>{draw_chart(whole_run, rows, bands)}"
     zoom = _zoom_window(story_rows, whole_run)
     if zoom is None:
         return html
     return f"<h2>Around the failure</h2>{draw_chart(zoom, rows, bands)}{html}"
+
+
+def _bands(story_rows: Sequence[Row], faults: Sequence[Row]) -> list[Bar]:
+    """Return the faults and the violation, which are also drawn behind every row."""
+    bands = [msgspec.structs.replace(bar, step=NO_STEP, title="") for row in faults for bar in row.bars]
+    for row in story_rows:
+        if row.css_class == "wrong":  # the row of the violation
+            bands.append(Bar(begin=row.bars[0].begin, end=row.bars[0].end, css_class="violation"))
+    return bands
 
 
 def _zoom_window(story_rows: Sequence[Row], whole_run: Window) -> Window | None:

@@ -108,6 +108,24 @@ def test_latency_chart_contains_every_curve_and_label(tmp_path: Path) -> None:
         assert browser.evaluate(outside) == 0
 
 
+@needs_browser
+def test_load_plots_show_an_outage_at_its_time(tmp_path: Path) -> None:
+    plan = Plan.of(
+        seed=1, nodes=1, workloads=["fixed-rate"], loads={"kinds": ["hot-key"]}, schedule="pause@3000+4000:n1"
+    )
+    save_run(tmp_path / "run", *run_plan(plan))
+    # Return the curves that are above 3% of their axis, at a fraction of the fault's duration.
+    curves_at = """(fraction => [...document.querySelectorAll('.plot path')].filter((curve) => {
+        const fault = curve.closest('.track').querySelector('.fault').getBoundingClientRect();
+        const onScreen = new DOMPoint(fault.x + fraction * fault.width, fault.y + 0.95 * fault.height);
+        return curve.isPointInFill(onScreen.matrixTransform(curve.getScreenCTM().inverse()));
+    }).map((curve) => curve.classList[0]))"""
+    with Browser(tmp_path, 390, 800) as browser:
+        browser.open(write_report(tmp_path / "run").as_uri())
+        assert browser.evaluate(f"{curves_at}(-0.3)") == ["goodput", "offered", "requests"]
+        assert browser.evaluate(f"{curves_at}(0.6)") == ["offered", "latency"]
+
+
 def test_log_table_collapses_repeated_messages() -> None:
     lines = [
         StoredLogLine(at / 10, member, "warn", "it is late", "") for at in range(4) for member in ("n1", "n2")
