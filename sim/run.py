@@ -299,6 +299,7 @@ class Setup(msgspec.Struct, frozen=True):
         peer_latency_ms: The delay between members in each direction, which healing does not remove. With 0,
             they are as close as all other hosts.
         has_auth: Enable authentication until the clients have finished, or until a fault ``auth`` ends.
+        pauses_clients: Pause the clients during a long recovery, to save CPU time.
         observer: Returns the context manager within which the cluster runs, as ``ClusterRecorder.observing``
             does. It must not affect the run.
     """
@@ -326,6 +327,7 @@ class Setup(msgspec.Struct, frozen=True):
     threads: bool = False
     peer_latency_ms: int = 0
     has_auth: bool = False
+    pauses_clients: bool = True
     observer: Callable[[Cluster], AbstractContextManager[None]] | None = None
 
 
@@ -644,14 +646,14 @@ class _Run:
     async def _wait_after_healing(self, condition: Callable[[], bool]) -> bool:
         """Wait until ``condition()`` holds or the healing timeout expires, and return whether it holds.
 
-        Clients are paused during a long wait, because their failing requests cost more CPU than a whole run.
+        A long wait may pause the clients, because their failing requests cost more CPU than a whole run.
         """
         begun = self.sim.now
         # The timeout begins only when the slow fsyncs from before the healing have ended.
         deadline = max(begun, self._disks_idle_at) + _HEAL_SECONDS
         paused: list[str] = []
         while not (holds := condition()) and self.sim.now < deadline:
-            if not paused and self.sim.now >= begun + _PAUSE_CLIENTS_SECONDS:
+            if self.setup.pauses_clients and not paused and self.sim.now >= begun + _PAUSE_CLIENTS_SECONDS:
                 paused = [context.host for context in self._contexts]
                 for name in paused:
                     self.sim.pause(name)

@@ -277,6 +277,7 @@ def _simulate(
             knobs=with_full_throughput(knobs),
             peer_latency_ms=PEER_LATENCY_MS,
             has_auth=plan.loads.has_auth,
+            pauses_clients=False,
         )
     plant_bug = mutation_named(plan.mutation)
     with plant_bug():

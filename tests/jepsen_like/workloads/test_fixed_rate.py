@@ -68,6 +68,14 @@ def test_embedded_load_stops_with_its_member_and_starts_again(fault: str) -> Non
     assert sum((call.f, call.value) == ("hot-lock", 0) for call in record.history.operations) == 2
 
 
+@pytest.mark.costly
+def test_load_continues_during_a_join_that_outlasts_the_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.sim.run._PAUSE_CLIENTS_SECONDS", 0.0)
+    samples = valid_samples(plan_of("hot-key", seconds=1, schedule="grow@500+400=3"))
+    assert sum(sample.seconds for sample in samples if not sample.is_healed) > 3
+    assert max(sample.seconds for sample in samples) < 1
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("kind", LOAD_KINDS)
 def test_smallest_knobs_leave_enough_capacity(kind: str) -> None:
