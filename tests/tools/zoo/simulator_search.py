@@ -31,7 +31,7 @@ class SearchHint(msgspec.Struct, frozen=True):
     sizes: tuple[int, ...] = (3, 5)
     workload: str = ""
     pause_ms: int = 0
-    seconds: float = 8.0
+    seconds: float | None = 8.0  # None leaves it to the planner
     clients: int = 0
     once: bool = False  # the scenario occurs once per run, because overlapping ones would cost the quorum
     failpoint: str = ""  # instead of scenarios, the kinds of a fault at a failpoint and of its cause
@@ -103,10 +103,8 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "failed-proposal-keeps-bytes": SearchHint("isolate", (3,), "register", 200, clients=3),
         "read-does-not-wake-node": SearchHint("all", (3,), "register", 100, 2.0),
         "closed-stream-keeps-watchers": SearchHint("reset", (3,), "watch", 200, 2.0),
-        "backlog-serializes-commands": SearchHint(
-            "scenarios:power-loss-all", (3,), "fixed-rate", seconds=4.0
-        ),
-        "every-call-logs-in": SearchHint("scenarios:power-loss-all", (3,), "fixed-rate", seconds=6.0),
+        "backlog-serializes-commands": SearchHint("kill", (3,), "fixed-rate", seconds=None),
+        "every-call-logs-in": SearchHint("kill", (3,), "fixed-rate", seconds=None),
         "read-authorized-at-arrival": SearchHint("all", (3,), "revoked-reads"),
         "renewal-counts-after-apply": SearchHint("slow-apply", (3,), "lease-expiry"),
         "revoked-leases-delay-expiry": SearchHint("all", (3,), "leases"),
