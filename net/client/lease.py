@@ -140,7 +140,8 @@ async def hold_by_lease(
 ) -> AsyncIterator[Resource]:
     """Acquire a resource under a lease, and hold it while the body runs.
 
-    If the lease is lost before the resource is acquired, the acquisition is retried with a new lease.
+    If the lease is lost before the resource is acquired, the acquisition is retried with a new lease. The
+    lost one is then revoked: a new leader may have extended it, and its key would delay all waiters.
 
     Args:
         client: An entered client.
@@ -150,11 +151,16 @@ async def hold_by_lease(
     """
     clock = client.world.clock
     lease: Lease | None = None
+    lost_lease: Lease | None = None
     was_acquired = False
     backoff = Backoff(client.world)
     while True:
         try:
             async with open_lease(client, ttl) as lease:
+                if lost_lease is not None:
+                    with suppress(TercetError):  # it then expires
+                        await client.lease_revoke(lost_lease.id)
+                    lost_lease = None
                 resource = await acquire(lease)
                 was_acquired = True
                 yield resource
@@ -167,6 +173,8 @@ async def hold_by_lease(
             was_never_granted = lease is None
             if is_final or was_acquired or was_never_granted or clock.monotonic() >= until:
                 raise
+            if isinstance(error, LeaseLost):
+                lost_lease = lease
             await clock.sleep(min(backoff.next_delay(), max(0.0, until - clock.monotonic())))
 
 

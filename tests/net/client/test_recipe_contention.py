@@ -113,6 +113,28 @@ def test_job_does_not_wait_for_the_leases_of_dead_idle_workers(dead_workers: int
     with_cluster(test)
 
 
+def test_waiter_that_has_lost_its_lease_does_not_wait_behind_its_own_key() -> None:
+    """A new leader extends all leases, so the key would remain for another TTL."""
+
+    async def wait(db: tercet.Client) -> None:
+        async with db.lock("lock", ttl=10):
+            await db.put("acquired", "yes")
+
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            async with db.lock("lock", ttl=60):
+                env.start("waiter", wait)
+                await trio.sleep(0.5)
+                env.sim.kill("n1")
+                await trio.sleep(11)
+                env.sim.restart("n1")
+                await trio.sleep(5)
+            await trio.sleep(0.5)
+            assert await db.get("acquired") == "yes"
+
+    with_cluster(test)
+
+
 def test_workers_whose_keys_are_deleted_wait_again() -> None:
     async def test(env: ClusterEnv) -> None:
         env.start("w", partial(work, [], WORKERS))
