@@ -1,7 +1,7 @@
 """The measurements of a load with a fixed arrival rate, which a history stores as notes.
 
 Latency counts from the time for which an operation was scheduled, so a stalled client cannot hide a delay
-(coordinated omission). *Goodput* is the rate of the operations that succeed within ``LATENCY_SECONDS_MAX``.
+(coordinated omission). An operation counts as goodput if it succeeds within ``LATENCY_SECONDS_MAX``.
 """
 
 from __future__ import annotations
