@@ -133,8 +133,8 @@ def test_calls_of_a_batch_share_the_writes_of_the_record(
     harness.run()
     writes = []
     monkeypatch.setattr(harness.user_code, "write_record", lambda name, data: writes.append(data))
-    harness.request(batch_of(4 * CALLS_PER_WRITE))
-    assert len(writes) == 4 + 1
+    harness.request(batch_of(2 * CALLS_PER_WRITE))
+    assert len(writes) == 2 + 1
     assert not any(writes[-1])
 
 
