@@ -7,6 +7,7 @@ bootstrap, a restore and a forced recovery therefore each start an incarnation w
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Final
 
 import msgspec
@@ -54,13 +55,6 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True):
             return msgspec.structs.replace(proposed, index=index)
         return self
 
-    def succeeds(self, other: Incarnation) -> bool:
-        """Return whether this incarnation was recovered from ``other``, or recovered or restored after it."""
-        if other.id in self.ancestors or self.id in other.ancestors:
-            return other.id in self.ancestors
-        # A snapshot does not name the incarnations that started after it, so only the clocks can order them.
-        return bool(self.ancestors or self.origin) and self.created_at > other.created_at
-
 
 NO_INCARNATION: Final = Incarnation()
 
@@ -73,3 +67,42 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
 
 
 NO_CLAIM: Final = Claim()
+
+
+class Relation(StrEnum):
+    """What another history is to one's own."""
+
+    SAME = "same"
+    UNDECIDED = "undecided"  # one of them has no committed incarnation, and may just be lagging
+    SUCCESSOR = "successor"
+    PREDECESSOR = "predecessor"
+    FOREIGN = "foreign"  # such as a second bootstrap, or the restore of another snapshot
+
+    @property
+    def is_conflict(self) -> bool:
+        """Whether the two histories are known to differ."""
+        return self not in (Relation.SAME, Relation.UNDECIDED)
+
+
+def compare(own: Claim, other: Claim, *, by_clock: bool = False) -> Relation:
+    """Return what ``other`` is to ``own``.
+
+    A recovery names its ancestors, but a snapshot does not name the incarnations that started after it. With
+    ``by_clock``, a recovery or a restore therefore also succeeds an unrelated incarnation that is older.
+    """
+    first = own.incarnation
+    second = other.incarnation
+    if first.id and first.id == second.id:
+        return Relation.SAME
+    # All members of a recovered incarnation have committed it from their first start.
+    if second.ancestors and (first.id in second.ancestors or not own.is_committed):
+        return Relation.SUCCESSOR
+    if first.ancestors and (second.id in first.ancestors or not other.is_committed):
+        return Relation.PREDECESSOR
+    if not (own.is_committed and other.is_committed):
+        may_share_origin = first.origin == second.origin or None in (first.origin, second.origin)
+        return Relation.UNDECIDED if may_share_origin else Relation.FOREIGN
+    later = max(first, second, key=lambda incarnation: (incarnation.created_at, incarnation.id))
+    if by_clock and (later.ancestors or later.origin):
+        return Relation.SUCCESSOR if later is second else Relation.PREDECESSOR
+    return Relation.FOREIGN

@@ -5,7 +5,7 @@ entry, so logs of one origin that have no incarnation also have the same state. 
 member's announcement of its name, so that the log is no longer than etcd's.
 
 Raft identifies an entry by its index and term, which are unique only within one history. Members therefore
-send each other their ``Claim``. If two claims ``conflict``, the members do not connect. If they only differ,
+send each other their ``Claim``. If two claims conflict, the members do not connect. If they only differ,
 one member may just be lagging, and ``accepts`` decides for each message.
 """
 
@@ -16,7 +16,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from .command import HEADER, Command
-from .incarnation import NO_INCARNATION, Claim, Incarnation
+from .incarnation import NO_INCARNATION, Claim, Incarnation, compare
 from .raft import types
 from .raft.election import log_up_to_date
 from .raft.log import Log
@@ -64,25 +64,9 @@ def needs_proposal(event: types.Event) -> bool:
     return isinstance(request, types.ProposeConfChange)
 
 
-def conflict(first: Claim, second: Claim) -> str:
-    """Return why two members with the same cluster ID have different histories, or "" if they may not."""
-    one = first.incarnation
-    other = second.incarnation
-    if one.id and one.id == other.id:
-        return ""
-    # All members of a recovered incarnation have it from their first start.
-    if one.ancestors or other.ancestors:
-        return "one of the two belongs to a cluster that was recovered without the other"
-    if None not in (one.origin, other.origin) and one.origin != other.origin:
-        return "the two were not restored from the same snapshot"
-    if first.is_committed and second.is_committed:
-        return "the cluster was bootstrapped or restored twice"
-    return ""
-
-
 def accepts(own: Claim, log: Log, sender: Claim, message: types.Message) -> bool:
     """Return whether a member with this claim and log may pass a peer's message to Raft."""
-    if conflict(own, sender):
+    if compare(own, sender).is_conflict:
         return False
     if own.incarnation.id == sender.incarnation.id:
         return True

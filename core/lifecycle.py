@@ -1,4 +1,4 @@
-"""The life cycle of a node that is configured with ``peers``: found, join, replace, move and leave.
+"""The life cycle of a node that is configured with ``peers``: found, join, replace and leave.
 
 An *empty node* has no log yet. Each node reports its state on its peer port. The functions here decide
 on those reports, and ``net.lifecycle`` executes them.
@@ -10,18 +10,19 @@ Invariants:
   of a cluster found another one only after a majority has lost its disks.
 - The leader makes one change at a time, which takes effect only in the membership that it has checked.
 - A voter is removed only at its own request, or for an empty node with its name.
+- Data runs only at the address that the membership stores, because a move and a clone look the same.
 
 Source: Ongaro's thesis, sections 4.2.1 (catching up) and 4.4 (system integration).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from .incarnation import NO_INCARNATION, Incarnation
+from .incarnation import NO_CLAIM, Claim, Relation, compare
 from .members import MemberCommand, MemberView, initial_voters
 from .raft.types import Entry
 
@@ -38,26 +39,35 @@ class NodeReport(Struct, frozen=True):
     url: str  # its own peer URL
     member_id: int
     cluster_id: int = 0  # 0: it is empty
-    incarnation: Incarnation = NO_INCARNATION
+    claim: Claim = NO_CLAIM
     #: As it has applied them or, before it runs, as at the end of its log.
     members: tuple[MemberView, ...] = ()
+    members_index: int = 0  # the log index that ``members`` reflects
     founding_entries: tuple[Entry, ...] = ()  # empty once they are compacted
+    last_term: int = 0
     last_index: int = 0
+    revision: int = 0  # of the applied entries
     is_running: bool = False  # it takes part in Raft
-    has_leader: bool = False
+    has_leader: bool = False  # never on a learner, which has no election timeout to forget a leader
     has_removed_sender: bool = False  # the node that has requested this report was removed for good
+    token: str = ""  # the configured cluster token
+    objection: str = ""  # why an empty node agrees to no founding
+    rivals: tuple[str, ...] = ()  # the names that it waits for; see ``find_rivals``
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The key by which the logs of one history are ordered from oldest to newest."""
+        return self.last_term, self.last_index
 
     def member(self, member_id: int) -> MemberView | None:
         return next((member for member in self.members if member.id == member_id), None)
 
+    def voter_ids(self) -> set[int]:
+        return {member.id for member in self.members if not member.is_learner}
+
     def shares_history(self, other: NodeReport) -> bool:
         """Return whether both nodes are of one cluster, and not known to be of different incarnations."""
-        incarnations = {self.incarnation.id, other.incarnation.id} - {0}
-        return self.cluster_id == other.cluster_id and len(incarnations) < 2
-
-    def is_copy_of(self, other: NodeReport) -> bool:
-        """Return whether both nodes have the data of one member, at different addresses."""
-        return self.member_id == other.member_id and self.shares_history(other) and self.url != other.url
+        return self.cluster_id == other.cluster_id and not compare(self.claim, other.claim).is_conflict
 
 
 #: By peer URL: the report from there, or the reason why there is none.
@@ -86,7 +96,7 @@ class Restart(Struct, frozen=True):
 
 
 class RequestChange(Struct, frozen=True):
-    """Request a join or a move through the member at ``url``, and then decide again."""
+    """Request a join through the member at ``url``, and then decide again."""
 
     url: str
 
@@ -105,7 +115,7 @@ class Stop(Struct, frozen=True):
 
 
 class Change(Struct, frozen=True):
-    """Propose a membership change. ``member`` is the result of an addition or an update."""
+    """Propose a membership change. ``member`` is the one to add or to remove."""
 
     command: MemberCommand
     member: MemberView
@@ -119,12 +129,7 @@ Decision: TypeAlias = Found | TakePlace | StartOver | Restart | RequestChange | 
 
 def decide_empty(own: NodeReport, reports: Reports) -> Decision:
     """Decide what an empty node does. ``reports`` has an item for each of its peers, including itself."""
-    # A typo in an address must not lead into another cluster, so only a node with the listed name counts.
-    nodes = [
-        node
-        for name, url in sorted(own.peers.items())
-        if isinstance(node := reports[url], NodeReport) and node.name == name
-    ]
+    nodes = _listed_nodes(own, reports)
     for node in nodes:
         place = node.member(own.member_id)
         # A member with client URLs has run, so this directory is a copy from before that.
@@ -134,7 +139,7 @@ def decide_empty(own: NodeReport, reports: Reports) -> Decision:
         if own.member_id in initial_voters(node.founding_entries):
             return TakePlace(node, node.founding_entries)
         # The addition may be uncommitted in the log of a node that does not run.
-        if node.is_running and node.incarnation.id and node.member(own.member_id):
+        if node.is_running and node.claim.is_committed and node.member(own.member_id):
             return TakePlace(node, ())
 
     with_leader = [node for node in nodes if node.has_leader]
@@ -149,6 +154,8 @@ def decide_empty(own: NodeReport, reports: Reports) -> Decision:
     if with_data:
         no_leader = f"the cluster of {', '.join(with_data)} has no leader to admit this node"
         return Wait("; ".join([no_leader, *problems]), lacks_quorum=True)
+    if objections := [f"{node.name} {node.objection}" for node in nodes if node.objection]:
+        return Wait("; ".join(["found no cluster to join", *problems, objections[0]]))
     problems += [_difference(own, node) for node in nodes if node.peers != own.peers]
     if problems:
         no_cluster = "found no cluster to join, and a new one needs all of its nodes, with equal peers"
@@ -158,56 +165,86 @@ def decide_empty(own: NodeReport, reports: Reports) -> Decision:
     return Found(tuple(_as_member(node, is_learner=False) for node in nodes))
 
 
-def decide_restart(own: NodeReport, reports: Reports) -> Decision:
-    """Decide what a node with data does. ``reports`` may be incomplete.
-
-    At a new address it may be a copy of a member that still runs. The two would vote twice, so it waits for
-    the leader. If too many have moved to elect one, it waits until a majority expects it at this address.
-    """
+def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = True) -> Decision:
+    """Decide what a node with data does. ``reports`` may be incomplete."""
     stored = own.member(own.member_id)
     if stored is not None and stored.name not in ("", own.name):
         return Stop(
             f"the data is that of {stored.name}, not of {own.name}: correct the name or the directory"
         )
-    nodes = {
-        url: node
-        for url, node in sorted(reports.items())
-        if isinstance(node, NodeReport) and node.shares_history(own) and node.url != own.url
-    }
+    if own.rivals:
+        return Wait(
+            f"{own.name} is its cluster's only voter, and has found another history on "
+            f"{', '.join(own.rivals)}. Each may have acknowledged writes that the other lacks. To keep "
+            "theirs, move this node's data aside and restart it. To keep this one, stop them all, move their "
+            "data aside and start them, or drop them from peers"
+        )
+    nodes = [node for node in reports.values() if isinstance(node, NodeReport) and node.shares_history(own)]
+    if not checks_address or any(node.has_removed_sender for node in nodes):
+        return Restart()  # a removed member then records its removal
     newest = max(
-        (own, *nodes.values()),
-        key=lambda node: (node.member(own.member_id) is not None, node.has_leader, node.last_index),
+        (own, *nodes),
+        key=lambda node: (node.member(own.member_id) is not None, node.has_leader, node.members_index),
     )
     stored = newest.member(own.member_id)
-    has_moved = stored is not None and own.url not in stored.peer_urls
-    for node in nodes.values():
-        if node.is_copy_of(own) and (has_moved or (node.is_running and not own.is_running)):
-            return Stop(f"{own.name} also runs at {node.url}, so this data is a copy: delete it")
-    if not has_moved or any(node.has_removed_sender for node in nodes.values()):
-        return Restart()  # a removed member then records its removal
-    for url, node in nodes.items():
-        if node.has_leader:
-            return RequestChange(url)
-
-    voters = [member for member in newest.members if not member.is_learner]
-    expecting = {
-        node.name
-        for node in (own, *reports.values())
-        if isinstance(node, NodeReport) and node.peers.get(own.name) == own.url
-    }
-    missing = sorted(voter.name for voter in voters if voter.name not in expecting)
-    if _is_majority(len(voters) - len(missing), voters):
+    if stored is None or len(newest.members) == 1:
         return Restart()
-    has_tls = own.url.startswith("https:")
-    if stored is not None and all(url.startswith("https:") != has_tls for url in stored.peer_urls):
+    update = f"run 'tercetctl member update {stored.id:x} --peer-urls={own.url}'"
+    if not has_address(stored.peer_urls, own.url):
         return Wait(
-            f"{own.name} now runs {'with' if has_tls else 'without'} TLS, unlike before: restore its tls= or "
-            f"its peer certificate flags, or make the same change on {', '.join(missing)}"
+            f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. If {own.name} has moved, "
+            f"and will never run there again, {update}. If all nodes have moved or are copies, stop them, "
+            "run 'tercetutl recover' on the newest data, and move that of the others aside"
         )
-    moved = f"no leader confirms the move of {own.name}: start {', '.join(missing)} with {own.url} in peers"
-    with_data = {node.member_id for node in (own, *nodes.values())}
-    lacks_quorum = not _is_majority(sum(voter.id in with_data for voter in voters), voters)
-    return Wait("; ".join([moved, *address_problems(own, reports)]), lacks_quorum)
+    if own.url.startswith("http:") and all(url.startswith("https:") for url in stored.peer_urls):
+        return Wait(f"{own.name} now runs without TLS: restore its tls= or its certificates, or {update}")
+    return Restart()
+
+
+def find_rivals(own: NodeReport, reports: Reports) -> tuple[str, ...]:
+    """Return the listed nodes beside which a sole voter must not start, because they have another history.
+
+    A silent node stays a rival. Otherwise a restored backup would win at the others' next outage.
+    """
+    if own.voter_ids() != {own.member_id}:
+        return ()
+    rivals = own.peers.keys() & own.rivals
+    nodes = [node for node in _listed_nodes(own, reports) if node.name != own.name]
+    for node in nodes:
+        relation = compare(own.claim, node.claim, by_clock=True)
+        # Only if this disk is from before the cluster grew can a member have applied more than its log has.
+        is_ahead = node.is_running and node.members_index > own.last_index
+        responding = node.voter_ids() & {other.member_id for other in nodes if other.shares_history(node)}
+        # After a restore on one node, all start together. The others would elect before they notice it.
+        may_elect = _is_majority(len(responding), node.voter_ids()) and relation is not Relation.PREDECESSOR
+        if not node.cluster_id or (relation is Relation.SAME and not is_ahead):
+            rivals.discard(node.name)
+        elif not node.rivals and (node.has_leader or may_elect or node.cluster_id != own.cluster_id):
+            rivals.add(node.name)
+    return tuple(sorted(rivals))
+
+
+def competing_claims(own: NodeReport, reports: Reports) -> dict[str, Claim]:
+    """Return by URL the claims of the nodes that could supersede this member: those that list it."""
+    return {
+        node.url: node.claim
+        for node in _listed_nodes(own, reports)
+        if not node.rivals and has_address(node.peers.values(), own.url)
+    }
+
+
+def has_address(urls: Iterable[str], url: str) -> bool:
+    """Return whether one of ``urls`` has the unresolved host and the port of ``url``, with any scheme."""
+    return url.split("://")[-1].lower() in [other.split("://")[-1].lower() for other in urls]
+
+
+def _listed_nodes(own: NodeReport, reports: Reports) -> list[NodeReport]:
+    # A typo in an address must not lead into another cluster, so only a node with the listed name counts.
+    return [
+        node
+        for name, url in sorted(own.peers.items())
+        if isinstance(node := reports.get(url), NodeReport) and node.name == name
+    ]
 
 
 def address_problems(own: NodeReport, reports: Reports) -> list[str]:
@@ -221,26 +258,10 @@ def address_problems(own: NodeReport, reports: Reports) -> list[str]:
             problems.append(f"peers has {name} at {url}, but {node.name} responds there")
         elif name == own.name and node.member_id != own.member_id:
             problems.append(f"another node with the name {name} responds at {url}")
-        elif own.cluster_id and node.cluster_id and not node.shares_history(own):
-            problems.append(f"{name} belongs to another cluster: delete the data of the obsolete one")
-    return problems
-
-
-def list_problems(own: NodeReport) -> list[str]:
-    """Return a clause for each difference between a member's ``peers`` and the membership."""
-    stored = {member.name: member.peer_urls for member in own.members}
-    problems = []
-    for name, url in sorted(own.peers.items()):
-        if name not in stored:
-            problems.append(f"{name} at {url} is not a member")
-        elif url not in stored[name]:
-            problems.append(f"{name} is at {', '.join(stored[name])}, not at {url}")
-    voters = [member for member in own.members if not member.is_learner]
-    problems += [f"the voter {voter.name} is not listed" for voter in voters if voter.name not in own.peers]
-    if not _is_majority(sum(voter.name in own.peers for voter in voters), voters):
-        problems.append(
-            "the listed nodes are no majority, and would found a second cluster without their data"
-        )
+        elif own.cluster_id and not node.cluster_id:
+            problems.append(f"{name} has no data: check its volume and its directory")
+        elif own.cluster_id and not node.shares_history(own):
+            problems.append(f"{name} has another history: see its log")
     return problems
 
 
@@ -279,7 +300,10 @@ def decide_join(
         if member.is_joining:
             if member.id in absent:
                 return Change(MemberCommand.REMOVE, member)
-            return Wait(f"{member.name} is joining, and nodes join one at a time")
+            return Wait(
+                f"{member.name} is joining, and nodes join one at a time; if that lasts, see its log, or "
+                f"stop {member.name} until this node has joined"
+            )
     for member in others:
         if node.url in member.peer_urls:
             return Wait(f"{node.url} is the address of {_label(member)}: use its name, or {_removal(member)}")
@@ -295,36 +319,21 @@ def decide_join(
     return Change(MemberCommand.ADD, learner)
 
 
-def decide_move(
-    member: MemberView, node: NodeReport, match_index: int, *, is_elsewhere: bool
-) -> Change | Wait | None:
-    """Decide whether ``member`` gets the address of a node that has its data.
-
-    Args:
-        match_index: The last entry that the member had acknowledged before the node's report.
-        is_elsewhere: Another process runs as this member.
-    """
-    if node.url in member.peer_urls:
-        return None
-    if is_elsewhere:
-        return Wait(f"{member.name} still runs at {', '.join(member.peer_urls)}")
-    if node.last_index < match_index:
-        return Wait(f"the data is an outdated copy of {member.name}: delete it to replace the member")
-    return Change(MemberCommand.UPDATE, _as_member(node, is_learner=member.is_learner))
-
-
 def decide_leave(
-    members: Sequence[MemberView], member: MemberView, connected: Collection[int]
+    members: Sequence[MemberView], member: MemberView, problems: Mapping[int, str]
 ) -> Change | Wait | None:
-    """Decide whether a member may leave. ``connected`` has the leader's ID and those that it reaches."""
+    """Decide whether a member may leave. ``problems`` says by ID why a voter does not count."""
     if member.is_learner:
         return Change(MemberCommand.REMOVE, member)
     voters = [other for other in members if not other.is_learner and other.id != member.id]
     if not voters:
         return None
-    down = [voter for voter in voters if voter.id not in connected]
+    down = [voter for voter in voters if problems.get(voter.id)]
     if not _is_majority(len(voters) - len(down), voters):
-        return Wait(f"the others would have no quorum: start {_label(down[0])}, or {_removal(down[0])}")
+        return Wait(
+            f"the others would have no quorum, because {_label(down[0])} {problems[down[0].id]}: "
+            f"repair or start {_label(down[0])}, or {_removal(down[0])}"
+        )
     return check_lists(voters) or Change(MemberCommand.REMOVE, member)
 
 
@@ -344,7 +353,7 @@ def check_lists(voters: Sequence[MemberView]) -> Wait | None:
     )
 
 
-def _is_majority(count: int, voters: Sequence[MemberView]) -> bool:
+def _is_majority(count: int, voters: Sized) -> bool:
     return 2 * count > len(voters)
 
 

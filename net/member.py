@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -38,9 +38,8 @@ from .common.tasks import in_background
 from .common.work import WorkReport, components_of
 from .config import MemberConfig
 from .dial import Dialer
-from .lifecycle.join_file import JoinFile, Stage
 from .lifecycle.running import Lifecycle
-from .lifecycle.start import confirm_address, find_place
+from .lifecycle.start import confirm_address, find_place, has_data, latest_members
 from .listeners import Listeners, with_auto_certificates
 from .node.future import Future
 from .node.incarnation_guard import IncarnationGuard
@@ -64,17 +63,9 @@ from .startup.auto_promote import AutoPromoter
 from .startup.bootstrap import AlreadyStarted, BootstrapResult, plan_start
 from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
-from .startup.exclusion import (
-    REMOVED,
-    Cause,
-    Exclusion,
-    MemberRemoved,
-    check_not_excluded,
-    clear_exclusion,
-    read_exclusion,
-    record_exclusion,
-)
-from .startup.force_flag import force_once, mark_flag_absent, report_ignored_flag
+from .startup.exclusion import REMOVED, SUPERSEDED, check_not_excluded, record_exclusion, superseded_error
+from .startup.force_flag import check_used_flag, force_once, report_ignored_flag
+from .startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
 from .startup.migrate import adopt_etcd_directory
 from .startup.publish import log_soft_state, publish, publish_cluster_version
 from .startup.recovery import RecoveredState, recover
@@ -138,8 +129,10 @@ async def run_member(
         CannotApply: This member lacks the cluster's apply version or a command.
         ValueError: The configuration is inconsistent, or the environment names an unknown safeguard.
     """
+    was_evicted = False
     try:
-        while await _run(world, config, task_status):
+        while await _run(world, config, task_status, was_evicted=was_evicted):
+            was_evicted = True
             world.probe.log("warn", "this node was removed before it became a voter; joining again")
     except BaseExceptionGroup as group:
         errors = [leaf for leaf in _leaves(group) if not isinstance(leaf, trio.Cancelled)]
@@ -150,7 +143,9 @@ async def run_member(
         raise
 
 
-async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember]) -> bool:
+async def _run(
+    world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember], *, was_evicted: bool
+) -> bool:
     """Find the cluster, open the listeners and the data, and run the member. Errors may be in groups.
 
     Return whether the node has to join again.
@@ -171,21 +166,20 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
 
         config = await _discover_cluster(world, config)
         start = await _prepare_data(world, config)  # before listening, or new members would deadlock
-        ignored_force_reason = await force_once(world, config) if config.force_new_cluster else ""
         await listeners.open(config)
-        has_data = start is not None
-        start = start or await find_place(world, config, listeners)
+        ignored_force_reason = await force_once(world, config, listeners) if config.force_new_cluster else ""
+        is_empty = start is None
+        start = start or await find_place(world, config, listeners, has_seen_cluster=was_evicted)
+        member_id = start.identity.member_id
         recovered = await recover(world, config, start, resources)
-        clear_exclusion(world, config.data_dir)  # any record that is left does not apply to this data
-        if not config.force_new_cluster:
-            mark_flag_absent(world.disk, config.data_dir)
-        incarnations = {}
-        if config.peers and has_data:
-            incarnations = await confirm_address(world, config, listeners, start.identity, recovered)
-        join_file = JoinFile(world, config)
-        if join_file.mark_used(start):
-            task_status = once_voter = _StartedOnceVoter(world, join_file, task_status)
-            await scopes.enter_async_context(in_background(once_voter.run))
+        if ignored_force_reason:
+            check_used_flag(config, member_id, latest_members(recovered))
+        is_joining = _record_start(world, config, start)
+        claims = {}
+        if config.peers and not is_empty:
+            claims = await confirm_address(world, config, listeners, start.identity, recovered)
+        if is_joining:
+            task_status = once_voter = _StartedOnceVoter(world, config.data_dir, task_status)
         if observer is not None:
             task_status = observer.recovered(start, recovered, task_status)
 
@@ -195,29 +189,39 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
             await scopes.enter_async_context(tracer.writing())
         member = _Member(world, config, start, recovered)
         member.node.ignored_force_reason = ignored_force_reason
-        for url, incarnation in incarnations.items():  # an election may be faster than the first handshake
-            member.node.guard.on_incarnation_at(url, incarnation)
+        for url, claim in claims.items():  # an election may be faster than the first handshake
+            member.node.guard.on_claim_at(url, claim)
         try:
-            await member.run(listeners, task_status)
+            async with in_background(once_voter.run) if is_joining else nullcontext():
+                await member.run(listeners, task_status)
         except BaseException as error:
             _record_diagnosis(world, config, member.node, error)
             raise
         _record_diagnosis(world, config, member.node, error=None)
     if member.node.guard.is_superseded:
-        raise MemberRemoved(
-            f"{config.name} was removed from the cluster, which was recovered without it. Move "
-            f"{config.data_dir} aside to add a new member. If the recovery was a mistake, keep the data, "
-            "stop the recovered member, and start this one again"
-        )
-    return join_file.stage_of(start.identity.member_id) == Stage.EVICTED
+        raise superseded_error(config)
+    return read_identity(world.disk, config.data_dir).stage_of(member_id) == Stage.EVICTED
+
+
+def _record_start(world: World, config: MemberConfig, start: BootstrapResult) -> bool:
+    """Record that a member is about to take part in Raft. Return whether it is still joining."""
+    member_id = start.identity.member_id
+    # With etcd's flags, a join must not outlast this start: it would let a later one delete the log.
+    join = None
+    if config.peers and not start.entries and read_identity(world.disk, config.data_dir).stage_of(member_id):
+        join = Join(member_id, Stage.LEARNER)
+    has_flag = config.force_new_cluster
+    # Any exclusion that is left does not apply to this data.
+    update_identity(world.disk, config.data_dir, join=join, exclusion=None, has_used_force_flag=has_flag)
+    return join is not None
 
 
 class _StartedOnceVoter:
     """The ``trio.TaskStatus`` of a joining node. It ends the join before it reports the start."""
 
-    def __init__(self, world: World, file: JoinFile, task_status: trio.TaskStatus[RunningMember]) -> None:
+    def __init__(self, world: World, data_dir: str, task_status: trio.TaskStatus[RunningMember]) -> None:
         self._world = world
-        self._file = file
+        self._end_join = partial(update_identity, world.disk, data_dir, join=None)
         self._task_status = task_status
         self._running: Future[RunningMember] = Future()
 
@@ -229,7 +233,7 @@ class _StartedOnceVoter:
         running = await self._running.wait()
         await running.ready.wait()
         if not running.node.is_stopping:  # a removed learner is no learner either
-            await self._world.disk.offload(self._file.remove)
+            await self._world.disk.offload(self._end_join)
             self._task_status.started(running)
 
 
@@ -254,22 +258,14 @@ async def _prepare_data(world: World, config: MemberConfig) -> BootstrapResult |
     await adopt_etcd_directory(
         world, config.data_dir, config.wal_directory, force_new_cluster=config.force_new_cluster
     )
-    if config.peers and not JoinFile(world, config).has_data():
+    if config.peers and not has_data(world, config):
         return None
-    return await _plan_start(world, config)
-
-
-async def _plan_start(world: World, config: MemberConfig) -> BootstrapResult:
-    """Call ``plan_start``, and fail if this or an earlier start has found that the member must not run.
-
-    If the member has lost its data, that diagnosis is stored in the data directory.
-    """
     try:
         start = await plan_start(world, config)
     except AlreadyStarted as error:
         # Keep an earlier diagnosis of this member, such as its removal. Unlike this one, it would still
         # apply if the missing WAL were put back.
-        earlier = read_exclusion(world, config.data_dir)
+        earlier = read_identity(world.disk, config.data_dir).exclusion
         if earlier is None or earlier.member_id != error.own_id:
             exclusion = Exclusion(error.own_id, Cause.MISSING_DATA, str(error), error.members)
             record_exclusion(world, config.data_dir, exclusion)
@@ -285,10 +281,11 @@ def _record_diagnosis(world: World, config: MemberConfig, node: Node, error: Bas
     if inconsistencies:
         exclusion = Exclusion(node.member_id, Cause.INCONSISTENT_DATA, str(inconsistencies[0]))
         record_exclusion(world, config.data_dir, exclusion)
-    elif node.removed.is_set() and JoinFile(world, config).stage_of(node.member_id) == Stage.LEARNER:
-        # Only a removal lets a joining node delete its data. A recovery elsewhere does not.
+    elif node.guard.is_superseded:
+        record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.SUPERSEDED, SUPERSEDED))
+    elif node.removed.is_set() and read_identity(world.disk, config.data_dir).stage_of(node.member_id):
         if node.removal_confirmed.is_set() or node.member_id in node.machine.members.removed:
-            JoinFile(world, config).write(node.member_id, Stage.EVICTED)
+            update_identity(world.disk, config.data_dir, join=Join(node.member_id, Stage.EVICTED))
     elif node.removal_confirmed.is_set():  # until then, the last voter may need this member's vote
         record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.REMOVED, REMOVED))
 
@@ -325,7 +322,9 @@ class _Member:
         identity = Identity(start.identity.cluster_id, start.identity.member_id)
         flusher = Flusher()
 
-        self._guard = IncarnationGuard(world, recovered.claim, config.peer_timeout)
+        self._guard = IncarnationGuard(
+            world, recovered.claim, config.peer_timeout, has_peers=bool(config.peers)
+        )
         self._peers = self._create_peers(identity)
         # The node and the snapshot driver need each other, so the driver looks the node up when it is called.
         self._snapshots = SnapshotDriver(
@@ -363,6 +362,8 @@ class _Member:
         )
         self._build_background_tasks(world, config, self.node, self._parts.peer_calls)
         self._services = Services(self._parts, world, config)
+        health = self._services.health_monitor
+        self._lifecycle = Lifecycle(world, config, self._parts, self._peers, health, self._is_removal_final)
         self._build_peer_server(world, config, self.node, identity)
         self._build_client_servers(world, config, self.node, flusher)
         self._subscribe(world, self.node, self._peers)
@@ -401,7 +402,6 @@ class _Member:
         self._promoter = AutoPromoter(
             world, node, peer_calls, config.election_timeout_ms / 1000, has_peers=bool(config.peers)
         )
-        self._lifecycle = Lifecycle(world, config, self._parts, self._peers, self._is_removal_final)
         self._corruption = _create_corruption_check(world, config, node, peer_calls)
 
     def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
@@ -478,6 +478,7 @@ class _Member:
         node.on_slow_entry.append(self._services.request_recorder.on_slow_entry)
         node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
         self._guard.on_superseded = node.removed.set
+        self._guard.has_leader = lambda: bool(node.leader_id) and not (node.is_learner or node.is_stopping)
         peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
         peers.has_quorum = self._has_quorum
@@ -533,9 +534,7 @@ class _Member:
         If only one voter remains, this member also waits until that voter has saved the removal. The voter
         could otherwise crash, forget that the removal is committed, and need this member's vote forever.
         """
-        if (
-            self._lifecycle.is_leaving
-        ):  # ``leave`` waits for the confirmation, and its caller stops the member
+        if self._lifecycle.is_leaving:  # ``leave`` waits for the confirmation; its caller stops the member
             await trio.sleep_forever()
         log = self._world.probe.log
         log("warn", "server error", error=REMOVED)
@@ -547,7 +546,7 @@ class _Member:
         if may_be_needed and not self.node.removal_confirmed.is_set():
             log("warn", "waiting until the last voter has saved the removal; it may need this member's vote")
             await self.node.removal_confirmed.wait()
-        log("warn", "data-dir used by this member must be removed", data_dir=self._config.data_dir)
+        log("warn", "move this data-dir aside before starting a new member", data_dir=self._config.data_dir)
 
     def _confirm_removal(self) -> None:
         self.node.removed.set()
@@ -659,8 +658,7 @@ class _Member:
             nursery.start_soon(report_ignored_flag, self._world, self.node)
         if self._config.peers:
             nursery.start_soon(self._lifecycle.run)
-        else:
-            nursery.start_soon(warn_about_settings, self._world, self._config, self.node, self._ready)
+        nursery.start_soon(warn_about_settings, self._world, self._config, self.node, self._ready)
         nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
 
     def _accept_peers_and_scrapes(self, nursery: trio.Nursery, listeners: Listeners) -> None:
@@ -685,7 +683,7 @@ class _Member:
 
         The announcement follows the whole recovered log, so the ``StartupGate`` is open once it is applied.
         """
-        await publish(self._world, self._config, self.node)
+        await publish(self._world, self._config, self.node, self._snapshots.receiver)
         await publish_cluster_version(self._world, self._config, self.node)
         if self._config.peers:
             await self._lifecycle.publish_address()

@@ -30,7 +30,7 @@ from ..raft.types import Message, Natural, SnapshotRequest
 
 MAGIC: Final = b"TERCET\r\n"
 #: Members of different versions do not connect.
-FORMAT_VERSION: Final = 7
+FORMAT_VERSION: Final = 8
 #: Maximum payload after the handshake: a 1 MiB append, the largest request (64 MiB), and headroom.
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.
@@ -58,6 +58,10 @@ class PeerProtocolError(Rejected):
     """The received bytes are not a valid frame; the connection must be closed."""
 
 
+class HttpPeer(PeerProtocolError):
+    """The received bytes are an HTTP response."""
+
+
 class Purpose(IntEnum):
     """What a peer connection carries."""
 
@@ -81,6 +85,7 @@ class Hello(_Frame, frozen=True, array_like=True, tag="Hello"):
     purpose: Purpose = Purpose.MAIN
     reverse: bool = False  # the response to a ``ReverseRequest``
     claim: Claim = NO_CLAIM
+    has_leader: bool = False  # the sender is a voter that knows a leader
 
 
 class HelloAck(_Frame, frozen=True, array_like=True, tag="Welcome"):
@@ -96,6 +101,7 @@ class HelloReject(_Frame, frozen=True, array_like=True, tag="Refusal"):
     removed: bool = False  # the dialer was permanently removed from the cluster and must stop
     wrong_member: bool = False  # the dialer has reached another member of its cluster
     claim: Claim | None = None  # the acceptor's, if it conflicts with the dialer's
+    has_leader: bool = False  # with ``claim``: as in ``Hello``
 
 
 class Inquiry(_Frame, frozen=True, array_like=True, tag="Inquiry"):
@@ -103,7 +109,7 @@ class Inquiry(_Frame, frozen=True, array_like=True, tag="Inquiry"):
 
     format_version: int
     sender: int  # a member ID, which may belong to no cluster yet
-    url: str = ""  # the sender's, if it requests to join or move there (``core.lifecycle``)
+    url: str = ""  # the sender's, if it requests to join there (``core.lifecycle``)
 
 
 class InquiryResponse(_Frame, frozen=True, array_like=True, tag="InquiryResponse"):
@@ -310,7 +316,7 @@ class FrameDecoder:
                     break
                 payload_bytes, checksum = _PREFIX.unpack_from(view, frame_start)
                 if payload_bytes == _HTTP_PREFIX:  # the bytes "HTTP", read as a length
-                    raise PeerProtocolError(HTTP_PEER)
+                    raise HttpPeer(HTTP_PEER)
                 if payload_bytes > self.bytes_max:
                     raise PeerProtocolError(
                         f"frame of {payload_bytes} bytes exceeds the limit of {self.bytes_max}"

@@ -92,10 +92,12 @@ def assess(
         if report.incarnation:
             name = names.get(report.member_id) or f"{report.member_id:x}"
             by_incarnation.setdefault(report.incarnation, set()).add(name)
-    if len(by_incarnation) > 1:
+    if len(by_incarnation) > 1 or any(report.is_split for report in reports):
         groups = "; ".join(sorted(", ".join(sorted(group)) for group in by_incarnation.values()))
+        if len(by_incarnation) < 2:
+            groups += "; the peers that their logs name"
         summary = (
-            f"Split: the members belong to {len(by_incarnation)} incarnations of the cluster ({groups}). "
+            f"Split: the members belong to several incarnations of the cluster ({groups}). "
             "Decide which history to keep, and stop the other members."
         )
         return Health(State.SPLIT, -1, summary, 0, dict.fromkeys(voters, "is in a split cluster"))

@@ -350,6 +350,6 @@ class _EmbeddedMember:
                     await self.world.compute.run(flush_logs)
         # ``run_member`` returns only after the member's removal.
         raise MemberStopped(
-            f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is "
-            "obsolete: delete it before starting a new member there"
+            f"{self.config.name} was removed from the cluster. Move {self.config.data_dir} aside before "
+            "starting a new member there"
         )

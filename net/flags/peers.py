@@ -13,7 +13,7 @@ from .goflags.parser import FlagError, Value
 
 _ITEM: Final = re.compile(r"(?P<name>[^=\s]+)=(?P<host>[\w.-]{1,253}|\[[\w:.%]+\])(?::(?P<port>[0-9]{1,5}))?")
 _REPLACED_FLAGS: Final = (
-    "initial-cluster", "initial-cluster-state", "initial-advertise-peer-urls",
+    "initial-cluster", "initial-advertise-peer-urls",
     "discovery", "discovery-srv", "discovery-token",
 )  # fmt: skip
 _WILDCARD: Final = re.compile(r"(?<=//)(0\.0\.0\.0|\[::\])(?=:)")

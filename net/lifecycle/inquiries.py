@@ -4,38 +4,27 @@ from __future__ import annotations
 
 import math
 import ssl
-from contextlib import closing
 from typing import Final
 
 import msgspec
 import trio
 
-from tercet.core.incarnation import Incarnation
+from tercet.core.incarnation import Claim
 from tercet.core.lifecycle import PEERS_MAX, NodeReport, Wait
 from tercet.core.members import Members, initial_voters
 from tercet.core.raft.log import Log
-from tercet.core.wire.peer import (
-    FORMAT_VERSION,
-    MAGIC,
-    FrameDecoder,
-    HelloReject,
-    Inquiry,
-    InquiryResponse,
-    PeerProtocolError,
-    encode,
-)
+from tercet.core.wire.peer import PeerProtocolError
 
-from ..channel import read_frames
 from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..config import MemberConfig
 from ..dial import Dialer
+from ..startup.peer_members import fetch_report
 from ..startup.recovery_hints import describe
 from ..tls.context import peer_client_tls
 from ..tls.listener import HANDSHAKE_SECONDS
 from ..world import World
 
 _STEP_TIMEOUTS: Final = 2  # peer timeouts to connect, and again to respond; a lookup has no limit
-_REPORT_BYTES_MAX: Final = 1 << 20
 _URLS_MAX: Final = 4 * PEERS_MAX  # in one round; the listed peers come first
 QUIET_SECONDS: Final = 4.0  # Fixed: affects only the log. Nodes rarely start simultaneously.
 _WRONG_PORT: Final = (
@@ -44,28 +33,30 @@ _WRONG_PORT: Final = (
 
 
 def empty_report(config: MemberConfig, member_id: int) -> NodeReport:
-    return NodeReport(config.name, dict(config.peers), config.initial_advertise_peer_urls[0], member_id)
+    url = config.initial_advertise_peer_urls[0]
+    return NodeReport(config.name, dict(config.peers), url, member_id, token=config.initial_cluster_token)
 
 
-def with_data(
-    report: NodeReport, cluster_id: int, incarnation: Incarnation, members: Members, log: Log
-) -> NodeReport:
+def with_data(report: NodeReport, cluster_id: int, claim: Claim, members: Members, log: Log) -> NodeReport:
     """Add the state of a node to its ``empty_report``."""
     founders = initial_voters(map(log.entry, range(log.base_index + 1, log.last_index + 1)))
     return msgspec.structs.replace(
         report,
         cluster_id=cluster_id,
-        incarnation=incarnation,
+        claim=claim,
         members=members.all(),
         founding_entries=log.entries(1, len(founders)) if founders else (),
+        members_index=log.last_index,
+        last_term=log.last_term,
         last_index=log.last_index,
     )
 
 
 class Inquirer:
-    """Sends the inquiries of the node with ``member_id``."""
+    """Sends the inquiries of the node with ``member_id``. ``note`` ends each of its warnings."""
 
-    def __init__(self, world: World, config: MemberConfig, member_id: int) -> None:
+    def __init__(self, world: World, config: MemberConfig, member_id: int, note: str = "") -> None:
+        self._note = note
         self._world = world
         self._config = config
         self._member_id = member_id
@@ -76,7 +67,7 @@ class Inquirer:
         """Return the report of the node at ``url``, or the reason why there is none.
 
         Args:
-            apply_as: This node's URL, to request its join or move first. A rejection is returned as a reason.
+            apply_as: This node's URL, to request its join first. A rejection is returned as a reason.
         """
         step_seconds = _STEP_TIMEOUTS * self._config.peer_timeout
         # After a TLS handshake, the peer may look up the names in this node's certificate.
@@ -85,17 +76,10 @@ class Inquirer:
             response_seconds += self._config.request_timeout
         try:
             connection = await self._dialer.dial(url, timeout=step_seconds)
-            with closing(connection), self._world.clock.timeout(response_seconds) as scope:
-                await connection.send_all(MAGIC + encode(Inquiry(FORMAT_VERSION, self._member_id, apply_as)))
-                frames = await read_frames(connection, FrameDecoder(_REPORT_BYTES_MAX))
-            if scope.cancelled_caught:
-                return "no response; check that it runs, and that this is its peer port"
-            match frames:
-                case [InquiryResponse(report)]:
-                    return msgspec.msgpack.decode(report, type=NodeReport)
-                case [HelloReject(reason)]:
-                    return reason
-            return f"it has closed the connection; {_WRONG_PORT}"
+            report: NodeReport | str = "no response; check that it runs, and that this is its peer port"
+            with self._world.clock.timeout(response_seconds):
+                report = await fetch_report(connection, self._member_id, apply_as)
+            return report
         except (PeerProtocolError, msgspec.MsgspecError):
             return f"it responds in another protocol; {_WRONG_PORT}"
         except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError) as problem:
@@ -104,36 +88,29 @@ class Inquirer:
             return describe(problem)
 
     async def query_all(self, own: NodeReport, seconds: float = math.inf) -> dict[str, NodeReport | str]:
-        """Query the listed peers, the stored members, and each address that one of them stores for this node.
+        """Query the listed peers and the stored members.
 
-        The result is complete after ``seconds``, or once a member with a leader confirms a restarted node.
+        It returns after ``seconds``, or once a member with a leader confirms one of several voters.
         """
-        reports: dict[str, NodeReport | str] = {}
-        pending: dict[str, None] = {}
-
-        def start(*urls: str) -> None:
-            for url in urls:
-                if url not in reports and len(reports) < _URLS_MAX:
-                    reports[url] = "no response"
-                    pending[url] = None
-                    nursery.start_soon(query, url)
+        urls = [*own.peers.values(), *(url for member in own.members for url in member.peer_urls)]
+        pending = list(dict.fromkeys(urls))[:_URLS_MAX]
+        reports: dict[str, NodeReport | str] = dict.fromkeys(pending, "no response")
 
         async def query(url: str) -> None:
             """Record one report, and end the nursery if no further one is needed."""
             node = reports[url] = await self.query(url)
-            del pending[url]
-            if isinstance(node, NodeReport) and node.shares_history(own):
+            pending.remove(url)
+            if isinstance(node, NodeReport) and node.has_leader and node.shares_history(own):
                 stored = node.member(own.member_id)
-                if stored is not None:
-                    start(*stored.peer_urls)
-                    if node.has_leader and own.url in stored.peer_urls:
-                        nursery.cancel_scope.cancel()
+                if stored is not None and own.url in stored.peer_urls and len(own.voter_ids()) > 1:
+                    nursery.cancel_scope.cancel()
             if not pending:
                 nursery.cancel_scope.cancel()
 
         with self._world.clock.timeout(seconds):
             async with trio.open_nursery() as nursery:
-                start(*own.peers.values(), *(url for member in own.members for url in member.peer_urls))
+                for url in reports:
+                    nursery.start_soon(query, url)
                 await self._world.clock.sleep(QUIET_SECONDS)
                 self._log(f"no response yet from {', '.join(pending)}, or from the name server")
         return reports
@@ -148,4 +125,4 @@ class Inquirer:
         await clock.sleep(self._config.peer_timeout)
 
     def _log(self, reason: str) -> None:
-        self._world.probe.log("warn", "waiting for peers", reason=reason)
+        self._world.probe.log("warn", "waiting for peers", reason=reason + self._note)

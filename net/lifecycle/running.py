@@ -1,4 +1,4 @@
-"""The life cycle on a running member: report to other nodes, move, leave, and decide as the leader.
+"""The life cycle on a running member: report to other nodes, leave, and decide as the leader.
 
 The leader does not act on a request alone. It fetches the node's report from the requested address, which
 shows that the address works and that the request is still current.
@@ -15,18 +15,20 @@ import msgspec
 
 from tercet.core import lifecycle, rpc_errors
 from tercet.core.errors import OutcomeUnknown, Rejected
-from tercet.core.lifecycle import Change, NodeReport, Stop, Wait
+from tercet.core.lifecycle import Change, NodeReport, Wait
 from tercet.core.members import MemberCommand, MemberView, conditional_change
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.peer import HelloReject, Inquiry, InquiryResponse
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..common.quorum_advice import LOST_QUORUM_ADVICE
+from ..common.safeguards import Safeguard
 from ..common.tasks import in_background
 from ..config import MemberConfig
-from ..node.future import wait_applied, wait_for
+from ..node.future import wait_applied
 from ..parts import MemberParts
 from ..peers.transport import Peers
+from ..server.health_monitor import HealthMonitor
 from ..startup.bootstrap import BootstrapError
 from ..world import World
 from .inquiries import QUIET_SECONDS, Inquirer, empty_report, with_data
@@ -56,6 +58,7 @@ class Lifecycle:
         config: MemberConfig,
         parts: MemberParts,
         peers: Peers,
+        health_monitor: HealthMonitor,
         is_removal_final: Callable[[int], bool],
     ) -> None:
         """Register the peer calls with which members reach the leader."""
@@ -65,6 +68,8 @@ class Lifecycle:
         self._node = parts.node
         self._calls = parts.peer_calls
         self._peers = peers
+        self._health_monitor = health_monitor
+        self._checks_address = Safeguard.STORED_ADDRESS.is_enabled(world.environment)
         self._is_removal_final = is_removal_final
         self._inquirer = Inquirer(world, config, parts.node.member_id)
         self._calls.register(_APPLY_METHOD, self._decide_application)
@@ -74,9 +79,11 @@ class Lifecycle:
         node = self._node
         report = empty_report(self._config, node.member_id)
         return msgspec.structs.replace(
-            with_data(report, node.cluster_id, node.incarnation, node.machine.members, node.state.log),
+            with_data(report, node.cluster_id, node.guard.claim, node.machine.members, node.state.log),
+            members_index=node.applied_index,
+            revision=node.machine.store.revision,
             is_running=True,
-            has_leader=bool(node.leader_id) and not node.is_stopping,
+            has_leader=node.guard.has_leader(),
             has_removed_sender=self._is_removal_final(sender),
         )
 
@@ -92,49 +99,47 @@ class Lifecycle:
         return InquiryResponse(msgspec.msgpack.encode(self._report(inquiry.sender)))
 
     async def run(self) -> None:
-        """Compare ``peers`` with the membership once, and query the peers whenever there is no leader.
-
-        Raises:
-            BootstrapError: The cluster has moved this member to a copy of its data.
-        """
+        """Query the peers whenever there is no leader. Raises ``BootstrapError`` if the member has moved."""
         node = self._node
-        has_compared = False
         was_leaderless = False  # at the previous poll; a single one could fall into an ordinary election
         while True:
             await self._world.clock.sleep(QUIET_SECONDS)
             if not node.leader_id and not node.is_stopping:
                 await self._find_cluster(lacks_quorum=was_leaderless)
-            elif not has_compared and node.machine.members.get(node.member_id):
-                has_compared = True
-                if problems := lifecycle.list_problems(self._report()):
-                    self._world.probe.log(
-                        "warn", "peers differs from the membership", reason="; ".join(problems)
-                    )
             was_leaderless = not node.leader_id
 
     async def _find_cluster(self, *, lacks_quorum: bool) -> None:
         own = self._report()
         reports = await self._inquirer.query_all(own)
-        # Raft's connections do not report a removal if this member knows none of the present members.
-        for node in reports.values():
-            if isinstance(node, NodeReport) and node.shares_history(own) and node.has_removed_sender:
+        for url, node in reports.items():
+            if not isinstance(node, NodeReport) or not node.shares_history(own):
+                continue
+            # Raft's connections do not report a removal if this member knows none of the present members.
+            if node.has_removed_sender:
                 self._peers.on_removed()
                 return
-        decision = lifecycle.decide_restart(own, reports)
-        if isinstance(decision, Stop):
-            raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
+            # This member has started while it was cut off, so it has missed an update of its address.
+            decision = lifecycle.decide_restart(own, {url: node}, checks_address=self._checks_address)
+            if isinstance(decision, Wait) and node.has_leader and node.members_index > own.last_index:
+                raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
+        for url, claim in lifecycle.competing_claims(own, reports).items():
+            self._node.guard.on_claim_at(url, claim)
         if not self._node.leader_id:
             problems = ["this member has no leader", *lifecycle.address_problems(own, reports)]
             await self._inquirer.wait(Wait("; ".join(problems), lacks_quorum))
 
     async def publish_address(self) -> None:
-        """Return once the membership has this member's configured address."""
+        """Store this member's new scheme, or its new address if it is the only member."""
         node = self._node
         url = self._config.peers[self._config.name]
         while (stored := node.machine.members.get(node.member_id)) and url not in stored.peer_urls:
+            is_move = not lifecycle.has_address(stored.peer_urls, url)
+            if is_move and len(node.members()) > 1 and self._checks_address:
+                return  # an operator has updated the address since this member started
+            updated = msgspec.structs.replace(stored, peer_urls=(url,))
+            payload = conditional_change(MemberCommand.UPDATE, updated, node.machine.members.digest())
             try:
-                await self._calls.call_leader(_APPLY_METHOD, msgspec.msgpack.encode((node.member_id, url)))
-                await wait_for(node.read_index)
+                await node.propose_and_wait(MemberCommand.UPDATE, payload)
             except RpcError as error:
                 await self._inquirer.wait(Wait(error.message))
 
@@ -175,6 +180,8 @@ class Lifecycle:
                         if node.machine.members.removed:  # one that has just left needs the confirmation
                             await clock.sleep(2 * self._config.peer_timeout)
                         if len(node.machine.members.voters()) == 1:  # no learner was promoted meanwhile
+                            kept = f"it keeps the only copy of the data in {self._config.data_dir}"
+                            self._world.probe.log("warn", "the last voter cannot leave", reason=kept)
                             break
                     await clock.sleep(self._config.heartbeat_interval_ms / 1000)
         if not scope.cancelled_caught:
@@ -189,43 +196,33 @@ class Lifecycle:
     # On the leader.
 
     async def _decide_application(self, payload: bytes) -> bytes:
-        """Make the next change for a node that joins or has moved. Raise ``RpcError`` if it must wait."""
+        """Make the next change for a node that joins. Raise ``RpcError`` if it must wait."""
         member_id, url = msgspec.msgpack.decode(payload, type=tuple[int, str])
         own, digest = self._membership_as_leader()
         # A cluster that only has etcd's flags dials no address at the request of an unknown node.
-        if not any(member.peers for member in own.members) and own.member(member_id) is None:
+        if not any(member.peers for member in own.members):
             raise _rejection("the members of this cluster have not been started with peers: do that first")
-        match_index = self._node.match_index(member_id) or 0
         node = await self._inquirer.query(url)
         if isinstance(node, str):
             raise _rejection(f"the leader {own.name} cannot reach this node at {url}: {node}")
-        if (node.member_id, node.url) != (member_id, url):
+        if (node.member_id, node.url) != (member_id, url) or node.cluster_id:
             raise _rejection(f"the leader {own.name} finds another node at {url}, with the name {node.name}")
-        member = own.member(member_id)
-        if not node.cluster_id:
-            absent = [
-                other.id
-                for other in own.members
-                if (other.name == node.name or other.is_joining) and await self._is_absent(other)
-            ]
-            await self._execute(lifecycle.decide_join(own.members, node, absent), digest)
-        elif member is not None and node.shares_history(own):
-            is_elsewhere = await self._responds(member, except_as=url)
-            if not node.is_running and self._peers.silent_seconds(member_id) == 0:
-                is_elsewhere = True
-            await self._execute(
-                lifecycle.decide_move(member, node, match_index, is_elsewhere=is_elsewhere), digest
-            )
-        else:
-            raise _rejection(f"the data of {node.name} is not that of a member: delete it")
+        absent = [
+            other.id
+            for other in own.members
+            if (other.name == node.name or other.is_joining) and await self._is_absent(other)
+        ]
+        await self._execute(lifecycle.decide_join(own.members, node, absent), digest)
         return b""
 
     async def _decide_departure(self, payload: bytes) -> bytes:
         own, digest = self._membership_as_leader()
         member = own.member(rpc.MemberRemoveRequest.FromString(payload).ID)
         if member is not None:
-            connected = [other.id for other in own.members if self._peers.silent_seconds(other.id) == 0]
-            await self._execute(lifecycle.decide_leave(own.members, member, connected), digest)
+            problems = dict((await self._health_monitor.health()).problems)
+            if not Safeguard.FIT_VOTERS.is_enabled(self._world.environment):
+                problems = {voter: "is down" for voter in problems if self._peers.silent_seconds(voter)}
+            await self._execute(lifecycle.decide_leave(own.members, member, problems), digest)
         return b""
 
     def _membership_as_leader(self) -> tuple[NodeReport, bytes]:
@@ -234,22 +231,17 @@ class Lifecycle:
         return self._report(), self._node.machine.members.digest()
 
     async def _is_absent(self, member: MemberView) -> bool:
-        def is_silent() -> bool:
-            return (
-                self._peers.silent_seconds(member.id) >= lifecycle.ABSENT_TIMEOUTS * self._config.peer_timeout
-            )
-
-        return is_silent() and not await self._responds(member) and is_silent()
-
-    async def _responds(self, member: MemberView, except_as: str = "") -> bool:
-        """Return whether a member responds at a stored address that is no alias of ``except_as``."""
+        """Return whether a member has long had no connection, and responds at none of its addresses."""
+        seconds = lifecycle.ABSENT_TIMEOUTS * self._config.peer_timeout
+        if self._peers.silent_seconds(member.id) < seconds:
+            return False
         for url in member.peer_urls:
             node = await self._inquirer.query(url)
-            if isinstance(node, NodeReport) and node.member_id == member.id and node.url != except_as:
+            if isinstance(node, NodeReport) and node.member_id == member.id and not node.rivals:
                 # After a recovery of a copy, the original has the same ID in another incarnation.
                 if not node.cluster_id or node.shares_history(self._report()):
-                    return True
-        return False
+                    return False
+        return self._peers.silent_seconds(member.id) >= seconds
 
     async def _execute(self, decision: Change | Wait | None, digest: bytes) -> None:
         """Propose a change, on the condition that the membership still has this digest."""
@@ -259,7 +251,4 @@ class Lifecycle:
             return
         self._membership_as_leader()  # the new leader may reach a member that a deposed one could not
         payload = conditional_change(decision.command, decision.member, digest)
-        if decision.command == MemberCommand.UPDATE:
-            await self._node.propose_and_wait(decision.command, payload)
-        else:
-            await wait_applied(partial(self._node.propose_change, decision.command, payload))
+        await wait_applied(partial(self._node.propose_change, decision.command, payload))

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from tercet.core import lifecycle
 from tercet.core.auth.commands import unwrap
 from tercet.core.command import HEADER, Command
-from tercet.core.incarnation import NO_INCARNATION, Incarnation
+from tercet.core.incarnation import NO_INCARNATION, Claim
 from tercet.core.lifecycle import Decision, Found, NodeReport, RequestChange, Restart, Stop, TakePlace, Wait
 from tercet.core.machine import command_of
 from tercet.core.members import Members, bootstrap_entries
@@ -26,36 +26,47 @@ from tercet.core.wal import Identity
 from tercet.core.wire.peer import HelloReject, Inquiry, InquiryResponse
 
 from ..client.rpc.identity import RANDOM_CLUSTER_BITS
+from ..common.safeguards import Safeguard
 from ..config import MemberConfig, cluster_id
 from ..listeners import Listeners
 from ..peers.server import serve_before_start
 from ..server.gateway.errors import ErrorFormat, GatewayFailure
 from ..server.http.connection import make_router_handler, only_http
 from ..server.http.handlers import TEXT, Request, Response
-from ..startup.bootstrap import BootstrapError, BootstrapResult
+from ..startup.bootstrap import BootstrapError, BootstrapResult, identity_on_disk
+from ..startup.discovery_srv import has_log
+from ..startup.identity_file import Join, Stage, read_identity, update_identity
 from ..startup.recovery import RecoveredState
 from ..storage.wal import create_and_lock
 from ..tls.listener import HANDSHAKE_SECONDS
 from ..world import World
 from .inquiries import Inquirer, empty_report, with_data
-from .join_file import JoinFile
 
 _PROBE_DELAY_TIMEOUTS: Final = 2  # peer timeouts; an ordinary restart decides within one
+_HAS_APPEARED: Final = "data has appeared there since this node started: start it again"
+_HAS_SEEN_CLUSTER: Final = "has seen a cluster at these addresses. To start afresh, stop all nodes first"
 
 
-async def find_place(world: World, config: MemberConfig, listeners: Listeners) -> BootstrapResult:
+async def find_place(
+    world: World, config: MemberConfig, listeners: Listeners, *, has_seen_cluster: bool
+) -> BootstrapResult:
     """Wait until an empty node has founded a cluster or is a member of one, and return how it starts.
 
     Raises:
         BootstrapError, DirectoryLocked, Corruption, OSError: The data directory is unusable.
     """
-    file = JoinFile(world, config)
+    objection = ""
+    if config.initial_cluster_state == "existing":
+        objection = 'has the initial cluster state "existing", and never founds a cluster'
     directories = (posixpath.join(config.data_dir, "member"), config.wal_directory)
     lock = create_and_lock(world, config.data_dir, directories, config.wal_directory)
     try:
         while True:
-            own = empty_report(config, file.prepare_empty())
-            match await _StartingNode(world, config, listeners, own).decide():
+            own = empty_report(config, _prepare_empty(world, config))
+            node = _StartingNode(world, config, listeners, msgspec.structs.replace(own, objection=objection))
+            if has_seen_cluster:
+                node.object_to_founding()
+            match await node.decide():
                 case Found(members):
                     world.probe.log("info", "founding a cluster", members=sorted(config.peers))
                     identity = Identity(_new_cluster_id(world, config), own.member_id)
@@ -67,14 +78,49 @@ async def find_place(world: World, config: MemberConfig, listeners: Listeners) -
                     world.probe.log("info", "joining a cluster", through=source.name)
                     identity = Identity(source.cluster_id, own.member_id)
                     members = source.members
-                    incarnation = NO_INCARNATION if entries else source.incarnation
+                    incarnation = NO_INCARNATION if entries else source.claim.incarnation
                     break
-            file.remove()  # ``StartOver``
+            update_identity(world.disk, config.data_dir, join=None)  # ``StartOver``
+            has_seen_cluster = True
     finally:
         lock.release()
     urls = {member.id: member.peer_urls for member in members}
     names = tuple((member.id, member.name) for member in members)
     return BootstrapResult(identity, entries, urls, names, incarnation=incarnation)
+
+
+def _prepare_empty(world: World, config: MemberConfig) -> int:
+    """Delete what an unfinished join has left, and return an unused ID. The caller has locked the WAL."""
+    disk = world.disk
+    member_dir = posixpath.join(config.data_dir, "member")
+    wal_dir = config.wal_directory
+    segments = [name for name in disk.list(wal_dir) if name.endswith(".wal")]
+    if not segments and disk.exists(posixpath.join(member_dir, "backend")):
+        raise BootstrapError(
+            f"{member_dir} has a database, but {wal_dir} has no WAL. Correct --wal-dir or, if the "
+            f"WAL is lost, move {member_dir} aside to replace this member"
+        )
+    if has_data(world, config):
+        raise BootstrapError(f"cannot use {config.data_dir}: {_HAS_APPEARED}")
+    # The WAL is deleted last, because its ID shows after a crash that the rest may be deleted.
+    for directory, names in ((member_dir, ("backend", "backend-lock")), (wal_dir, segments)):
+        for name in disk.list(directory):
+            if name in names:
+                disk.remove(posixpath.join(directory, name))
+        disk.sync_dir(directory)
+    owner = f"{config.name}={config.initial_advertise_peer_urls[0]}"
+    join = read_identity(disk, config.data_dir).join
+    if join is None or join.stage != Stage.EMPTY or join.owner != owner:
+        join = Join(world.rng.stream("member ID").randrange(1, 1 << 63), Stage.EMPTY, owner)
+        update_identity(disk, config.data_dir, join=join, rivals=())
+    return join.member_id
+
+
+def has_data(world: World, config: MemberConfig) -> bool:
+    """Return whether a node with ``peers`` has a log with which it restarts."""
+    identity = identity_on_disk(world, config.wal_directory)
+    stored = read_identity(world.disk, config.data_dir)
+    return identity is not None and stored.stage_of(identity.member_id) in (None, Stage.LEARNER)
 
 
 def _new_cluster_id(world: World, config: MemberConfig) -> int:
@@ -89,30 +135,21 @@ def _new_cluster_id(world: World, config: MemberConfig) -> int:
 
 async def confirm_address(
     world: World, config: MemberConfig, listeners: Listeners, identity: Identity, recovered: RecoveredState
-) -> dict[str, Incarnation]:
+) -> dict[str, Claim]:
     """Wait until a node with data may run at its address. Raises ``BootstrapError`` if it must not.
 
-    Return the incarnations that nodes with its cluster ID have reported, by peer URL.
+    Return the ``competing_claims`` that it has found.
     """
-    own = with_data(
-        empty_report(config, identity.member_id),
-        identity.cluster_id,
-        recovered.claim.incarnation if recovered.claim.is_committed else NO_INCARNATION,
-        _latest_members(recovered),
-        recovered.state.log,
-    )
-    starting = _StartingNode(world, config, listeners, own)
-    decision = await starting.decide()
-    if isinstance(decision, Stop):
-        raise BootstrapError(f"cannot use {config.data_dir}: {decision.reason}")
-    return {
-        url: node.incarnation
-        for url, node in starting.reports.items()
-        if isinstance(node, NodeReport) and node.cluster_id == own.cluster_id
-    }
+    own = empty_report(config, identity.member_id)
+    members = latest_members(recovered)
+    own = with_data(own, identity.cluster_id, recovered.claim, members, recovered.state.log)
+    own = msgspec.structs.replace(own, rivals=read_identity(world.disk, config.data_dir).rivals)
+    node = _StartingNode(world, config, listeners, own)
+    await node.decide()
+    return lifecycle.competing_claims(own, node.reports)
 
 
-def _latest_members(recovered: RecoveredState) -> Members:
+def latest_members(recovered: RecoveredState) -> Members:
     """Return the membership at the end of the log. After a crash or a recovery, the backend lags behind."""
     machine = recovered.committer.machine
     log = recovered.state.log
@@ -139,18 +176,22 @@ class _StartingNode:
 
     def __init__(self, world: World, config: MemberConfig, listeners: Listeners, own: NodeReport) -> None:
         self.config = config
-        self.reports: lifecycle.Reports = {}  # of the latest round
+        self.reports: dict[str, NodeReport | str] = {}  # of the latest round
         self._world = world
         self._listeners = listeners
         self._own = own
-        self._inquirer = Inquirer(world, config, own.member_id)
+        note = ""
+        if not own.cluster_id:
+            path = posixpath.abspath(config.data_dir)
+            note = f" (there is no data in {path}; if there should be, first check the path and its volume)"
+        self._inquirer = Inquirer(world, config, own.member_id, note)
         self._senders = deque([own.member_id], maxlen=lifecycle.PEERS_MAX)
         self._has_new_sender = False
         self._has_decided = False
         self._is_waiting = trio.Event()
 
     async def decide(self) -> Decision:
-        """Serve the ports until there is a decision other than ``Wait`` and ``RequestChange``."""
+        """Serve the ports until this node can start, or must start over. Raises ``BootstrapError``."""
         serve_http = partial(make_router_handler(self), self._world)
         serve = partial(serve_before_start, self._world, self._respond, serve_http, HANDSHAKE_SECONDS)
         async with trio.open_nursery() as nursery:
@@ -160,23 +201,26 @@ class _StartingNode:
             decision = await self._poll()
             self._has_decided = True
             nursery.cancel_scope.cancel()
+        if isinstance(decision, Stop):
+            raise BootstrapError(f"cannot use {self.config.data_dir}: {decision.reason}")
         return decision
 
     async def _poll(self) -> Decision:
         own = self._own
-        decide = lifecycle.decide_restart if own.cluster_id else lifecycle.decide_empty
         seconds = math.inf
-        if own.cluster_id and decide(own, {}) == Restart():
+        if own.claim.is_committed and lifecycle.decide_restart(own, {}) == Restart():
             seconds = self.config.peer_timeout  # silent peers must not hold up an ordinary restart
         while True:
             self._has_new_sender = False
             self.reports = await self._inquirer.query_all(own, seconds)
-            decision = decide(own, self.reports)
+            decision = self._decide_restart() if own.cluster_id else self._decide_empty()
             match decision:
                 case TakePlace() if self._has_new_sender:
                     # The founder reports its cluster, loses its disk, finds this node empty, and founds
                     # again. Its old report would lead this node into a cluster that no longer exists.
                     continue
+                case Restart() if self._has_new_sender and own.voter_ids() == {own.member_id}:
+                    continue  # a rival may have started since this node queried it
                 case RequestChange(url):
                     self._is_waiting.set()
                     response = await self._inquirer.query(url, apply_as=own.url)
@@ -190,6 +234,32 @@ class _StartingNode:
                 case _:
                     return decision
             seconds = math.inf
+
+    def _decide_empty(self) -> Decision:
+        if has_log(self._world, self.config.wal_directory):  # a volume was mounted late
+            return Stop(_HAS_APPEARED)
+        for url, node in self.reports.items():
+            if isinstance(node, str):
+                continue
+            if node.token != self._own.token and Safeguard.CLUSTER_TOKEN.is_enabled(self._world.environment):
+                self.reports[url] = "it has another cluster token; correct the address or the token"
+            elif node.claim.is_committed:
+                self.object_to_founding()
+        return lifecycle.decide_empty(self._own, self.reports)
+
+    def object_to_founding(self) -> None:
+        """Record that a cluster exists. A rollout with a wrong directory must not replace it node by node."""
+        if not self._own.objection and Safeguard.SEEN_CLUSTER.is_enabled(self._world.environment):
+            self._own = msgspec.structs.replace(self._own, objection=_HAS_SEEN_CLUSTER)
+
+    def _decide_restart(self) -> Decision:
+        environment = self._world.environment
+        checks_history = Safeguard.OTHER_HISTORY.is_enabled(environment)
+        rivals = lifecycle.find_rivals(self._own, self.reports) if checks_history else ()
+        update_identity(self._world.disk, self.config.data_dir, rivals=rivals)
+        self._own = msgspec.structs.replace(self._own, rivals=rivals)
+        checks_address = Safeguard.STORED_ADDRESS.is_enabled(environment)
+        return lifecycle.decide_restart(self._own, self.reports, checks_address=checks_address)
 
     async def _respond(self, inquiry: Inquiry) -> InquiryResponse | HelloReject:
         if self._has_decided or inquiry.url:

@@ -1,8 +1,11 @@
-"""Keep a member with its incarnation: apply ``core.incarnation_rule``, and detect a forced recovery.
+"""Keep a member with its incarnation: apply ``core.incarnation_rule``, and react to other incarnations.
 
-A recovery removes the other members without their knowledge. If they return, they could form a second quorum.
-So a member that has no leader, and finds a recovery at the address of a peer, does not vote and then
-stops. It stores nothing, and a member that has a leader continues: the recovery may be a mistake.
+A recovery or a restore removes the other members without their knowledge, and they could form a second
+quorum. So a member that has no leader, and finds a successor at the address of a peer, is *superseded*: it
+does not vote, and then stops for good. One that has a leader continues: the successor may be a mistake.
+
+With etcd's flags, a founder that has lost its disk bootstraps again. It is *displaced*, and rejects requests,
+while it is the only member and an incarnation with a leader keeps dialing its ID.
 """
 
 from __future__ import annotations
@@ -14,19 +17,20 @@ from typing import Final, NamedTuple
 import trio
 
 from tercet.core import incarnation_rule as rule
-from tercet.core.incarnation import Claim, Incarnation
+from tercet.core.incarnation import Claim, Incarnation, Relation, compare
 from tercet.core.raft import RaftState
 from tercet.core.raft.types import Message, VoteReply, VoteRequest
 
+from ..common.safeguards import Safeguard
 from ..world import World
 
 #: Peer timeouts without a leader that an ordinary election does not take.
 LEADERLESS_TIMEOUTS: Final = 5
-#: Peer timeouts for which a recovery counts as running. It allows for dialing the peer's other addresses.
-_RECOVERY_TIMEOUTS: Final = 15
+#: Peer timeouts for which another incarnation counts as running. It allows for dialing other addresses.
+_CONTACT_TIMEOUTS: Final = 15
 _REMEDY: Final = (
-    "decide which history to keep, stop the members of the other one, move their data directories aside, and "
-    "add them as new members"
+    "each history may have acknowledged writes that the other lacks; decide which to keep, stop the members "
+    "of the other one, move their data directories aside, and add them as new members"
 )
 
 
@@ -43,27 +47,35 @@ def new_incarnation_id(world: World) -> int:
 
 
 class IncarnationGuard:
-    """The claim of one member, and its checks of other members' claims."""
+    """The claim of one member, and its checks of other members' claims.
+
+    With ``has_peers``, a restore supersedes it too.
+    """
 
     PENDING_WORK = ("is_superseded",)
 
-    def __init__(self, world: World, claim: Claim, peer_timeout: float) -> None:
+    def __init__(self, world: World, claim: Claim, peer_timeout: float, *, has_peers: bool = False) -> None:
+        self._has_peers = has_peers
         self._world = world
         self._leaderless_seconds = LEADERLESS_TIMEOUTS * peer_timeout
-        self._recovery_seconds = _RECOVERY_TIMEOUTS * peer_timeout
+        self._contact_seconds = _CONTACT_TIMEOUTS * peer_timeout
         self.claim = claim  # final once it is committed
         self.committed = trio.Event()
         #: Called when ``claim`` has changed.
         self.on_claim: Callable[[], None] = lambda: None
-        #: Called when this member must stop because a recovery has replaced its incarnation.
+        #: Called when this member must stop because a successor has replaced its incarnation.
         self.on_superseded: Callable[[], None] = lambda: None
         self.is_superseded = False
+        #: Returns whether this member is a voter that knows a leader.
+        self.has_leader: Callable[[], bool] = lambda: False
         #: The claim with which each peer has last opened a snapshot connection.
         self.snapshot_claims: dict[int, Claim] = {}
         self._started_at = world.clock.monotonic()
         self._leader_lost_at = -inf  # inf while there is a leader
-        self._recovery_first_seen_at = -inf
-        self._recovery_last_seen_at = -inf
+        self._successor_first_seen_at = -inf
+        self._successor_last_seen_at = -inf
+        self._split_seen_at = -inf
+        self._displaced_at = -inf
         self.update(claim)
 
     def update(self, claim: Claim) -> None:
@@ -81,13 +93,35 @@ class IncarnationGuard:
         origin = self.claim.incarnation.origin
         return Incarnation(new_incarnation_id(world), origin=origin, created_at=world.clock.wall()).encode()
 
-    def check_peer(self, member_id: int, claim: Claim) -> str:
+    def check_peer(self, member_id: int, claim: Claim, *, has_leader: bool = False) -> str:
         """Log and return why this member must not be connected to a peer, or return ""."""
-        cause = rule.conflict(self.claim, claim)
-        if not cause:
+        relation = compare(self.claim, claim)
+        if not relation.is_conflict:
             return ""
+        if has_leader:
+            self._split_seen_at = self._world.clock.monotonic()
+        cause = "one of the two belongs to a cluster that was recovered without the other"
+        if relation is Relation.FOREIGN:
+            cause = "the cluster was bootstrapped, recovered or restored twice, or not from the same snapshot"
         self._warn(member_id, claim, cause)
         return f"incarnation mismatch: {cause}"
+
+    def on_dialed_by_other_cluster(self) -> None:
+        """Record that a member of another incarnation, which has a leader, has dialed this member's ID."""
+        own = self.claim.incarnation
+        was_bootstrapped = own.origin == 0 and not own.ancestors
+        if was_bootstrapped and Safeguard.DISPLACED_FOUNDER.is_enabled(self._world.environment):
+            self._displaced_at = self._world.clock.monotonic()
+
+    @property
+    def is_displaced(self) -> bool:
+        """Whether this member must reject requests if it is the only one."""
+        return self._is_recent(self._displaced_at)
+
+    @property
+    def is_split(self) -> bool:
+        """Whether this member is in contact with another incarnation that has a leader."""
+        return self._is_recent(self._split_seen_at)
 
     def screen(self, messages: tuple[Message, ...], claim: Claim) -> tuple[Message | Unverified, ...]:
         """Return the messages of a peer with ``claim``, as ``Unverified`` if they need a check."""
@@ -117,35 +151,30 @@ class IncarnationGuard:
         """Whether this member has been running without a leader for longer than an election takes."""
         return self._stays_leaderless(since=self._started_at)
 
-    def on_incarnation_at(self, url: str, incarnation: Incarnation) -> None:
-        """Record the incarnation at a stored or configured peer URL, and call ``on_superseded`` when due."""
-        ancestors = incarnation.ancestors
-        if not ancestors or (self.claim.is_committed and self.claim.incarnation.id not in ancestors):
+    def on_claim_at(self, url: str, claim: Claim) -> None:
+        """Record the claim of the node at a peer's URL, and call ``on_superseded`` when that is due."""
+        if compare(self.claim, claim, by_clock=self._has_peers) is not Relation.SUCCESSOR:
             return
         now = self._world.clock.monotonic()
-        if not self._sees_recovery():
-            self._recovery_first_seen_at = now
-        self._recovery_last_seen_at = now
-        if self._stays_leaderless(since=self._recovery_first_seen_at) and not self.is_superseded:
+        if not self._is_recent(self._successor_last_seen_at):
+            self._successor_first_seen_at = now
+        self._successor_last_seen_at = now
+        if self._stays_leaderless(since=self._successor_first_seen_at) and not self.is_superseded:
             self.is_superseded = True
-            self._world.probe.log(
-                "warn",
-                "stopping: this member has no leader, and its cluster was recovered without it",
-                url=url,
-                hint=_REMEDY,
-            )
+            message = "stopping: this member has no leader, and its cluster has continued without it"
+            self._world.probe.log("warn", message, url=url, hint=_REMEDY)
             self.on_superseded()
 
     def _stays_leaderless(self, since: float) -> bool:
         return self._world.clock.monotonic() - max(since, self._leader_lost_at) >= self._leaderless_seconds
 
-    def _sees_recovery(self) -> bool:
-        return self._world.clock.monotonic() - self._recovery_last_seen_at < self._recovery_seconds
+    def _is_recent(self, seen_at: float) -> bool:
+        return seen_at > -inf and self._world.clock.monotonic() - seen_at < self._contact_seconds
 
     def _abstains(self) -> bool:
         # Two old members boot together after a recovery, and would elect a leader before they stop.
         # A member that has just lost its leader still votes, so that a working cluster survives an election.
-        return self._sees_recovery() and self._stays_leaderless(since=-inf)
+        return self._is_recent(self._successor_last_seen_at) and self._stays_leaderless(since=-inf)
 
     def _warn(self, member_id: int, claim: Claim, cause: str) -> None:
         self._world.probe.log(

@@ -151,6 +151,7 @@ class Node:
         self.machine = machine
         self.limits = limits
         self.guard = guard
+        self.is_displaced = False  # see ``net.node.incarnation_guard``
         self._world = world
         self._state = state  # of the Raft core
         self._outbox = outbox
@@ -420,6 +421,8 @@ class Node:
             return rpc_errors.REQUEST_TOO_LARGE
         if self._stopped:
             return rpc_errors.STOPPED
+        if self.is_displaced:
+            return rpc_errors.DISPLACED
         if self.is_learner:
             return self.limits.learner_error
         return rpc_errors.PAUSED if self.fitness.rejects_requests else rpc_errors.TOO_MANY_REQUESTS
@@ -460,8 +463,8 @@ class Node:
 
     def read_index(self, done: ReadDone, deadline: float | None = None) -> None:
         """Call ``done(None)`` once all previously committed entries are applied, or ``done(error)``."""
-        if self._stopped:
-            done(rpc_errors.STOPPED)
+        if self._stopped or self.is_displaced:
+            done(rpc_errors.STOPPED if self._stopped else rpc_errors.DISPLACED)
             return
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
@@ -779,7 +782,8 @@ class Node:
             self._send_now()
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
         is_behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
-        rejects_proposals = is_behind or self.is_learner or self.fitness.rejects_requests
+        self.is_displaced = self.guard.is_displaced and len(self.members()) == 1
+        rejects_proposals = is_behind or self.is_learner or self.is_displaced or self.fitness.rejects_requests
         self._proposal_bytes_max = _REJECT_ALL if rejects_proposals else self.limits.max_request_bytes
         if self._unreported_soft_state is not None:
             self._notify_soft_state()

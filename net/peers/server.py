@@ -232,9 +232,11 @@ class PeerServer:
             return rejection
         if hello.cluster_id != local.cluster_id:
             return HelloReject(f"cluster ID mismatch: got {hello.cluster_id:x}, this is {local.cluster_id:x}")
-        reason = self._guard.check_peer(hello.sender, hello.claim)
+        reason = self._guard.check_peer(hello.sender, hello.claim, has_leader=hello.has_leader)
         if reason:
-            return HelloReject(reason, claim=self._guard.claim)
+            if hello.has_leader and hello.to == local.member_id:
+                self._guard.on_dialed_by_other_cluster()
+            return HelloReject(reason, claim=self._guard.claim, has_leader=self._guard.has_leader())
         if hello.to != local.member_id:
             reason = f"member ID mismatch: dialed {hello.to:x}, this is {local.member_id:x}"
             return HelloReject(reason, wrong_member=True)
@@ -417,7 +419,7 @@ class _Calls:
 async def serve_before_start(
     world: World,
     inquiry_handler: InquiryHandler,
-    http_handler: HttpHandler,
+    http_handler: HttpHandler | None,
     seconds: float,
     connection: Connection,
 ) -> None:
@@ -428,7 +430,7 @@ async def serve_before_start(
             frames = await _read_first_frames(connection, FrameDecoder(), prefix.removeprefix(MAGIC))
             if frames and isinstance(frames[0], Inquiry):
                 await _respond(connection, frames[0], inquiry_handler)
-        elif prefix[:1].isalpha():
+        elif http_handler is not None and prefix[:1].isalpha():
             await http_handler(connection, prefix)
 
 

@@ -122,6 +122,12 @@ class SnapshotReceiver:
         self._busy = trio.Lock()  # held while committing or replacing a snapshot
         self._applied_index = 0  # as last reported by ``on_applied``
 
+    @property
+    def received_bytes(self) -> int | None:
+        """The progress of the snapshot that is being received or installed; None if there is none."""
+        partial = self._partial
+        return partial.bytes if partial and (partial.connection or partial.complete) else None
+
     async def serve(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
         """Serve an incoming snapshot connection until it ends.
 

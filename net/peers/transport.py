@@ -529,6 +529,7 @@ class Peers:
             purpose,
             reverse,
             self._guard.claim,
+            self._guard.has_leader(),
         )
         return MAGIC + encode(hello)
 
@@ -548,9 +549,9 @@ class Peers:
         response = frames[0]
         if isinstance(response, HelloReject):
             if response.claim is not None:
-                self._guard.check_peer(peer.member_id, response.claim)
+                self._guard.check_peer(peer.member_id, response.claim, has_leader=response.has_leader)
                 if url in self._member_urls or url in peer.configured_urls:
-                    self._guard.on_incarnation_at(url, response.claim.incarnation)
+                    self._guard.on_claim_at(url, response.claim)
             if response.removed:
                 self.on_removed()
             if response.wrong_member:

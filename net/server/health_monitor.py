@@ -54,6 +54,7 @@ class HealthMonitor:
         return MemberReport(
             member_id=node.member_id,
             incarnation=node.incarnation.id,
+            is_split=node.guard.is_split,
             term=node.durable_term,
             leader=node.durable_leader_id,
             applied_index=node.applied_index,

@@ -12,7 +12,7 @@ client URLs has started before. The check is best effort: unreachable or slow pe
 cluster could bootstrap), and a peer that just restarted may not have replayed the entry yet. Once the check
 has failed, ``net.startup.exclusion`` keeps the member from starting without a peer's help.
 
-"existing": The member was added with a random ID. It fetches ``/members`` from its peers, verifies that the
+"existing": The member was added with a random ID. It fetches a peer's report, verifies that the
 flags list the same peer URLs, and finds its ID by its own URLs. It starts with an empty log and waits for the
 leader.
 """
@@ -29,18 +29,20 @@ import trio
 
 from tercet.core.errors import Rejected
 from tercet.core.incarnation import NO_INCARNATION, Incarnation
+from tercet.core.lifecycle import NodeReport
 from tercet.core.members import MemberView, bootstrap_entries
 from tercet.core.raft.types import Entry
 from tercet.core.wal import HEADER_BYTES, Identity
 from tercet.core.wal.format import decode_header
-from tercet.core.wire.peer import HTTP_PEER
+from tercet.core.wire.peer import HTTP_PEER, HttpPeer, PeerProtocolError
 
 from ..common.safeguards import Safeguard
 from ..config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
 from ..world import World
-from .peer_members import FETCH_SECONDS, ClusterMembers, MemberRow, fetch_members, http_only_peer
+from .identity_file import read_identity
+from .peer_members import FETCH_SECONDS, MemberRow, fetch_members, fetch_report
 from .url_compare import resolve_urls, same_urls
 
 _NO_PEER_RESPONDED: Final = (
@@ -157,26 +159,12 @@ def identity_on_disk(world: World, wal_dir: str) -> Identity | None:
         file.close()
 
 
-def save_token(world: World, config: MemberConfig) -> None:
-    """Persist ``--initial-cluster-token`` on the first start, if the member's ID is derived from it."""
-    if config.initial_cluster_state == "existing" or config.discovery or config.discovery_endpoints:
-        return
-    path = _token_path(config)
-    if not world.disk.exists(path):
-        world.disk.write_atomic(path, config.initial_cluster_token.encode())
-
-
-def _token_path(config: MemberConfig) -> str:
-    return posixpath.join(config.data_dir, "member", "cluster-token")
-
-
 def _check_token(world: World, config: MemberConfig) -> None:
     """Reject an explicit token that differs from the stored one. The default token is not checked."""
-    path = _token_path(config)
+    stored = read_identity(world.disk, config.data_dir).token
     token = config.initial_cluster_token
-    if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or not world.disk.exists(path):
+    if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or stored is None:
         return
-    stored = world.disk.read(path).decode(errors="replace")
     if stored != token and Safeguard.CLUSTER_TOKEN.is_enabled(world.environment):
         raise BootstrapError(
             f'{config.data_dir} holds a member of another cluster: its token is "{stored}", not "{token}". '
@@ -239,90 +227,104 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, identity: 
 async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     """Find this member's identity in the running cluster, by its peer URLs. Raises ``BootstrapError``."""
     cluster = await _fetch_running_cluster(world, config)
-    rows, urls_by_name = await _normalize_urls(world, cluster.rows, config)
-    rows_by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
+    rows, urls_by_name = await _normalize_urls(world, list(cluster.members), config)
+    rows_by_urls = {tuple(sorted(row.peer_urls)): row for row in rows}
 
     # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
     local_row = rows_by_urls.get(urls_by_name.get(config.name, ()))
     if (
         local_row is not None
-        and local_row.clientURLs
+        and local_row.client_urls
         and Safeguard.EMPTY_REJOIN.is_enabled(world.environment)
     ):
-        raise AlreadyStarted(local_row.id, [row.view() for row in rows])
+        raise AlreadyStarted(local_row.id, rows)
     _check_same_members(cluster.cluster_id, rows, list(urls_by_name.values()))
 
     ids_by_name = {name: rows_by_urls[urls].id for name, urls in urls_by_name.items()}
     return BootstrapResult(
         Identity(cluster.cluster_id, ids_by_name[config.name]),
         # Dial the URLs as the cluster lists them. The resolved ones serve only for the comparison.
-        peer_urls={row.id: tuple(row.peerURLs) for row in cluster.rows},
+        peer_urls={row.id: row.peer_urls for row in cluster.members},
         names=tuple(sorted((member, name) for name, member in ids_by_name.items())),
-        incarnation=cluster.incarnation,
+        incarnation=cluster.claim.incarnation if cluster.claim.is_committed else NO_INCARNATION,
     )
 
 
-async def _fetch_running_cluster(world: World, config: MemberConfig) -> ClusterMembers:
+async def _fetch_running_cluster(world: World, config: MemberConfig) -> NodeReport:
     """Fetch the membership from the other members in ``--initial-cluster``.
 
     Raises:
         BootstrapError: None of them responds, or they do not run Tercet.
     """
-    other_members = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
-    peer_urls = sorted(url for urls in other_members.values() for url in urls)
-    cluster = await fetch_members(world, dialer, peer_urls, max(FETCH_SECONDS, config.request_timeout))
-    if cluster is None:
-        raise BootstrapError(_NO_PEER_RESPONDED)
-    http_url = await http_only_peer(world, dialer, peer_urls, _best_effort_seconds(config))
-    if http_url:
-        raise BootstrapError(
-            f"cannot join through {http_url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
-            "'etcdctl member remove'"
-        )
-    return cluster
+    problem = _NO_PEER_RESPONDED
+    for url in sorted(url for _, name, urls in config.members() if name != config.name for url in urls):
+        try:
+            with world.clock.timeout(max(FETCH_SECONDS, config.request_timeout)):
+                node = await fetch_report(await dialer.dial(url), sender=0)
+                if isinstance(node, str):
+                    problem = f"cannot join through {url}: {node}"
+                elif node.is_running:
+                    return node
+        except HttpPeer:
+            problem = (
+                f"cannot join through {url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
+                "'etcdctl member remove'"
+            )
+        except (OSError, PeerProtocolError, msgspec.MsgspecError, trio.ClosedResourceError) as error:
+            world.probe.log("debug", "could not get cluster response", url=url, error=str(error))
+    raise BootstrapError(problem)
 
 
-def _check_same_members(remote_cluster_id: int, rows: list[MemberRow], local: list[tuple[str, ...]]) -> None:
+def _check_same_members(remote_cluster_id: int, rows: list[MemberView], local: list[tuple[str, ...]]) -> None:
     """Raise etcd's error unless the cluster's ``rows`` have the peer URLs of the flags (``local``)."""
     mismatch = _describe_mismatch(rows, local)
     if mismatch:
-        members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
+        members = " ".join(_go_text(row) for row in sorted(rows, key=lambda row: row.id))
         cluster_text = f"{{ClusterID:{remote_cluster_id:x} Members:[{members}] RemovedMemberIDs:[]}}"
         raise BootstrapError(f"error validating peerURLs {cluster_text}: {mismatch}")
 
 
+def _go_text(row: MemberView) -> str:
+    """Format a member as Go prints it in etcd's error message."""
+    learner = "true" if row.is_learner else "false"
+    return (
+        f"&{{ID:{row.id:x} RaftAttributes:{{PeerURLs:[{' '.join(row.peer_urls)}] IsLearner:{learner}}}"
+        f" Attributes:{{Name:{row.name} ClientURLs:[{' '.join(row.client_urls)}]}}}}"
+    )
+
+
 async def _normalize_urls(
-    world: World, rows: list[MemberRow], config: MemberConfig
-) -> tuple[list[MemberRow], dict[str, tuple[str, ...]]]:
+    world: World, rows: list[MemberView], config: MemberConfig
+) -> tuple[list[MemberView], dict[str, tuple[str, ...]]]:
     """Return the remote and the local members, with host names resolved if their URLs differ as text.
 
     The first result has the rows of the running cluster, and the second the sorted URLs of
     ``--initial-cluster`` by name. Lists of different lengths cannot match, so they are not resolved.
     """
     local = {name: tuple(sorted(urls)) for name, urls in config.initial_cluster.items()}
-    remote = [tuple(sorted(row.peerURLs)) for row in rows]
+    remote = [tuple(sorted(row.peer_urls)) for row in rows]
     if len(remote) == len(local) and sorted(remote) != sorted(local.values()):
         local_urls = [url for urls in local.values() for url in urls]
         remote_urls = [url for urls in remote for url in urls]
         local = {name: await resolve_urls(world, urls, remote_urls) for name, urls in local.items()}
         rows = [
-            msgspec.structs.replace(row, peerURLs=list(await resolve_urls(world, row.peerURLs, local_urls)))
+            msgspec.structs.replace(row, peer_urls=await resolve_urls(world, row.peer_urls, local_urls))
             for row in rows
         ]
     return rows, local
 
 
-def _describe_mismatch(rows: list[MemberRow], local: list[tuple[str, ...]]) -> str:
+def _describe_mismatch(rows: list[MemberView], local: list[tuple[str, ...]]) -> str:
     """Return etcd's error for a mismatch between the flags and the running cluster, or ""."""
     if len(rows) != len(local):
         return "member count is unequal"
-    remote = [tuple(sorted(row.peerURLs)) for row in rows]
+    remote = [tuple(sorted(row.peer_urls)) for row in rows]
     for row, row_urls in zip(rows, remote, strict=True):
         if row_urls not in local:
             unmatched = next(urls for urls in local if urls not in remote)
             return (
-                f"PeerURLs: no match found for existing member ({row.id:x}, [{' '.join(row.peerURLs)}]), "
-                f'last resolver error (resolved urls: "{row.peerURLs[0]}" != "{unmatched[0]}")'
+                f"PeerURLs: no match found for existing member ({row.id:x}, [{' '.join(row.peer_urls)}]), "
+                f'last resolver error (resolved urls: "{row.peer_urls[0]}" != "{unmatched[0]}")'
             )
     return ""

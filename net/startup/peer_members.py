@@ -1,25 +1,36 @@
-"""Query the peer URLs of a running cluster: its membership, and whether they speak Tercet's protocol."""
+"""Query the peer URLs of a running cluster: for etcd's list of members, or for a node's report."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Final, NamedTuple
 
 import msgspec
 import trio
 
 from tercet.core.incarnation import Incarnation
+from tercet.core.lifecycle import NodeReport
 from tercet.core.members import MemberView
-from tercet.core.wire.peer import MAGIC
+from tercet.core.wire.peer import (
+    FORMAT_VERSION,
+    MAGIC,
+    FrameDecoder,
+    HelloReject,
+    Inquiry,
+    InquiryResponse,
+    encode,
+)
 
+from ..channel import read_frames
 from ..dial import Dialer
 from ..http_client import http_request
-from ..world import World
+from ..world import Connection, World
 
 #: The timeout per peer, including the dial, if the result is required.
 #: Fixed: as in etcd. A member uses its request timeout if that is longer; a proxy has no timers.
 FETCH_SECONDS: Final = 10.0
+_REPORT_BYTES_MAX: Final = 1 << 20
 
 
 class MemberRow(msgspec.Struct):
@@ -35,14 +46,6 @@ class MemberRow(msgspec.Struct):
         """Convert the row to a ``MemberView``."""
         return MemberView(
             self.id, self.name, tuple(self.peerURLs), tuple(self.clientURLs), is_learner=self.isLearner
-        )
-
-    def go_text(self) -> str:
-        """Format the row as Go prints it in etcd's error message."""
-        learner = "true" if self.isLearner else "false"
-        return (
-            f"&{{ID:{self.id:x} RaftAttributes:{{PeerURLs:[{' '.join(self.peerURLs)}] IsLearner:{learner}}}"
-            f" Attributes:{{Name:{self.name} ClientURLs:[{' '.join(self.clientURLs)}]}}}}"
         )
 
 
@@ -71,29 +74,19 @@ async def fetch_members(
     return None
 
 
-async def http_only_peer(world: World, dialer: Dialer, urls: Iterable[str], seconds: float) -> str:
-    """Return a URL that speaks HTTP instead of the peer protocol, or "" if none does or any is Tercet's.
+async def fetch_report(connection: Connection, sender: int, apply_as: str = "") -> NodeReport | str:
+    """Send an ``Inquiry`` on a new connection, and close it. Return the report, or why it was rejected.
 
-    The probe sends only the protocol's magic bytes. An HTTP server rejects them as a request line; a Tercet
-    member closes the connection silently.
-
-    Args:
-        seconds: Timeout per URL.
+    Raises ``OSError``, ``trio.ClosedResourceError``, ``PeerProtocolError`` or ``msgspec.MsgspecError``.
     """
-    http_url = ""
-    for url in urls:
-        with (
-            world.clock.timeout(seconds),
-            suppress(OSError, trio.ClosedResourceError),
-            closing(await dialer.dial(url)) as connection,
-        ):
-            await connection.send_all(MAGIC)
-            connection.close_sending()
-            response = await connection.receive(64)
-            if not response.startswith(b"HTTP"):
-                return ""
-            http_url = url
-    return http_url
+    with closing(connection):
+        await connection.send_all(MAGIC + encode(Inquiry(FORMAT_VERSION, sender, apply_as)))
+        match await read_frames(connection, FrameDecoder(_REPORT_BYTES_MAX)):
+            case [InquiryResponse(report)]:
+                return msgspec.msgpack.decode(report, type=NodeReport)
+            case [HelloReject(reason)]:
+                return reason
+    raise ConnectionAbortedError("it has closed the connection")
 
 
 async def _fetch(dialer: Dialer, url: str) -> ClusterMembers:

@@ -15,13 +15,14 @@ from tercet.core.wire.proto import internal_pb2 as internal
 
 from ..config import MemberConfig
 from ..node.node import Node
+from ..peers.snapshot_receive import SnapshotReceiver
 from ..world import World
 
 PUBLISH_RETRY_SECONDS: Final = 0.5  # Fixed: only a pause between attempts.
 VERSION_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 
 
-async def publish(world: World, config: MemberConfig, node: Node) -> None:
+async def publish(world: World, config: MemberConfig, node: Node, receiver: SnapshotReceiver) -> None:
     """Publish this member's name and client URLs. Return once the entry is applied."""
     attributes = internal.MemberAttributes(
         member_id=node.member_id,
@@ -36,6 +37,10 @@ async def publish(world: World, config: MemberConfig, node: Node) -> None:
             break
         except RpcError as error:
             hint = "this needs a quorum; start the other members, or check the network to them"
+            if receiver.received_bytes is not None:
+                hint = f"wait: this member is receiving a snapshot, and has {receiver.received_bytes} bytes"
+            elif node.guard.has_leader() or node.connected_since(node.leader_id) is not None:
+                hint = f"this member has a leader, and has applied its log up to entry {node.applied_index}"
             world.probe.log("warn", "failed to publish local member", error=error.message, hint=hint)
         await world.clock.sleep(PUBLISH_RETRY_SECONDS)
     world.probe.log(

@@ -17,7 +17,7 @@ import msgspec
 from tercet.core import raft
 from tercet.core.backend_schema import Meta
 from tercet.core.errors import Corruption
-from tercet.core.incarnation import Claim, Incarnation
+from tercet.core.incarnation import Claim
 from tercet.core.incarnation_rule import claim_of
 from tercet.core.members import initial_voters
 from tercet.core.raft import leader_lease
@@ -29,8 +29,9 @@ from ..storage.committer import Committer, CommitterConfig
 from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage
 from ..world import World
-from .bootstrap import BootstrapResult, save_token
+from .bootstrap import BootstrapResult
 from .discovery_srv import has_log
+from .identity_file import read_identity, update_identity
 from .placeholder import write_placeholder
 from .replay import REPLAY_BYTES, replay_omitted
 from .vote_promise import read_promise, write_promise
@@ -69,7 +70,11 @@ async def recover(
     member_id = start.identity.member_id
     # If a crash left a WAL without the placeholder, a start script would remove the ID that the WAL holds.
     write_placeholder(world.disk, config.data_dir)
-    joined = _joined_incarnation(world, config, start)
+    if not has_log(world, config.wal_directory):
+        is_discovered = config.discovery or config.discovery_endpoints
+        uses_token = config.initial_cluster_state == "new" and not is_discovered
+        token = config.initial_cluster_token if uses_token else None
+        update_identity(world.disk, config.data_dir, joined=start.incarnation, token=token)
     storage, recovered = await Storage.open(
         world,
         config.data_dir,
@@ -98,8 +103,6 @@ async def recover(
         term=hard_state.current_term,
         fresh=recovered.fresh,
     )
-    if recovered.fresh:
-        save_token(world, config)
 
     earlier_promise_ms = read_promise(world, config.data_dir)
     raft_config = _raft_config(config, member_id, entries, earlier_promise_ms)
@@ -110,35 +113,10 @@ async def recover(
     start_count = _next_start_count(world, config.data_dir)
     world.probe.point("start.counted")
     claim = claim_of(state, committer.machine.incarnation)
+    joined = read_identity(world.disk, config.data_dir).joined
     if joined.id:
         claim = Claim(joined, is_committed=True)
     return RecoveredState(storage, committer, state, claim, start_count)
-
-
-def _joined_incarnation(world: World, config: MemberConfig, start: BootstrapResult) -> Incarnation:
-    """Return the incarnation that this member has joined, and store it at the first start.
-
-    The log of a new member is empty, and then passes through the incarnations before the last recovery. The
-    result has the ID 0 for an initial member, and for a recovered one.
-    """
-    disk = world.disk
-    path = _joined_path(config.data_dir)
-    # Without a WAL, an existing file is from an attempt to join that has crashed.
-    if not has_log(world, config.wal_directory) and (start.incarnation.id or disk.exists(path)):
-        disk.write_atomic(path, start.incarnation.encode())
-    return Incarnation.decode(disk.read(path) if disk.exists(path) else b"")
-
-
-def forget_joined_incarnation(world: World, data_dir: str) -> None:
-    """Durably let the log alone determine the incarnation. The caller must hold the lock of the WAL."""
-    path = _joined_path(data_dir)
-    if world.disk.exists(path):
-        world.disk.remove(path)
-        world.disk.sync_dir(posixpath.dirname(path))
-
-
-def _joined_path(data_dir: str) -> str:
-    return posixpath.join(data_dir, "member", "joined")
 
 
 def _store_longer_promise(world: World, data_dir: str, raft_config: raft.Config) -> None:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from tercet.core.backend_schema import load_members
 from tercet.core.data_format import UnsupportedFormat
-from tercet.core.errors import Corruption
+from tercet.core.errors import Corruption, InconsistentData
 from tercet.core.members import MemberView
 
 from ..common.quorum_advice import LOST_QUORUM_ADVICE
@@ -31,6 +31,11 @@ Command = Callable[..., str]
 
 _NOT_A_DIRECTORY: Final = "--data-dir={path} must be a directory, but a file is in the way."
 _NEEDS_QUORUM: Final = f"These steps need a quorum of the other members; {LOST_QUORUM_ADVICE}."
+_MAY_BE_ONLY_COPY: Final = (
+    "Keep this data: if another member's disk was rolled back, it may be the only copy of acknowledged "
+    "writes. To continue from it, and lose the others' later writes, stop all members, run 'tercetutl "
+    "recover' on it, and move the others' data aside. Otherwise:"
+)
 _DISK_ADVICE: Final = {
     errno.ENOSPC: "There is no space left on the disk of {path}. Free some space and restart the member; no "
         "acknowledged write is lost.",
@@ -97,6 +102,8 @@ def recovery_steps(
         return _DISK_ADVICE.get(problem.errno or 0, "").format(path=config.data_dir)
     if isinstance(problem, AlreadyStarted):
         return _missing_data_steps(problem, disk, config, launch)
+    if isinstance(problem, InconsistentData):
+        return f"{_MAY_BE_ONLY_COPY}\n{_corruption_steps(disk, config, launch)}"
     if isinstance(problem, Corruption):
         return _corruption_steps(disk, config, launch)
     return ""

@@ -3,9 +3,6 @@
 Every initial member is restored from the same file with the same cluster flags. The directory has the layout
 of etcd's own restore (``core.etcd.data_dir``), so etcd can start on it, and Tercet migrates it on its first
 start (``net.startup.migrate``). The checks, their order and their messages follow etcd.
-
-The marker file ``member/restoring`` exists during the restore, and a member that finds it does not start.
-Otherwise an interrupted restore would look like a new, empty cluster.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from ..common.safeguards import Safeguard
 from ..config import MemberConfig, cluster_id, member_id
 from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
-from .force_flag import mark_flag_used
+from .identity_file import read_identity, update_identity
 from .placeholder import has_only_placeholder
 from .url_compare import same_urls
 
@@ -77,17 +74,13 @@ def check_restored(world: World, data_dir: str) -> None:
         return
     if has_only_placeholder(world.disk, data_dir):
         raise RestoreError(
-            f"{data_dir} has only a copy of the placeholder member/snap/db, which holds no data: remove the "
-            "directory and restore a snapshot or member/backend"
+            f"{data_dir} has only a copy of the placeholder member/snap/db, which holds no data: move it "
+            "aside and restore a snapshot or member/backend"
         )
-    if world.disk.exists(_marker_path(data_dir)):
+    if read_identity(world.disk, data_dir).is_restoring:
         raise RestoreError(
-            f"the snapshot restore into {data_dir} is incomplete: remove the directory and restore again"
+            f"the snapshot restore into {data_dir} is incomplete: move it aside and restore again"
         )
-
-
-def _marker_path(data_dir: str) -> str:
-    return posixpath.join(data_dir, "member", "restoring")
 
 
 async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> str:
@@ -205,18 +198,14 @@ def _restored_cluster_id(source: Import, members: list[MemberView], token: str) 
 async def _write_data_dir(
     world: World, config: MemberConfig, source: Import, members: list[MemberView], bump_revision: int
 ) -> None:
-    """Write the data directory. The marker is created first and removed last."""
+    """Write the data directory. A member does not start on it until it is complete."""
     cluster = _restored_cluster_id(source, members, config.initial_cluster_token)
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
     disk = world.disk
-    marker = _marker_path(config.data_dir)
     snap_dir = posixpath.join(config.data_dir, "member", "snap")
-    disk.make_dirs(posixpath.dirname(marker))
-    disk.write_atomic(marker, b"")
-    mark_directory(disk, config.data_dir)
     # With a flag from an earlier recovery attempt, each restored member would form a cluster of its own.
-    if len(members) > 1:
-        mark_flag_used(disk, config.data_dir)
+    update_identity(disk, config.data_dir, is_restoring=True, has_used_force_flag=len(members) > 1)
+    mark_directory(disk, config.data_dir)
     disk.make_dirs(snap_dir)
     disk.make_dirs(config.wal_directory)
     v2_store = source.v2_store()
@@ -224,8 +213,7 @@ async def _write_data_dir(
     await _write_database(world, posixpath.join(snap_dir, "db"), Export(buckets))
     disk.write_atomic(posixpath.join(snap_dir, store_name(len(members))), store_file(members, v2_store))
     disk.write_atomic(posixpath.join(config.wal_directory, LOG_NAME), log_file(member, cluster, members))
-    disk.remove(marker)
-    disk.sync_dir(posixpath.dirname(marker))
+    update_identity(disk, config.data_dir, is_restoring=False)
 
 
 async def _write_database(world: World, path: str, export: Export) -> None:

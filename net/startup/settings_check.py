@@ -1,4 +1,4 @@
-"""Compare etcd's bootstrap flags with the stored membership, which takes precedence over them."""
+"""Compare ``peers`` or etcd's bootstrap flags with the stored membership, which takes precedence."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import trio
 
+from tercet.core.lifecycle import has_address
 from tercet.core.members import MemberView
 
 from ..common.address import read_url
@@ -19,6 +20,8 @@ def configured_urls(config: MemberConfig, member: MemberView) -> tuple[str, ...]
     # The flags may date from before the cluster moved to TLS.
     needs_tls = all(url.startswith(("https:", "unixs:")) for url in member.peer_urls)
     urls = config.initial_cluster.get(member.name, ())
+    if config.peers:  # only the scheme may differ: the node at another address may be a clone
+        urls = tuple(url for url in urls if has_address(member.peer_urls, url))
     return tuple(url for url in urls if not needs_tls or read_url(url).secure)
 
 
@@ -32,6 +35,9 @@ def contradictions(config: MemberConfig, own_id: int, members: Sequence[MemberVi
             matches = [member for member in members if member.name == name]
             matches += [member for member in members if set(member.peer_urls) & set(urls)]
         listed = ",".join(urls)
+        if not matches and config.peers:
+            yield f"{name} at {listed} is not a member. Start it without data, or drop it from peers"
+            continue
         if not matches:
             yield (
                 f"--initial-cluster lists {name}, which is not a member. A longer list adds no member: run "
@@ -52,8 +58,8 @@ def contradictions(config: MemberConfig, own_id: int, members: Sequence[MemberVi
     would_bootstrap = config.initial_cluster_state == "new" and not is_discovered
     if would_bootstrap and 2 * len(voter_ids & listed_ids) <= len(voter_ids):
         yield (
-            "--initial-cluster does not list a majority of the voters, so this member could bootstrap a "
-            "second cluster if it lost its data. List all members, and set --initial-cluster-state=existing"
+            "the settings do not list a majority of the voters, so this member could bootstrap a second "
+            "cluster if it lost its data. List all members, and set --initial-cluster-state=existing"
         )
 
 
@@ -61,6 +67,8 @@ async def warn_about_settings(world: World, config: MemberConfig, node: Node, re
     """Log each contradiction when it first appears, also after a later membership change."""
     with world.clock.timeout(config.request_timeout):  # the settings may be why there is no quorum
         await ready.wait()
+    if config.peers:
+        await world.clock.sleep(config.request_timeout)  # the listed nodes may be about to join
     reported: list[str] = []
 
     def check() -> None:

@@ -11,35 +11,35 @@ from __future__ import annotations
 
 import posixpath
 import ssl
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 import trio
 
 from tercet.core.errors import Corruption, Rejected
 from tercet.core.force_new_cluster import ForceNewClusterError, force_new_cluster, with_incarnation
-from tercet.core.incarnation import Incarnation
-from tercet.core.members import MemberView
+from tercet.core.incarnation import NO_INCARNATION, Claim, Relation, compare
+from tercet.core.lifecycle import NodeReport
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import Identity
+from tercet.core.wire.peer import PeerProtocolError
 
 from ..common.address import read_url
 from ..config import MemberConfig
 from ..dial import Dialer
-from ..http_client import http_request
 from ..node.incarnation_guard import new_incarnation_id
-from ..peers.log_position import LOG_POSITION_PATH, LogPosition
 from ..storage.committer import Committer
 from ..storage.data_format import check_directory
 from ..storage.wal import Storage
 from ..world import World
 from .bootstrap import identity_on_disk
-from .exclusion import Cause, clear_exclusion, read_exclusion
+from .identity_file import Cause, read_identity, update_identity
+from .peer_members import fetch_report
 from .placeholder import has_etcd_database
-from .recovery import committer_config, forget_joined_incarnation, load_log
+from .recovery import committer_config, load_log
 from .replay import REPLAY_BYTES
 
 #: With TLS, these errors mean that a server listens, but that one side does not accept the other.
@@ -56,31 +56,11 @@ class Survivor:
     """The data of a stopped member, as it will be once its whole log is applied."""
 
     data_dir: str
-    identity: Identity
-    incarnation: Incarnation
-    last_term: int
-    last_index: int
-    revision: int
-    members: tuple[MemberView, ...]
+    report: NodeReport
     exclusion: str  # the reason for which the member does not start, or ""
     storage: Storage  # open, so that the member cannot start meanwhile
     forced_state: HardState  # with ``forced_entries``, the WAL record that removes the other members
     forced_entries: tuple[Entry, ...]
-
-    @property
-    def position(self) -> tuple[int, int]:
-        """The key by which logs are ordered from oldest to newest."""
-        return self.last_term, self.last_index
-
-
-class _TableRow(NamedTuple):
-    """One line of ``Survey.table``."""
-
-    name: str
-    last_term: int | str
-    last_index: int | str
-    revision: int | str
-    source: str  # a data directory, "running" or "not reached"
 
 
 async def open_survivor(world: World, config: MemberConfig, resources: ExitStack) -> Survivor:
@@ -96,6 +76,7 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
     """
     data_dir = config.data_dir
     identity = _checked_identity(world, config)
+    stored = read_identity(world.disk, data_dir)
     storage, log = await Storage.open(
         world,
         data_dir,
@@ -119,20 +100,25 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
     forced_state, forced_entries = force_new_cluster(
         identity.member_id, hard_state, tuple(accepted), applied_configuration, config.own_peer_urls
     )
-    exclusion = _exclusion_message(world, data_dir)
-    return Survivor(
-        data_dir=data_dir,
-        identity=identity,
-        incarnation=machine.incarnation,
+    report = NodeReport(
+        config.name,
+        dict(config.peers),
+        config.initial_advertise_peer_urls[0],
+        identity.member_id,
+        identity.cluster_id,
+        claim=Claim(machine.incarnation, is_committed=bool(machine.incarnation.id)),
+        members=machine.members.all(),
         last_term=machine.applied_term,
         last_index=machine.applied_index,
         revision=machine.store.revision,
-        members=machine.members.all(),
-        exclusion=exclusion,
-        storage=storage,
-        forced_state=forced_state,
-        forced_entries=forced_entries,
+        token=config.initial_cluster_token,
+        rivals=stored.rivals,
     )
+    exclusion = ""
+    # A record of missing data no longer applies, because the WAL is back.
+    if stored.exclusion is not None and stored.exclusion.cause != Cause.MISSING_DATA:
+        exclusion = stored.exclusion.message
+    return Survivor(data_dir, report, exclusion, storage, forced_state, forced_entries)
 
 
 def _checked_identity(world: World, config: MemberConfig) -> Identity:
@@ -146,15 +132,6 @@ def _checked_identity(world: World, config: MemberConfig) -> Identity:
     if identity is None:
         raise ForceNewClusterError(f"there is no WAL in {config.wal_directory}")
     return identity
-
-
-def _exclusion_message(world: World, data_dir: str) -> str:
-    """Return the recorded reason for which a member with a WAL must not start, or "" if it may."""
-    exclusion = read_exclusion(world, data_dir)
-    # A record of missing data no longer applies, because the WAL is back.
-    if exclusion is None or exclusion.cause == Cause.MISSING_DATA:
-        return ""
-    return exclusion.message
 
 
 async def open_survivors(world: World, configs: Sequence[MemberConfig], resources: ExitStack) -> Survey:
@@ -174,14 +151,14 @@ async def open_survivors(world: World, configs: Sequence[MemberConfig], resource
     if not survivors:
         advice = 'If no other member has data, restore a snapshot (runbook "Restore after a disaster").'
         raise RecoveryRejected("\n".join([*skipped, advice]))
-    if len({survivor.identity.cluster_id for survivor in survivors}) > 1:
-        clusters = [f"{survivor.data_dir}: {survivor.identity.cluster_id:x}" for survivor in survivors]
+    if len({survivor.report.cluster_id for survivor in survivors}) > 1:
+        clusters = [f"{survivor.data_dir}: {survivor.report.cluster_id:x}" for survivor in survivors]
         raise RecoveryRejected(f"the directories belong to different clusters ({', '.join(clusters)})")
     survey = Survey(survivors, skipped)
     newest = survey.newest
     # Terms and indexes do not order the logs of different histories.
     for survivor in survivors:
-        if survivor.incarnation.id not in (0, newest.incarnation.id, *newest.incarnation.ancestors):
+        if compare(newest.report.claim, survivor.report.claim) in (Relation.SUCCESSOR, Relation.FOREIGN):
             raise RecoveryRejected(
                 f"{survivor.data_dir} and {newest.data_dir} belong to different incarnations of the cluster. "
                 "Pass only the directories of the history to keep"
@@ -196,18 +173,18 @@ class Survey:
     survivors: Sequence[Survivor]  # at least one
     skipped: Sequence[str] = ()  # a sentence for each unusable directory
     #: The responses of the members that run, by member ID.
-    running: dict[int, LogPosition] = field(default_factory=dict)
-    #: The TLS errors of the members that may be running, by member ID.
+    running: dict[int, NodeReport] = field(default_factory=dict)
+    #: By member ID: why a member that may be running has sent no report.
     unverified: dict[int, str] = field(default_factory=dict)
 
     @property
     def newest(self) -> Survivor:
         """The stopped member with the newest log. Of equal logs, one that can still start is preferred."""
-        return max(self.survivors, key=lambda survivor: (survivor.position, not survivor.exclusion))
+        return max(self.survivors, key=lambda survivor: (survivor.report.position, not survivor.exclusion))
 
     def name_of(self, member_id: int) -> str:
         """Return a member's name, or its ID if it has never started."""
-        names = {member.id: member.name for member in self.newest.members}
+        names = {member.id: member.name for member in self.newest.report.members}
         return names.get(member_id) or f"{member_id:x}"
 
     async def ask_peers(self, world: World, dialer: Dialer, seconds: float, *, retry: bool = False) -> None:
@@ -217,111 +194,88 @@ class Survey:
         """
 
         async def ask(member_id: int, url: str) -> None:
-            await self._request_position(dialer, member_id, url)
+            await self._request_report(dialer, member_id, url)
             while retry and member_id not in self.running:
                 await world.clock.sleep(_RETRY_SECONDS)
-                await self._request_position(dialer, member_id, url)
+                await self._request_report(dialer, member_id, url)
 
         with world.clock.timeout(seconds):
             async with trio.open_nursery() as nursery:
-                for member in self.newest.members:
+                for member in self.newest.report.members:
                     for url in member.peer_urls:
                         nursery.start_soon(ask, member.id, url)
 
-    async def _request_position(self, dialer: Dialer, member_id: int, url: str) -> None:
-        """Request a member's log position once. Record it, or a TLS error; ignore other errors."""
+    async def _request_report(self, dialer: Dialer, member_id: int, url: str) -> None:
+        """Request a member's report once. Record it, or the reason why the member may be running."""
+        own = self.newest.report
         try:
-            response = await http_request(dialer, url, LOG_POSITION_PATH)
-            position = msgspec.json.decode(response.body, type=LogPosition)
+            peer = await fetch_report(await dialer.dial(url), own.member_id)
         except _HANDSHAKE_ERRORS as error:
             if read_url(url).secure:
-                self.unverified[member_id] = f"{url}: {error}"
-        except (OSError, ValueError, msgspec.MsgspecError, trio.ClosedResourceError):
+                self.unverified[member_id] = (
+                    f"the TLS connection failed ({url}: {error}). "
+                    "Pass the peer certificates to 'tercetutl recover' with --cacert, --cert and --key"
+                )
+        except (OSError, ValueError, PeerProtocolError, msgspec.MsgspecError, trio.ClosedResourceError):
             pass  # the member is down, or another program has its address
         else:
-            if position.cluster_id == self.newest.identity.cluster_id:
-                self.running[position.member_id] = position
+            if isinstance(peer, str):
+                self.unverified[member_id] = f"it has sent no report: {peer}"
+            elif peer.cluster_id == own.cluster_id and not peer.rivals:
+                self.running[peer.member_id] = peer
 
     def table(self) -> list[str]:
         """Return the lines of a table with the data of each member, followed by the unusable directories."""
-        header = _TableRow("member", "term", "index", "revision", "data")
-        rows = [header, *sorted(self._table_rows(), key=lambda row: row.name)]
-        width = max(len(row.name) for row in rows)
+        sources = [(survivor.report, survivor.data_dir) for survivor in self.survivors]
+        sources += [(peer, "running") for peer in self.running.values()]
+        rows: list[tuple[str, object, object, object, str]] = [
+            (self.name_of(node.member_id), node.last_term, node.last_index, node.revision, source)
+            for node, source in sources
+        ]
+        for member in self.newest.report.members:
+            if all(node.member_id != member.id for node, _ in sources):
+                rows.append((self.name_of(member.id), "?", "?", "?", "not reached"))
+        rows = [("member", "term", "index", "revision", "data"), *sorted(rows, key=lambda row: row[0])]
+        width = max(len(name) for name, *_ in rows)
         lines = [
             f"{name:<{width}}  {term!s:>4}  {index!s:>10}  {revision!s:>10}  {source}"
             for name, term, index, revision, source in rows
         ]
         return [*lines, *self.skipped]
 
-    def _table_rows(self) -> Iterator[_TableRow]:
-        """Yield a row for each survivor, each running member, and each member that is neither."""
-        reached_ids = set(self.running)
-        for survivor in self.survivors:
-            name = self.name_of(survivor.identity.member_id)
-            yield _TableRow(
-                name, survivor.last_term, survivor.last_index, survivor.revision, survivor.data_dir
-            )
-            reached_ids.add(survivor.identity.member_id)
-        for member_id, peer in self.running.items():
-            yield _TableRow(
-                self.name_of(member_id), peer.last_term, peer.last_index, peer.revision, "running"
-            )
-        for member in self.newest.members:
-            if member.id not in reached_ids:
-                yield _TableRow(self.name_of(member.id), "?", "?", "?", "not reached")
-
     def check(self) -> None:
         """Raise ``RecoveryRejected`` unless the quorum is lost and no running member has newer data."""
-        self._check_peer_reports()
-        self._check_quorum_is_lost()
-        self._check_no_peer_is_newer()
-        self._check_no_peer_is_unverified()
-
-    def _check_peer_reports(self) -> None:
-        """Raise ``RecoveryRejected`` if a running member has a leader, or has removed the newest survivor."""
-        survivor_id = self.newest.identity.member_id
-        survivor_name = self.name_of(survivor_id)
+        own = self.newest.report
+        own_name = self.name_of(own.member_id)
         for member_id, peer in sorted(self.running.items()):
             name = self.name_of(member_id)
             if peer.has_leader:
-                advice = f'Start {survivor_name} as usual, or follow the runbook "Replace a dead member"'
-                if survivor_id in peer.removed_ids:
-                    advice = f"{survivor_name} was removed: move its data aside, and add it as a new member"
+                advice = f'Start {own_name} as usual, or follow the runbook "Replace a dead member"'
+                if peer.has_removed_sender:
+                    advice = f"{own_name} was removed: move its data aside, and add it as a new member"
                 raise RecoveryRejected(
-                    f"the cluster still has a quorum: {name} is running and has a leader. {advice}"
+                    f"the cluster still has a quorum: {name} is running and has a leader. {advice}. "
+                    "To make a copy a separate cluster at other addresses, pass --skip-peer-check"
                 )
-            if survivor_id in peer.removed_ids:
-                raise RecoveryRejected(
-                    f"{name} reports that {survivor_name} was removed. Recover {name} instead"
-                )
-
-    def _check_no_peer_is_newer(self) -> None:
-        """Raise ``RecoveryRejected`` if a running member has a newer log than the newest survivor."""
-        if not self.running:
-            return
-        peer = max(self.running.values(), key=lambda peer: (peer.last_term, peer.last_index))
-        if (peer.last_term, peer.last_index) > self.newest.position:
-            name = self.name_of(peer.member_id)
-            survivor_name = self.name_of(self.newest.identity.member_id)
+            if peer.has_removed_sender:
+                raise RecoveryRejected(f"{name} reports that {own_name} was removed. Recover {name} instead")
+        self._check_quorum_is_lost()
+        newest = max((own, *self.running.values()), key=lambda node: node.position)
+        if newest is not own:
+            name = self.name_of(newest.member_id)
             raise RecoveryRejected(
-                f"{name} has the newest data. Stop {name}, and recover it instead of {survivor_name}"
+                f"{name} has the newest data. Stop {name}, and recover it instead of {own_name}"
             )
-
-    def _check_no_peer_is_unverified(self) -> None:
-        """Raise ``RecoveryRejected`` if a TLS error hides whether a member is running."""
-        for member_id, error in sorted(self.unverified.items()):
+        for member_id, reason in sorted(self.unverified.items()):
             if member_id not in self.running:
-                raise RecoveryRejected(
-                    f"{self.name_of(member_id)} may be running, but the TLS connection failed ({error}). "
-                    "Pass the peer certificates to 'tercetutl recover' with --cacert, --cert and --key"
-                )
+                raise RecoveryRejected(f"{self.name_of(member_id)} may be running, but {reason}")
 
     def _check_quorum_is_lost(self) -> None:
         """Raise ``RecoveryRejected`` if the voters that run or could start are still a majority."""
-        voter_ids = {member.id for member in self.newest.members if not member.is_learner}
-        if voter_ids == {self.newest.identity.member_id}:
+        voter_ids = self.newest.report.voter_ids()
+        if voter_ids == {self.newest.report.member_id}:
             return  # an interrupted recovery may be repeated
-        startable_ids = {survivor.identity.member_id for survivor in self.survivors if not survivor.exclusion}
+        startable_ids = {survivor.report.member_id for survivor in self.survivors if not survivor.exclusion}
         available_ids = voter_ids & (startable_ids | self.running.keys())
         if len(available_ids) > len(voter_ids) // 2:
             names = ", ".join(sorted(map(self.name_of, available_ids)))
@@ -333,11 +287,12 @@ class Survey:
     def consequences(self) -> list[str]:
         """Return the sentences that name the newest survivor, and what a recovery from it may lose."""
         newest = self.newest
-        name = self.name_of(newest.identity.member_id)
+        name = self.name_of(newest.report.member_id)
+        revision = newest.report.revision
         lines = [
-            f"{name} has the newest data of the survivors: revision {newest.revision}.",
+            f"{name} has the newest data of the survivors: revision {revision}.",
             f"May be lost: any change that only the other members had, such as writes after revision "
-            f"{newest.revision}. Those revisions will be used again, so restart the programs that watch keys "
+            f"{revision}. Those revisions will be used again, so restart the programs that watch keys "
             "or hold locks.",
         ]
         if newest.exclusion:
@@ -349,8 +304,8 @@ class Survey:
     async def recover(self, world: World) -> None:
         """Make the newest survivor the only member. After ``StorageFailed`` or ``OSError``, repeat it."""
         newest = self.newest
-        incarnation = newest.incarnation.recovered(new_incarnation_id(world), world.clock.wall())
+        incarnation = newest.report.claim.incarnation.recovered(new_incarnation_id(world), world.clock.wall())
         hard_state, entries = with_incarnation(newest.forced_state, newest.forced_entries, incarnation)
-        forget_joined_incarnation(world, newest.data_dir)
+        update_identity(world.disk, newest.data_dir, joined=NO_INCARNATION, join=None)
         await newest.storage.append(hard_state, entries)
-        clear_exclusion(world, newest.data_dir)
+        update_identity(world.disk, newest.data_dir, exclusion=None)

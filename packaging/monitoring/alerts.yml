@@ -6,8 +6,8 @@ groups:
     rules:
       - alert: TercetWritesStopped
         # Each member reports the health that `tercet top` shows, as far as it can see. One that is cut off sees
-        # no quorum, so the alert fires only if no member sees one. TercetAlarmRaised covers the state "alarm".
-        expr: absent(tercet_cluster_state{job="tercet", state=~"healthy|degraded|alarm"})
+        # no quorum, so the alert fires only if no member sees one. Other alerts cover "alarm" and "split".
+        expr: absent(tercet_cluster_state{job="tercet", state=~"healthy|degraded|alarm|split"})
         for: 30s
         labels: {severity: page}
         annotations:
@@ -16,6 +16,16 @@ groups:
             `tercet top` shows the cause. Restart the failed members, and check their logs, disks and network.
             Acknowledged writes are safe. Only if a majority is permanently lost, run `tercetutl recover` on a
             survivor (runbook "Recover from a lost quorum").
+
+      - alert: TercetClusterSplit
+        expr: tercet_cluster_state{job="tercet", state="split"} == 1
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} is in contact with another incarnation of its cluster."
+          description: >-
+            Both may accept writes, and each may have some that the other lacks. The member's log names the peers.
+            Decide which history to keep, stop the members of the other one, and move their data aside.
 
       - alert: TercetNoLeader
         expr: etcd_server_has_leader{job="tercet"} == 0

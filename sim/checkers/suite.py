@@ -167,7 +167,7 @@ class Checkers:
         recover = Survey.recover
 
         async def observed_recover(survey: Survey, world: World) -> None:
-            self._forced[world.name, survey.newest.identity.member_id] = True
+            self._forced[world.name, survey.newest.report.member_id] = True
             await recover(survey, world)
 
         with (

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tercet.core import incarnation_rule as rule
 from tercet.core.command import Command, encode_command
-from tercet.core.incarnation import NO_INCARNATION, Claim, Incarnation
+from tercet.core.incarnation import NO_INCARNATION, Claim, Incarnation, Relation, compare
 from tercet.core.raft import Effects, Entry, Event, Message, Propose, Receive
 from tercet.sim.checkers.invariants import Invariants, RuleViolation
 from tercet.sim.model.disk import Disk, Survival
@@ -138,7 +138,12 @@ def test_one_history_is_safe_and_live_although_several_leaders_propose_an_incarn
 def test_ancestry_orders_incarnations_before_the_clocks_do() -> None:
     restored = Incarnation(1, origin=7, created_at=100)
     recovered = restored.recovered(2, now=50).recovered(3, now=40)
-    assert recovered.succeeds(restored) and not restored.succeeds(recovered)
     restored_again = Incarnation(4, origin=7, created_at=200)
-    assert restored_again.succeeds(restored) and not restored.succeeds(restored_again)
-    assert not Incarnation(5, created_at=300).succeeds(restored)
+    own = Claim(restored, is_committed=True)
+    for later, without_clock in ((recovered, Relation.SUCCESSOR), (restored_again, Relation.FOREIGN)):
+        other = Claim(later, is_committed=True)
+        assert compare(own, other) is without_clock
+        assert compare(own, other, by_clock=True) is Relation.SUCCESSOR
+        assert compare(other, own, by_clock=True) is Relation.PREDECESSOR
+    bootstrapped = Claim(Incarnation(5, created_at=300), is_committed=True)
+    assert compare(own, bootstrapped, by_clock=True) is Relation.FOREIGN

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.core import lifecycle
-from tercet.core.incarnation import Incarnation
+from tercet.core.incarnation import Claim, Incarnation
 from tercet.core.lifecycle import (
     NodeReport,
     RequestChange,
@@ -24,7 +24,8 @@ A, B, C = (NodeReport(name, PEERS, name, number) for number, name in enumerate(P
 
 
 def running(node: NodeReport, incarnation: int = 1, **fields: object) -> NodeReport:
-    return replace(node, cluster_id=9, incarnation=Incarnation(incarnation), is_running=True, **fields)
+    claim = Claim(Incarnation(incarnation), is_committed=True)
+    return replace(node, cluster_id=9, claim=claim, is_running=True, **fields)
 
 
 def decide(b: NodeReport, c: NodeReport = C) -> object:
@@ -52,8 +53,8 @@ def test_node_takes_only_a_committed_place_that_was_never_used() -> None:
 def test_departure_must_leave_each_list_with_a_majority() -> None:
     members = [MemberView(number, name, (name,), peers=tuple("abcde")) for number, name in enumerate("abcde")]
     members[0] = replace(members[0], peers=tuple("abc"))
-    assert "extend peers on a," in decide_leave(members, members[1], range(5)).reason
-    assert decide_leave(members, members[4], range(5)).member == members[4]
+    assert "extend peers on a," in decide_leave(members, members[1], {}).reason
+    assert decide_leave(members, members[4], {}).member == members[4]
 
 
 @pytest.mark.parametrize("name", ["ADD", "REMOVE", "UPDATE", "PROMOTE"])
@@ -72,29 +73,39 @@ def test_change_is_rejected_after_a_member_has_published_another_list(name: str)
     members.handlers()[command](payload)
 
 
-def test_copy_that_lacks_an_acknowledged_entry_cannot_move() -> None:
-    stored = MemberView(1, "a", ("http://old:2380",), (), False)
-    copy = lifecycle.NodeReport("a", {}, "http://new:2380", member_id=1, cluster_id=1, last_index=7)
-    outdated = lifecycle.decide_move(stored, copy, match_index=8, is_elsewhere=False)
-    assert isinstance(outdated, lifecycle.Wait) and "outdated copy" in outdated.reason
-    current = lifecycle.decide_move(stored, copy, match_index=7, is_elsewhere=False)
-    assert isinstance(current, lifecycle.Change)
-
-
 @pytest.mark.parametrize(
-    ("before", "now", "mistake"), [("https", "http", "without"), ("http", "https", "with")]
+    ("stored", "now", "reason"),
+    [
+        ("http://a:1", "https://A:1", ""),
+        ("https://a:1", "http://a:1", "without TLS"),
+        ("http://a:1", "http://a:2", "belongs at http://a:1"),
+    ],
 )
-def test_change_of_tls_is_named_until_a_majority_has_made_it(before: str, now: str, mistake: str) -> None:
-    members = tuple(MemberView(node.member_id, node.name, (f"{before}://{node.name}",)) for node in (A, B, C))
-    peers = {name: f"{now}://{name}" for name in PEERS}
-    a, b = (running(node, peers=peers, url=peers[node.name], members=members) for node in (A, B))
-    wait = lifecycle.decide_restart(a, {})
-    assert wait.reason.startswith(f"a now runs {mistake} TLS") and not wait.lacks_quorum
-    assert lifecycle.decide_restart(a, {b.url: b}) == lifecycle.Restart()
+def test_restart_needs_the_stored_host_and_port_and_keeps_tls(stored: str, now: str, reason: str) -> None:
+    members = (MemberView(1, "a", (stored,)), MemberView(2, "b", ("b",), is_learner=True))
+    decision = lifecycle.decide_restart(running(A, url=now, members=members), {})
+    assert reason in decision.reason if reason else decision == lifecycle.Restart()
+    assert lifecycle.decide_restart(running(A, url=now, members=members[:1]), {}) == lifecycle.Restart()
 
 
-def test_moved_node_suspects_no_lost_quorum_if_a_majority_responds_with_its_data() -> None:
-    members = tuple(MemberView(node.member_id, node.name, (node.url,)) for node in (A, B, C))
-    moved = running(A, url="new", peers=PEERS | {"a": "new"}, members=members)
-    assert lifecycle.decide_restart(moved, {"b": B}).lacks_quorum
-    assert not lifecycle.decide_restart(moved, {"b": running(B, members=members)}).lacks_quorum
+def test_rival_stays_until_it_is_empty_has_this_history_or_is_not_listed() -> None:
+    own = running(A, members=(MemberView(1, "a", ("a",)),), rivals=("b", "unlisted"))
+    for report in ("no response", running(B, 2), running(B, members_index=1)):
+        assert lifecycle.find_rivals(own, {"b": report}) == ("b",)
+    for report in (B, running(B)):
+        assert lifecycle.find_rivals(own, {"b": report}) == ()
+
+
+def test_node_that_waits_or_does_not_list_a_member_cannot_supersede_it() -> None:
+    reports = {"b": running(B, 2, rivals=("a",)), "c": running(C, 2, peers={"c": "c"})}
+    assert not lifecycle.competing_claims(running(A), reports)
+    assert lifecycle.competing_claims(running(A), {"b": running(B, 2)})
+
+
+def test_blocked_replacement_names_the_joining_node_and_the_remedy() -> None:
+    members = [
+        MemberView(number, name, (name,), peers=tuple("abcd")) for number, name in enumerate("abcd", 5)
+    ]
+    members[3] = replace(members[3], is_learner=True)
+    assert "stop d" in lifecycle.decide_join(members, A, absent=[5]).reason
+    assert lifecycle.decide_join(members, A, absent=[5, 8]).member == members[3]

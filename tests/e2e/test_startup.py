@@ -21,7 +21,7 @@ from tests.support.e2e.processes import (
 #: Paths that the first start of a member creates in its data directory, in order.
 _FIRST_START_PATHS = ("member", "member/wal/lock", "member/wal/*.wal", "member/backend*")
 #: Paths that a restore creates, in order.
-_RESTORE_PATHS = ("member", "member/restoring", "member/snap/db", "member/wal/*.wal")
+_RESTORE_PATHS = ("member", "member/identity", "member/snap/db", "member/wal/*.wal")
 
 
 def kill_when(process: subprocess.Popen[bytes], directory: Path, pattern: str) -> None:
@@ -104,7 +104,7 @@ def test_interrupted_restore_is_never_served_as_complete(
     )  # fmt: skip
     restoring = tercetctl(*args)
     kill_when(restoring, member.data_dir, appearing)
-    began = any(path.name != "restoring.tmp" for path in (member.data_dir / "member").glob("*"))
+    began = any(path.name != "identity.tmp" for path in (member.data_dir / "member").glob("*"))
     if (member.data_dir / "member").exists():
         assert tercetctl(*args).wait(TIMEOUT) == 1
     try:

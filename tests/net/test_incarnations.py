@@ -35,13 +35,13 @@ from tests.support.net.startup.disasters import (
 pytestmark = pytest.mark.costly
 
 
-def on_client_host(test: Callable[[SimWorld, Cluster], Awaitable[None]]) -> None:
+def on_client_host(test: Callable[[SimWorld, Cluster], Awaitable[None]], members: int = 3) -> None:
     """Run ``test`` as a simulated program, as ``tercet.connect`` requires."""
 
     async def main(sim: SimWorld, cluster: Cluster) -> None:
         await sim.start("client", lambda _: test(sim, cluster)).done.wait()
 
-    in_unchecked_cluster(main)
+    in_unchecked_cluster(main, members)
 
 
 async def force(sim: SimWorld, cluster: Cluster, name: str) -> None:
@@ -84,10 +84,10 @@ def test_incarnation_needs_no_entry_of_its_own_and_outlasts_restarts() -> None:
 
 
 def test_no_write_precedes_the_incarnation(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def write_first(world: World, config: MemberConfig, node: Node) -> None:
+    async def write_first(world: World, config: MemberConfig, node: Node, receiver: object) -> None:
         await node.propose_and_wait(Command.ALARM, b"")
         assert node.machine.incarnation.id
-        await publish(world, config, node)
+        await publish(world, config, node, receiver)
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         node = cluster.nodes["n1"]
@@ -112,6 +112,11 @@ def test_working_cluster_survives_a_recovery_at_a_stored_address() -> None:
         health = assess(cluster.member_ids(), (), reports)
         assert health.state is State.SPLIT and not health.accepts_writes
         assert "(n1; n2, n3, n4, n5)" in health.summary
+        for services in cluster.services.values():
+            assert (await services.health_monitor.health()).state is State.SPLIT
+        sim.kill("n1")
+        await sim.sleep(16)
+        assert (await cluster.services["n2"].health_monitor.health()).state is State.DEGRADED
 
     in_unchecked_cluster(test, members=5)
 
@@ -250,3 +255,29 @@ def test_rebuild_in_place_with_a_new_token_waits_for_the_old_members() -> None:
         assert await get(cluster, "n3") == b"new"
 
     in_unchecked_cluster(test)
+
+
+def test_wiped_founder_rejects_requests_only_while_its_old_cluster_has_a_leader() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        for name, others in (("n2", ["n1"]), ("n3", ["n1", "n2"])):
+            async with tercet.connect("n1:2379") as db:
+                await db.add_member(f"http://{name}:2380")
+            cluster.join(name, others)
+            await sim.sleep(3)
+        start_elsewhere(sim, cluster, "n1")
+        await sim.sleep(5)
+        await put(cluster, "n2", b"original")
+        async with tercet.connect("n1:2379", timeout=1) as db:
+            for request in (partial(db.put, "key", ""), partial(db.get, "key", serializable=True)):
+                with pytest.raises(tercet.Unavailable, match="another cluster has this member's ID"):
+                    await request()
+            assert (await db.health()).state == "split"
+            sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "displaced-founder"
+            await sim.sleep(16)
+            await db.put("key", "unguarded")
+            sim.environment.clear()
+            sim.kill("n3")
+            await sim.sleep(20)
+            await db.put("key", "rebuilt")
+
+    on_client_host(test, members=1)

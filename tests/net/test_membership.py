@@ -188,7 +188,7 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
             with contextlib.suppress(TercetError):
                 await remove(client, victim)
         await sim.sleep(10)
-        assert not any("must be removed" in message for _, _, message, _ in sim.host(victim).lines)
+        assert not any("data-dir aside" in message for _, _, message, _ in sim.host(victim).lines)
         sim.restart(last)
         await sim.sleep(10)
         assert cluster.leader() == last

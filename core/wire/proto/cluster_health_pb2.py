@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from tercet.core.wire.proto import rpc_pb2 as tercet_dot_core_dot_wire_dot_proto_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+tercet/core/wire/proto/cluster_health.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\x14\n\x12IncarnationRequest\"o\n\x13IncarnationResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bincarnation\x18\x02 \x01(\x0c\x12\x15\n\ris_leaderless\x18\x03 \x01(\x08\"\x10\n\x0eReportsRequest\"h\n\x0fReportsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x07reports\x18\x02 \x03(\x0b\x32\x16.tercetpb.MemberReport\"\x80\x02\n\x0cMemberReport\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0e\n\x06voters\x18\x05 \x03(\x04\x12\x0e\n\x06\x61larms\x18\x06 \x03(\t\x12\r\n\x05peers\x18\x07 \x03(\x04\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x13\n\x0bincarnation\x18\r \x01(\x04\x12\x17\n\x0fis_cluster_full\x18\t \x01(\x08\x12\x0e\n\x06silent\x18\n \x03(\x04\x12\x0f\n\x07lagging\x18\x0b \x03(\x04\x12\x19\n\x11is_commit_stalled\x18\x0c \x01(\x08\x32\x9f\x01\n\rClusterHealth\x12@\n\x07Reports\x12\x18.tercetpb.ReportsRequest\x1a\x19.tercetpb.ReportsResponse\"\x00\x12L\n\x0bIncarnation\x12\x1c.tercetpb.IncarnationRequest\x1a\x1d.tercetpb.IncarnationResponse\"\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+tercet/core/wire/proto/cluster_health.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\x14\n\x12IncarnationRequest\"o\n\x13IncarnationResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bincarnation\x18\x02 \x01(\x0c\x12\x15\n\ris_leaderless\x18\x03 \x01(\x08\"\x10\n\x0eReportsRequest\"h\n\x0fReportsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x07reports\x18\x02 \x03(\x0b\x32\x16.tercetpb.MemberReport\"\x92\x02\n\x0cMemberReport\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0e\n\x06voters\x18\x05 \x03(\x04\x12\x0e\n\x06\x61larms\x18\x06 \x03(\t\x12\r\n\x05peers\x18\x07 \x03(\x04\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x13\n\x0bincarnation\x18\r \x01(\x04\x12\x10\n\x08is_split\x18\x0e \x01(\x08\x12\x17\n\x0fis_cluster_full\x18\t \x01(\x08\x12\x0e\n\x06silent\x18\n \x03(\x04\x12\x0f\n\x07lagging\x18\x0b \x03(\x04\x12\x19\n\x11is_commit_stalled\x18\x0c \x01(\x08\x32\x9f\x01\n\rClusterHealth\x12@\n\x07Reports\x12\x18.tercetpb.ReportsRequest\x1a\x19.tercetpb.ReportsResponse\"\x00\x12L\n\x0bIncarnation\x12\x1c.tercetpb.IncarnationRequest\x1a\x1d.tercetpb.IncarnationResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,7 +41,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPORTSRESPONSE']._serialized_start=244
   _globals['_REPORTSRESPONSE']._serialized_end=348
   _globals['_MEMBERREPORT']._serialized_start=351
-  _globals['_MEMBERREPORT']._serialized_end=607
-  _globals['_CLUSTERHEALTH']._serialized_start=610
-  _globals['_CLUSTERHEALTH']._serialized_end=769
+  _globals['_MEMBERREPORT']._serialized_end=625
+  _globals['_CLUSTERHEALTH']._serialized_start=628
+  _globals['_CLUSTERHEALTH']._serialized_end=787
 # @@protoc_insertion_point(module_scope)

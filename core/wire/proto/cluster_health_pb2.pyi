@@ -116,6 +116,7 @@ class MemberReport(_message.Message):
     PEERS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    IS_SPLIT_FIELD_NUMBER: _builtins.int
     IS_CLUSTER_FULL_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
     LAGGING_FIELD_NUMBER: _builtins.int
@@ -129,6 +130,8 @@ class MemberReport(_message.Message):
     """why it is unfit, such as "has a stalled disk"; empty if it is fit"""
     incarnation: _builtins.int
     """the ID of its history; 0 if it knows none"""
+    is_split: _builtins.bool
+    """it is in contact with another incarnation that has a leader"""
     is_cluster_full: _builtins.bool
     """Only a leader sets the remaining fields.
     no quorum has disk space
@@ -167,6 +170,7 @@ class MemberReport(_message.Message):
         peers: _abc.Iterable[_builtins.int] | None = ...,
         problem: _builtins.str = ...,
         incarnation: _builtins.int = ...,
+        is_split: _builtins.bool = ...,
         is_cluster_full: _builtins.bool = ...,
         silent: _abc.Iterable[_builtins.int] | None = ...,
         lagging: _abc.Iterable[_builtins.int] | None = ...,
@@ -174,7 +178,7 @@ class MemberReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "incarnation", b"incarnation", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "lagging", b"lagging", "leader", b"leader", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "incarnation", b"incarnation", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "is_split", b"is_split", "lagging", b"lagging", "leader", b"leader", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

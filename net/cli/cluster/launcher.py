@@ -21,6 +21,7 @@ from tercet.net.common.cluster_health import Health, State, assess
 from tercet.net.config import MemberConfig
 from tercet.net.dial import Dialer
 from tercet.net.real.client_world import client_world
+from tercet.net.startup.identity_file import read_identity
 from tercet.net.startup.survivors import open_survivors
 
 from .layout import ClusterLayout, command_line
@@ -461,7 +462,8 @@ async def _poll_while_running(
 
 async def _is_ready(member: MemberProcess) -> bool:
     """Return whether a new member has become a voter."""
-    return await _responds(member) and not (member.plan.data_dir / "member" / "joining").exists()
+    disk = client_world("cluster").disk
+    return await _responds(member) and read_identity(disk, str(member.plan.data_dir)).join is None
 
 
 async def _knows_leader(member: MemberProcess) -> bool:

@@ -62,11 +62,15 @@ class ClusterIdentity:
 
         The first incarnation becomes the client's own. Raises ``OtherCluster`` for any other one.
         """
+        from tercet.core.incarnation import Claim, Relation, compare  # lazy: slow to import
+
         if self.incarnation is None:
             self.incarnation = incarnation
         if incarnation.id == self.incarnation.id:
             return False
-        if incarnation.id in self.former_ids or not incarnation.succeeds(self.incarnation):
+        own = Claim(self.incarnation, is_committed=True)
+        relation = compare(own, Claim(incarnation, is_committed=True), by_clock=True)
+        if incarnation.id in self.former_ids or relation is not Relation.SUCCESSOR:
             raise OtherCluster(
                 f"incarnation {incarnation.id:x} instead of {self.incarnation.id:x}, and not a later "
                 "recovery or restore; to use its data, create a new client or restart the program"

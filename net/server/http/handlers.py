@@ -10,13 +10,11 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 from urllib.parse import parse_qs, unquote
 
-import msgspec
 from google.protobuf.json_format import MessageToJson
 
 from tercet.core.members import MemberView
 from tercet.net.config import UNBOUNDED_STREAMS, MemberConfig
 from tercet.net.node.node import Node
-from tercet.net.peers.log_position import LOG_POSITION_PATH, log_position
 from tercet.net.response_memory import Account, Reservation
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
 from tercet.net.world import World
@@ -213,15 +211,13 @@ class Handlers:
         return _not_found()
 
     def _serve_peer(self, request: Request) -> Response:
-        """Serve the peer port: the version, the health report, the log position and the members."""
+        """Serve the peer port: the version, the health report and the members."""
         if request.path == "/version":
             return self._version(request)
         if request.path == "/report" and self._health_monitor is not None:
             if request.method != "GET":
                 return _method_not_allowed("GET")
             return Response(200, [JSON], MessageToJson(self._health_monitor.own_report()).encode())
-        if request.path == LOG_POSITION_PATH:
-            return Response(200, [JSON], msgspec.json.encode(log_position(self._node)))
         if request.path == "/members":
             if request.method != "GET":
                 return _method_not_allowed("GET")

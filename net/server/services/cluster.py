@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from tercet.core import rpc_errors
+from tercet.core.lifecycle import check_lists
 from tercet.core.machine import Command
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
 from tercet.core.rpc_errors import RpcError
@@ -112,6 +113,8 @@ class ClusterService:
             applied = await self._remove_local_member(caller)
         else:
             applied = await caller.propose_change(MemberCommand.REMOVE, payload)
+        if short_lists := check_lists(self._node.machine.members.voters()):
+            self._probe.log("warn", "a minority could found a second cluster", reason=short_lists.reason)
         if len(self._node.machine.members.voters()) == 1:
             await self._wait_until_last_voter_has_saved()
         return Reply(_NO_REVISION, applied.parts)

@@ -44,6 +44,8 @@ from .declare import Access, Kind, Rule, rules_of
 REQUEST_BYTES_MAX: Final = 32 << 20
 #: Only a request of this size is validated before its caller is known.
 _SMALL_BYTES: Final = 4096
+#: A displaced member serves only these, so that an operator can see the split and save the data.
+_DIAGNOSTICS: Final = ("/Authenticate", "/Incarnation", "/MemberList", "/Reports", "/Snapshot", "/Status")
 
 
 class Dispatcher:
@@ -210,7 +212,7 @@ class Dispatcher:
             if path in recorded_paths:
                 call = wrap(path, call)
             try:
-                if node.is_learner or not node.leader_id:  # otherwise ``_admit`` rejects nothing
+                if node.is_learner or node.is_displaced or not node.leader_id:  # else ``_admit`` passes
                     self._admit(rule, call)
                 metadata = call.metadata
                 # A token is checked even while auth seems disabled, because this member may lag.
@@ -229,6 +231,8 @@ class Dispatcher:
 
     def _admit(self, rule: Rule, call: Credentials) -> None:
         """Raise ``RpcError`` if this member cannot serve the call now."""
+        if self._node.is_displaced and not rule.path.endswith(_DIAGNOSTICS):
+            raise rpc_errors.DISPLACED.fresh()
         if self._node.is_learner and not rule.on_learner:
             raise self._behavior.learner_error.fresh()
         if not self._node.leader_id and call.metadata.get("hasleader") == "true":

@@ -10,6 +10,7 @@ from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.common.safeguards import VARIABLE, Safeguard
 from tercet.net.server.http.health import HealthChecks
+from tercet.net.startup.identity_file import update_identity
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -52,19 +53,19 @@ def test_member_rejects_an_unknown_name() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    ("safeguard", "file", "error"),
+    ("safeguard", "stored", "error"),
     [
-        (Safeguard.CLUSTER_TOKEN, "cluster-token", "another cluster"),
-        (Safeguard.INCOMPLETE_RESTORE, "restoring", "is incomplete"),
+        (Safeguard.CLUSTER_TOKEN, {"token": "other"}, "another cluster"),
+        (Safeguard.INCOMPLETE_RESTORE, {"token": "production", "is_restoring": True}, "is incomplete"),
     ],
 )
-def test_rejected_directory_starts_without_its_safeguard(safeguard: Safeguard, file: str, error: str) -> None:
+def test_rejected_directory_starts_without_its_safeguard(
+    safeguard: Safeguard, stored: dict[str, object], error: str
+) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put(cluster, "n1", b"value")
         cluster.reconfigure("n1", initial_cluster_token="production")
-        disk = sim.world_for("n1").disk
-        disk.write_atomic("/data/member/cluster-token", b"production")
-        disk.write_atomic(f"/data/member/{file}", b"other")
+        update_identity(sim.world_for("n1").disk, "/data", **stored)
         await sim.sleep(1.0)  # blocking writes run ahead of virtual time
         sim.environment[VARIABLE] = all_except(safeguard)
         await reboot(sim, "n1")
@@ -88,7 +89,7 @@ def test_wiped_member_rejoins_only_without_both_safeguards() -> None:
         for safeguard in (Safeguard.EMPTY_REJOIN, Safeguard.STORED_DIAGNOSIS):
             sim.environment[VARIABLE] = all_except(safeguard)
             await reboot(sim, "n3")
-            assert sim.world_for("n3").disk.list("/data/member") == ["excluded"]
+            assert sim.world_for("n3").disk.list("/data/member") == ["identity"]
         sim.environment[VARIABLE] = "empty-rejoin,stored-diagnosis"
         await reboot(sim, "n3")
         assert await get(cluster, "n3") == b"value"

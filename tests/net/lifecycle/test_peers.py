@@ -123,7 +123,7 @@ async def test_old_members_stop_at_a_recovery_whose_address_is_only_in_their_lis
         await site.until(lambda: a.db or b.db or (a.has_exited and b.has_exited))
     for node in (a, b):
         assert not site.raft_node(node).leader_changes
-        assert "was recovered without it" in str(node.error)
+        assert "was recovered or restored without it" in str(node.error)
 
 
 @simulated
@@ -146,75 +146,70 @@ async def test_recovery_replaces_a_joined_incarnation_that_the_log_has_not_reach
     (a,) = await site.found("a")
     await site.stop(a)
     joined = Incarnation(7, index=1000, ancestors=(site.incarnation_of(a),))
-    await site.world.host(a.host).run(lambda: Path("state/member/joined").write_bytes(joined.encode()))
+    content = b'{"joined": %b}' % joined.encode()
+    await site.world.host(a.host).run(Path("state/member/identity").write_bytes, content)
     await site.world.host(a.host).run("tercetutl recover /data/state")
     await site.start(a)
     await site.until(lambda: a.db)
     assert site.incarnation_of(a) != joined.id
 
 
-@simulated
-async def test_members_move_in_turn_and_together_and_keep_their_ids(site: Deployment) -> None:
-    for node in await site.found("abc"):
-        await site.start(await site.move(node))
-        await site.converge()
-    await site.start(*[await site.move(node) for node in list(site.nodes.values())], update=True)
+async def move_with_update(site: Deployment, node: Node) -> None:
+    other = next(other for other in site.nodes.values() if other is not node)
+    moved = await site.move(node)
+    await site.start(moved)
+    update = f"member update {node.member.member_id:x} --peer-urls=http://{moved.host}:2380"
+    await site.expect(moved, update)
+    async with tercet.connect(f"{other.host}:2379") as db:
+        await db.update_member(node.member.member_id, f"http://{moved.host}:2380")
     await site.converge()
+
+
+@simulated
+async def test_members_move_in_turn_after_an_update_and_keep_their_ids(site: Deployment) -> None:
+    for node in await site.found("abc"):
+        await move_with_update(site, node)
     assert len({member.member_id for member in site.starts}) == 3
 
 
 @simulated
-async def test_members_on_ports_of_one_host_swap_them(site: Deployment) -> None:
-    site.world._cluster.on_registered.remove(site._on_start)
-
-    async def program(ports: dict[str, int]) -> None:
-        peers = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
-
-        async def serve(name: str) -> None:
-            async with tercet.member(name, peers=peers) as db:
-                await trio.sleep(3)
-                for member in await db.members():
-                    assert list(member.peer_urls) == [f"http://{peers[member.name]}"]
-                    assert not member.client_urls
-                await trio.sleep(3)
-
-        async with trio.open_nursery() as nursery:
-            for name in peers:
-                nursery.start_soon(serve, name)
-
-    await site.world.host("one").run(program, {"a": 7001, "b": 7002, "c": 7003})
-    await site.world.host("one").run(program, {"a": 7002, "b": 7001, "c": 7003})
+async def test_clones_wait_although_they_are_a_majority(site: Deployment) -> None:
+    nodes = await site.found("abc")
+    clones = [await site.copy(node) for node in nodes]
+    for clone in clones:
+        clone.peers = {other.name: other.host for other in clones}
+    await site.start(*clones)
+    await site.expect(clones[0], "this data belongs at http://a1:2380")
+    await site.start(*nodes)
+    await site.converge()
+    assert not any(clone.member for clone in clones)
 
 
 @simulated
 async def test_copy_and_namesake_of_a_running_member_do_not_start(site: Deployment) -> None:
-    _, _, c = await site.found("abc")
+    a, b, c = await site.found("abc")
     copy = await site.copy(c)
     namesake = site.new_host("c")
-    await site.start(c)
+    b.peers = copy.peers
+    with site.world.cut(a.host), site.world.cut(c.host):
+        await site.start(b, c, copy)
+        await site.expect(copy, "this data belongs at http://c1:2380")
     await site.converge()
-    with site.world.cut(copy.host, c.host):
-        await site.start(copy, namesake)
-        await site.expect(copy, "c still runs at http://c1:2380")
-    await site.expect(copy, "this data is a copy")
+    await site.start(namesake)
     await site.expect(namesake, "c is already a member at http://c1:2380")
-    await site.stop(namesake, c)
-    await site.start(copy)
-    await site.expect(copy, "outdated copy")
     assert copy.member is namesake.member is None
 
 
 @simulated
 async def test_original_stops_once_it_finds_that_its_member_has_moved(site: Deployment) -> None:
     _, _, c = await site.found("abc")
-    await site.start(await site.move(c))
-    await site.converge()
+    await move_with_update(site, c)
     site.world._simulation.checkers.freeze()
     site.world._simulation.checkers.detach()  # they expect one process for each ID
     with site.world.cut(c.host):
         await site.start(c)
         await trio.sleep(3)
-    await site.expect(c, "c also runs at http://c2:2380")
+    await site.expect(c, "this data belongs at http://c2:2380")
     await site.converge()
 
 
@@ -265,6 +260,7 @@ async def test_all_leave_together_and_the_last_voter_keeps_the_data(site: Deploy
     await trio.sleep(3)
     (last,) = (node for node in nodes if node.error is None)
     await site.check_writes(last)
+    assert "keeps the only copy" in site.messages(last)
 
 
 @simulated
@@ -372,7 +368,7 @@ async def test_mistakes_in_a_running_cluster_are_named_within_10_seconds(site: D
     a.peers["c"] = d.peers["d"] = "typo"
     await site.start(a, d)
     await trio.sleep(10)
-    assert "c is at http://c1:2380, not at http://typo:2380" in site.messages(a)
+    assert "c is configured at http://typo:2380, but the cluster has stored" in site.messages(a)
     assert "cannot reach this node at http://typo:2380" in site.messages(d)
 
 
@@ -388,7 +384,7 @@ async def test_mistakes_in_a_running_cluster_are_named_within_10_seconds(site: D
         ({"peers": {"a": "x:70000"}}, "a=x:70000"),
         ({"peers": {"a": "0.0.0.0"}}, "at which the other nodes reach a"),
         ({"peers": ["a=x"]}, "must map names to addresses"),
-        ({"peers": {"a": "x"}, "initial_cluster_state": "new"}, "replaces --initial-cluster-state"),
+        ({"peers": {"a": "x"}, "discovery_srv": "x"}, "replaces --discovery-srv"),
     ],
 )
 async def test_invalid_peers_raise(options: dict[str, Any], message: str) -> None:
@@ -452,7 +448,7 @@ async def test_client_follows_a_restore_once_the_original_has_stopped(site: Depl
         await restore(site, a, snapshot)
         await site.start(a)
         await trio.sleep(10)
-        assert a.db and b.db and c.db
+        assert b.db and c.db and not a.db
         for _ in range(3):
             db._client.rotate()
             assert await db.get("key") == "later"
@@ -480,3 +476,104 @@ def test_restore_with_a_token_or_at_another_address_is_another_cluster(change: s
         assert node.member.cluster_id != old_id
 
     run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("flags", ["", "--initial-cluster-token new"])
+@pytest.mark.parametrize("others_start", ["before", "together", "afterward"])
+def test_restore_on_one_node_leaves_one_writable_cluster(others_start: str, flags: str) -> None:
+    async def test(site: Deployment) -> None:
+        a, b, c = await site.found("abc")
+        async with tercet.connect("a1:2379") as db:
+            snapshot = await save_snapshot(db)
+        await site.wipe(a)
+        await restore(site, a, snapshot, flags)
+        if others_start != "before":
+            await site.stop(b, c)
+        if others_start == "together":
+            await site.start(b, c)
+            await trio.sleep(0.3)  # they listen, but have no leader yet
+        await site.start(a)
+        if others_start == "afterward":
+            await site.until(lambda: a.db)
+            await site.start(b, c)
+            await site.until(lambda: b.has_exited and c.has_exited)
+            assert not site.raft_node(b).leader_changes
+        else:
+            await site.expect(a, "another history on b, c")
+            await site.stop(b, c)
+            await site.start(a)
+            await trio.sleep(5)
+            assert a.member is None
+
+    run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("state", "message"), [("new", "stop all nodes first"), ("existing", "never founds")]
+)
+def test_rollout_with_a_wrong_directory_founds_no_cluster(state: str, message: str) -> None:
+    async def test(site: Deployment) -> None:
+        nodes = await site.found("abc")
+        if state == "existing":
+            await site.stop(*nodes)
+        for node in nodes:
+            node.flags = {"data_dir": "wrong", "initial_cluster_state": state}
+            await site.start(node)
+            await trio.sleep(1)
+        await site.expect(nodes[2], message)
+        assert "no data in /data/wrong" in site.messages(nodes[2])
+        assert len(site.starts) == 3
+
+    run(test)
+
+
+@simulated
+async def test_empty_node_stops_if_its_data_appears(site: Deployment) -> None:
+    def mount() -> None:
+        Path("state").rename("mount point")
+        Path("volume").rename("state")
+
+    _, b = await site.found("ab")
+    await site.stop(b)
+    await site.world.host(b.host).run(Path("state").rename, "volume")
+    await site.start(b)
+    await site.expect(b, "no data in /data/state", 20)
+    await site.world.host(b.host).run(mount)
+    await site.expect(b, "data has appeared")
+    await site.start(b)
+    await site.converge()
+
+
+@simulated
+async def test_node_with_another_token_replaces_no_member(site: Deployment) -> None:
+    _, _, c = await site.found("abc")
+    stranger = site.new_host("c")
+    stranger.flags = {"initial_cluster_token": "staging"}
+    await site.stop(c)
+    await site.start(stranger)
+    await trio.sleep(10)
+    assert "another cluster token" in site.messages(stranger)
+    await site.start(c)
+    await site.converge()
+
+
+@simulated
+async def test_leave_does_not_count_a_voter_with_a_full_disk(site: Deployment) -> None:
+    a, _, c = await site.found("abc")
+    with site.world.inflict("small-disk", c.host, amount=80):
+        await trio.sleep(10)
+        await leave(site, a)
+    assert isinstance(a.error, tercet.Rejected) and "no quorum, because c" in str(a.error)
+
+
+@simulated
+async def test_removal_warns_if_a_list_is_no_majority_afterward(site: Deployment) -> None:
+    a, b = await site.found("ab")
+    await site.start(*site.add("c"))
+    await site.converge()
+    await trio.sleep(5)
+    async with tercet.connect("a1:2379") as db:
+        await db.remove_member(b.member.member_id)
+    assert "extend peers on a" in site.messages(a)

@@ -61,6 +61,7 @@ def test_member_that_has_lost_an_acknowledged_write_never_votes_again(
         disk = sim.world_for("reader").disk
         steps = recovery_steps(error, disk, cluster.config(victim), lambda *words: " ".join(words), ())
         assert "member remove" in steps and "tercetutl recover" in steps
+        assert ("only copy of acknowledged writes" in steps) == has_old_copy
 
     in_unchecked_cluster(test)
 
@@ -97,7 +98,7 @@ def test_record_of_missing_data_ends_when_the_member_is_added_again() -> None:
     in_unchecked_cluster(test)
 
 
-def test_members_that_a_recovery_has_removed_stop_without_an_election_and_store_nothing() -> None:
+def test_members_that_a_recovery_has_removed_stop_without_an_election_until_that_is_undone() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for name in cluster.names:
             sim.crash(name)
@@ -108,6 +109,22 @@ def test_members_that_a_recovery_has_removed_stop_without_an_election_and_store_
         assert not cluster.nodes["n2"].leader_changes and not cluster.nodes["n3"].leader_changes
         sim.crash("n1")
         await reboot(sim, "n2", "n3")
+        assert not sim.running("n2") and not sim.running("n3")
+        sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "stored-successor"
+        await reboot(sim, "n2", "n3")
         assert cluster.leader() in ("n2", "n3")
 
     in_unchecked_cluster(test)
+
+
+@pytest.mark.parametrize(
+    "name", ["cluster-token", "excluded", "force-new-cluster", "joined", "joining", "restoring", "identity"]
+)
+def test_former_marker_file_or_unknown_field_prevents_the_start(name: str) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        sim.world_for("n1").disk.write_atomic(f"/data/member/{name}", b'{"unknown": 1}')
+        await sim.sleep(1.0)  # blocking writes run ahead of virtual time
+        await reboot(sim, "n1")
+        assert f"member/{name}" in str(take_failure(sim, "n1"))
+
+    in_unchecked_cluster(test, members=1)

@@ -9,6 +9,7 @@ import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.http.health import HealthChecks
+from tercet.net.startup.identity_file import read_identity
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -22,6 +23,7 @@ from tests.support.net.startup.disasters import (
     member_names,
     put,
     reboot,
+    take_failure,
     warnings_of,
 )
 
@@ -180,11 +182,41 @@ def test_power_cut_at_any_disk_operation_of_the_forced_start_neither_skips_nor_r
             sim.restart("n1")
             await sim.sleep(9.0)
             assert await get(cluster, "n1") == b"old", operation
-            assert sim.world_for("n1").disk.exists("/data/member/force-new-cluster"), operation
+            assert read_identity(sim.world_for("n1").disk, "/data").has_used_force_flag, operation
             sim.crash("n1")
             host.disk.wipe()
             before.copy_to(host.disk, ("/data",))
         assert warnings_of(sim, "n1", "forced a new single-member cluster")
         assert operation > 20
+
+    in_unchecked_cluster(test)
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+def test_flag_at_another_address_never_joins_the_original_cluster(was_used: bool) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await put(cluster, "n1", b"original")
+        if was_used:
+            cluster.reconfigure("n1", force_new_cluster=True)
+            await reboot(sim, "n1")
+        cluster.move("n1")
+        cluster.reconfigure("n1", force_new_cluster=True)
+        await reboot(sim, "n1")
+        if was_used:
+            assert "force-once" in str(take_failure(sim, "n1"))
+            sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "force-once"
+            await reboot(sim, "n1")
+        await put(cluster, "n1", b"scratch")
+        assert await get(cluster, "n2") == b"original"
+
+    in_unchecked_cluster(test)
+
+
+def test_members_that_get_the_flag_together_see_each_other_and_ignore_it() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        for name in cluster.names:
+            cluster.reconfigure(name, force_new_cluster=True)
+        await reboot(sim, *cluster.names)
+        assert all(member_names(cluster, name) == ["n1", "n2", "n3"] for name in cluster.names)
 
     in_unchecked_cluster(test)

@@ -16,6 +16,7 @@ from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan
 from tercet.net.client.rpc import RpcClient
 from tercet.net.peers.transport import Peer, Peers, _Route
 from tercet.net.startup import auto_promote, force_flag, restore, survivors
+from tercet.net.startup.identity_file import StoredIdentity
 from tercet.sim.faults.runbooks import RUNBOOKS
 
 from tests.support.plans import seeded_plan
@@ -92,7 +93,7 @@ BUGS: dict[str, tuple[str, object, str, Callable[..., object]]] = {
     "recovery keeps acknowledged writes": ("recover", survivors, "force_new_cluster", keep_only_committed),
     "recovery leaves one member": ("recover", survivors, "force_new_cluster", ignore_uncommitted_changes),
     "needless recovery is rejected": ("recover", survivors.Survey, "check", do_nothing),
-    "a new cluster is forced once": ("recover", force_flag, "mark_flag_used", do_nothing),
+    "a new cluster is forced once": ("recover", force_flag, "read_identity", lambda *_: StoredIdentity()),
     "only a healthy learner is promoted": ("replace", auto_promote.AutoPromoter, "_check_lag", do_nothing),
     "a healthy learner is promoted": ("replace", Peers, "_serve_reverse", dial_in_reverse_once),
     "a client learns of a new voter": ("replace", RpcClient, "_use_endpoints_of", do_nothing),

@@ -50,7 +50,7 @@ async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls
         with ExitStack() as resources:
             survey = await open_survivors(real_world, configs, resources)
             newest = survey.newest
-            if not newest.members:
+            if not newest.report.members:
                 raise RecoveryRejected("the data lists no members; start the member with --force-new-cluster")
             if not context.flag("skip-peer-check"):
                 await survey.ask_peers(real_world, Dialer(real_world, tls), configs[0].request_timeout)
@@ -67,7 +67,7 @@ async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls
         raise Failure(ERROR, f"{describe(error)}. Correct this and repeat the command") from None
     except RecoveryRejected as error:
         raise Failure(ERROR, str(error)) from None
-    name = survey.name_of(newest.identity.member_id)
+    name = survey.name_of(newest.report.member_id)
     write(
         f"Recovered: {name} is now the only member. Start it on {newest.data_dir} with its usual settings, "
         "and add new members. Never start the other members on their old data.\n"

@@ -71,7 +71,7 @@ function remove(member) {
   const name = nameOf(member);
   const warning =
     "Removal is permanent and the member ID is never reused. " +
-    "Delete its data directory before adding it again as a new member.";
+    "Move its data directory aside before adding it again as a new member.";
   changeInDialog({
     title: `Remove ${name}?`,
     content: h("p", {}, warning),

@@ -1,0 +1,92 @@
+"""``member/identity``: what a node must remember about its place in a cluster, apart from its log."""
+
+from __future__ import annotations
+
+import posixpath
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from tercet.core.data_format import UnsupportedFormat
+from tercet.core.errors import Corruption
+from tercet.core.incarnation import NO_INCARNATION, Incarnation
+from tercet.core.members import MemberView
+
+from ..world import Disk
+
+#: Earlier builds kept these facts in separate files. Ignoring one could give a lost vote back.
+_FORMER_FILES: Final = ("cluster-token", "excluded", "force-new-cluster", "joined", "joining", "restoring")
+
+
+class Cause(StrEnum):
+    """The diagnosis that excludes a member."""
+
+    INCONSISTENT_DATA = "inconsistent data"
+    MISSING_DATA = "missing data"
+    REMOVED = "removed"
+    SUPERSEDED = "superseded"
+
+
+class Exclusion(msgspec.Struct, frozen=True):
+    """Why a member must not start again (``net.startup.exclusion``)."""
+
+    member_id: int
+    cause: Cause
+    message: str  # of the original error
+    members: tuple[MemberView, ...] = ()  # the peers' view, if the data is missing
+
+
+class Stage(StrEnum):
+    EMPTY = "empty"  # the node has sent no Raft message under this ID, so its log may be deleted
+    LEARNER = "learner"
+    EVICTED = "evicted"  # its log belongs to no member, and may be deleted
+
+
+class Join(msgspec.Struct, frozen=True):
+    """The member ID of a node with ``peers``, from its first start until it is a voter."""
+
+    member_id: int
+    stage: Stage
+    owner: str = ""  # an empty node's name and URL, so that a copy of its directory draws another ID
+
+
+class StoredIdentity(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The content of the file, in JSON. Without the file, all fields have their defaults."""
+
+    token: str | None = None  # of the first start, if the member's ID is derived from it
+    join: Join | None = None
+    #: The incarnation to which the member was added. Its log first passes through that one's ancestors.
+    joined: Incarnation = NO_INCARNATION
+    exclusion: Exclusion | None = None
+    rivals: tuple[str, ...] = ()  # see ``core.lifecycle.find_rivals``
+    has_used_force_flag: bool = False  # until a start without the flag (``net.startup.force_flag``)
+    is_restoring: bool = False  # an interrupted restore would otherwise look like a new, empty cluster
+
+    def stage_of(self, member_id: int) -> Stage | None:
+        """Return the stage of a member ID, or None if it is not joining."""
+        return self.join.stage if self.join is not None and self.join.member_id == member_id else None
+
+
+def read_identity(disk: Disk, data_dir: str) -> StoredIdentity:
+    """Read the file. This blocks. Raises ``Corruption``, ``UnsupportedFormat`` or ``OSError``."""
+    for name in _FORMER_FILES:
+        if disk.exists(posixpath.join(data_dir, "member", name)):
+            raise UnsupportedFormat(
+                f"{data_dir} has member/{name}, which this build does not read: use the build of Tercet that "
+                "wrote it, or restore a snapshot"
+            )
+    path = posixpath.join(data_dir, "member", "identity")
+    try:
+        return msgspec.json.decode(disk.read(path) if disk.exists(path) else b"{}", type=StoredIdentity)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        raise Corruption(f"{path} is damaged; it records whether this member may start") from None
+
+
+def update_identity(disk: Disk, data_dir: str, **changes: object) -> None:
+    """Replace fields of ``StoredIdentity`` atomically and durably. Blocks and raises as a read does."""
+    stored = read_identity(disk, data_dir)
+    updated = msgspec.structs.replace(stored, **changes)
+    if updated != stored:
+        disk.make_dirs(posixpath.join(data_dir, "member"))
+        disk.write_atomic(posixpath.join(data_dir, "member", "identity"), msgspec.json.encode(updated))
