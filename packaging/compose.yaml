@@ -1,6 +1,7 @@
 # A three-member cluster with client ports 2379, 22379 and 32379 on the host:
 #   podman compose -f packaging/compose.yaml up --build
 #   etcdctl --endpoints localhost:2379,localhost:22379,localhost:32379 put hello world
+# After the first start, add --initial-cluster-state=existing, so that missing volumes found no empty cluster.
 x-member: &member
   build:
     context: ..

@@ -100,7 +100,7 @@ def member(
     Args:
         name: The member's name, unique within the cluster.
         peers: The address of each node by name, including this one. With it, the same call founds the
-            cluster, restarts, joins, replaces a member that has lost its data, or moves it. ``"host"`` means
+            cluster, restarts, joins, or replaces a member that has lost its data. ``"host"`` means
             port 2380 for peers and 2379 for clients. ``"host:port"`` is the peer port of a node that serves
             clients only on ``listen_client_urls``. None: only ``flags`` describe the cluster.
         machines: The state machine classes that the cluster's members run.

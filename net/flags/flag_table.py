@@ -360,8 +360,8 @@ _OTHER = (
         "",
         "Tercet",
         _USED,
-        "All nodes, as NAME=HOST or NAME=HOST:PEER-PORT, separated by commas. This node then founds, joins, "
-        "replaces or moves by itself. Replaces --initial-cluster. Its own HOST alone means the ports 2380 "
+        "All nodes, as NAME=HOST or NAME=HOST:PEER-PORT, separated by commas. This node then founds, joins "
+        "or rejoins by itself. Replaces --initial-cluster. Its own HOST alone means the ports 2380 "
         "and 2379; with a port, it serves clients only on --listen-client-urls.",
     ),
     Flag("max-learners", _I, "1", "Features", _USED, "Maximum number of learners."),

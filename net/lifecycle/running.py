@@ -120,7 +120,8 @@ class Lifecycle:
                 return
             # This member has started while it was cut off, so it has missed an update of its address.
             decision = lifecycle.decide_restart(own, {url: node}, checks_address=self._checks_address)
-            if isinstance(decision, Wait) and node.has_leader and node.members_index > own.last_index:
+            is_ahead = node.has_leader and node.members_index > own.last_index
+            if isinstance(decision, Wait) and is_ahead and not self._node.leader_changes:
                 raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
         for url, claim in lifecycle.competing_claims(own, reports).items():
             self._node.guard.on_claim_at(url, claim)

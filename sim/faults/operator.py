@@ -286,11 +286,13 @@ class Operator(Generic[HostsT, ClusterT]):
     async def start_with_peers(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Restart the members with ``--peers``, and let a node join, replace the target, or move it.
 
-        The members make the change by themselves. At their next start, they have etcd's flags again.
+        Only a move needs a request. At their next start, the members have etcd's flags again.
         """
         cluster = self.cluster
         name = task.target or self._new_name()
         others = [other for other in cluster.names if other != name]
+        if task.fault.kind == "replace":
+            await self._move_peer_url(client, name)
         cluster.peers = (*others, name)
 
         async def start(host: str) -> None:
@@ -304,8 +306,6 @@ class Operator(Generic[HostsT, ClusterT]):
             while cluster.members.get(host) is previous or not cluster.members[host].ready.is_set():
                 await self.sim.sleep(_POLL_SECONDS)
 
-        if task.fault.kind == "replace":
-            cluster.move(name)
         for other in others:
             await start(other)
         if task.fault.kind == "wipe":

@@ -270,4 +270,11 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
         path, body = "/v3/kv/deleterange", {"key": "bm8="}
         assert set(pool.map(lambda _: cluster.members[0].http(path, body), range(8))) == {None}
     expect("TercetWritesFail")
+
+    cluster.members[1].start()
+    cluster.leader()
+    recover = [Path(sys.executable).with_name("tercetutl"), "recover", "--skip-peer-check"]
+    subprocess.run([*recover, cluster.members[2].data_dir], check=True)
+    cluster.members[2].start()
+    expect("TercetClusterSplit")
     assert sorted(seen) == sorted(ALERTS)

@@ -577,3 +577,22 @@ async def test_removal_warns_if_a_list_is_no_majority_afterward(site: Deployment
     async with tercet.connect("a1:2379") as db:
         await db.remove_member(b.member.member_id)
     assert "extend peers on a" in site.messages(a)
+
+
+@simulated
+async def test_node_that_receives_its_snapshot_shows_progress_and_asks_for_no_quorum(
+    site: Deployment,
+) -> None:
+    a, b = site.add("ab")
+    a.peers = {"a": a.host}
+    a.flags = {"snapshot_count": 5, "snapshot_catchup_entries": 1}
+    await site.start(a)
+    await site.until(lambda: a.db)
+    async with tercet.connect("a1:2379") as db:
+        for number in range(20):
+            await db.put(str(number), "x" * 100_000)
+    await site.start(a, update=True)
+    with site.world.inflict("bandwidth", b.host, amount=100):
+        await site.start(b)
+        await site.expect(b, "is receiving a snapshot, and has", 20)
+    assert "quorum" not in site.messages(b)
