@@ -32,11 +32,6 @@ _WRONG_PORT: Final = (
 )
 
 
-def empty_report(config: MemberConfig, member_id: int) -> NodeReport:
-    url = config.initial_advertise_peer_urls[0]
-    return NodeReport(config.name, dict(config.peers), url, member_id, token=config.initial_cluster_token)
-
-
 def with_data(report: NodeReport, cluster_id: int, claim: Claim, members: Members, log: Log) -> NodeReport:
     """Add the state of a node to its ``empty_report``."""
     founders = initial_voters(map(log.entry, range(log.base_index + 1, log.last_index + 1)))

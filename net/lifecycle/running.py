@@ -30,8 +30,9 @@ from ..parts import MemberParts
 from ..peers.transport import Peers
 from ..server.health_monitor import HealthMonitor
 from ..startup.bootstrap import BootstrapError
+from ..startup.peer_members import empty_report
 from ..world import World
-from .inquiries import QUIET_SECONDS, Inquirer, empty_report, with_data
+from .inquiries import QUIET_SECONDS, Inquirer, with_data
 
 LEAVE_TIMEOUTS: Final = 2  # request timeouts after which ``leave`` gives up
 _APPLY_METHOD: Final = "member/apply"

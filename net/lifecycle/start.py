@@ -36,11 +36,12 @@ from ..server.http.handlers import TEXT, Request, Response
 from ..startup.bootstrap import BootstrapError, BootstrapResult, identity_on_disk
 from ..startup.discovery_srv import has_log
 from ..startup.identity_file import Join, Stage, read_identity, update_identity
+from ..startup.peer_members import empty_report
 from ..startup.recovery import RecoveredState
 from ..storage.wal import create_and_lock
 from ..tls.listener import HANDSHAKE_SECONDS
 from ..world import World
-from .inquiries import Inquirer, empty_report, with_data
+from .inquiries import Inquirer, with_data
 
 _PROBE_DELAY_TIMEOUTS: Final = 2  # peer timeouts; an ordinary restart decides within one
 _HAS_APPEARED: Final = "data has appeared there since this node started: start it again"
@@ -55,15 +56,12 @@ async def find_place(
     Raises:
         BootstrapError, DirectoryLocked, Corruption, OSError: The data directory is unusable.
     """
-    objection = ""
-    if config.initial_cluster_state == "existing":
-        objection = 'has the initial cluster state "existing", and never founds a cluster'
     directories = (posixpath.join(config.data_dir, "member"), config.wal_directory)
     lock = create_and_lock(world, config.data_dir, directories, config.wal_directory)
     try:
         while True:
             own = empty_report(config, _prepare_empty(world, config))
-            node = _StartingNode(world, config, listeners, msgspec.structs.replace(own, objection=objection))
+            node = _StartingNode(world, config, listeners, own)
             if has_seen_cluster:
                 node.object_to_founding()
             match await node.decide():
@@ -181,6 +179,8 @@ class _StartingNode:
         self._listeners = listeners
         self._own = own
         note = ""
+        if config.initial_cluster_state == "existing":
+            self._own = msgspec.structs.replace(own, objection='has the state "existing", so it never founds')
         if not own.cluster_id:
             path = posixpath.abspath(config.data_dir)
             note = f" (there is no data in {path}; if there should be, first check the path and its volume)"

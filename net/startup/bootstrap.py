@@ -42,7 +42,7 @@ from ..dial import Dialer
 from ..tls.context import peer_client_tls
 from ..world import World
 from .identity_file import read_identity
-from .peer_members import FETCH_SECONDS, MemberRow, fetch_members, fetch_report
+from .peer_members import FETCH_SECONDS, fetch_members, fetch_report
 from .url_compare import resolve_urls, same_urls
 
 _NO_PEER_RESPONDED: Final = (
@@ -188,7 +188,7 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, identity: 
     own_id = identity.member_id
     foreign_urls: list[str] = []
     old_urls: list[str] = []
-    evidence: list[list[MemberRow]] = []  # the member lists in which it has started
+    evidence: list[list[MemberView]] = []  # the member lists in which it has started
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
 
     async def query(urls: tuple[str, ...]) -> None:
@@ -196,12 +196,12 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, identity: 
         response = await fetch_members(world, dialer, urls, _best_effort_seconds(config))
         if response is None:
             return
-        started_ids = {row.id for row in response.rows if row.clientURLs}
+        started_ids = {row.id for row in response.rows if row.client_urls}
         if own_id in started_ids:
             evidence.append(response.rows)
         # A peer with mistyped flags has another cluster ID too, but it has never had a quorum.
         elif (started_ids or response.incarnation.id) and response.cluster_id != identity.cluster_id:
-            if any(url in config.own_peer_urls for row in response.rows for url in row.peerURLs):
+            if any(url in config.own_peer_urls for row in response.rows for url in row.peer_urls):
                 old_urls.extend(urls)
             else:
                 foreign_urls.extend(urls)
@@ -211,7 +211,7 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, identity: 
             if peer_id != own_id:
                 nursery.start_soon(query, urls)
     if evidence:
-        raise AlreadyStarted(own_id, [row.view() for row in evidence[0]])
+        raise AlreadyStarted(own_id, evidence[0])
     if not Safeguard.OTHER_CLUSTER.is_enabled(world.environment):
         return []
     if foreign_urls:

@@ -23,6 +23,7 @@ from tercet.core.wire.peer import (
 )
 
 from ..channel import read_frames
+from ..config import MemberConfig
 from ..dial import Dialer
 from ..http_client import http_request
 from ..world import Connection, World
@@ -33,27 +34,21 @@ FETCH_SECONDS: Final = 10.0
 _REPORT_BYTES_MAX: Final = 1 << 20
 
 
-class MemberRow(msgspec.Struct):
+class _MemberRow(msgspec.Struct):
     """One member in a ``/members`` response. A member with client URLs has started before."""
 
     id: int
     name: str = ""
-    peerURLs: list[str] = []
-    clientURLs: list[str] = []
+    peerURLs: tuple[str, ...] = ()
+    clientURLs: tuple[str, ...] = ()
     isLearner: bool = False
-
-    def view(self) -> MemberView:
-        """Convert the row to a ``MemberView``."""
-        return MemberView(
-            self.id, self.name, tuple(self.peerURLs), tuple(self.clientURLs), is_learner=self.isLearner
-        )
 
 
 class ClusterMembers(NamedTuple):
     """A member's response to ``GET /members``."""
 
     cluster_id: int
-    rows: list[MemberRow]
+    rows: list[MemberView]
     incarnation: Incarnation
 
 
@@ -72,6 +67,11 @@ async def fetch_members(
             except (OSError, ValueError, trio.ClosedResourceError) as problem:
                 world.probe.log("debug", "could not get cluster response", url=url, error=str(problem))
     return None
+
+
+def empty_report(config: MemberConfig, member_id: int) -> NodeReport:
+    url = config.initial_advertise_peer_urls[0]
+    return NodeReport(config.name, dict(config.peers), url, member_id, token=config.initial_cluster_token)
 
 
 async def fetch_report(connection: Connection, sender: int, apply_as: str = "") -> NodeReport | str:
@@ -96,4 +96,6 @@ async def _fetch(dialer: Dialer, url: str) -> ClusterMembers:
         raise ValueError(f"status {response.status}")
     cluster_id = int(response.headers.get(b"x-etcd-cluster-id", b"0"), 16)
     incarnation = Incarnation.decode(response.headers.get(b"x-tercet-incarnation", b""))
-    return ClusterMembers(cluster_id, msgspec.json.decode(response.body, type=list[MemberRow]), incarnation)
+    rows = msgspec.json.decode(response.body, type=list[_MemberRow])
+    members = [MemberView(row.id, row.name, row.peerURLs, row.clientURLs, row.isLearner) for row in rows]
+    return ClusterMembers(cluster_id, members, incarnation)

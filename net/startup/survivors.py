@@ -37,7 +37,7 @@ from ..storage.wal import Storage
 from ..world import World
 from .bootstrap import identity_on_disk
 from .identity_file import Cause, read_identity, update_identity
-from .peer_members import fetch_report
+from .peer_members import empty_report, fetch_report
 from .placeholder import has_etcd_database
 from .recovery import committer_config, load_log
 from .replay import REPLAY_BYTES
@@ -100,18 +100,14 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
     forced_state, forced_entries = force_new_cluster(
         identity.member_id, hard_state, tuple(accepted), applied_configuration, config.own_peer_urls
     )
-    report = NodeReport(
-        config.name,
-        dict(config.peers),
-        config.initial_advertise_peer_urls[0],
-        identity.member_id,
-        identity.cluster_id,
+    report = msgspec.structs.replace(
+        empty_report(config, identity.member_id),
+        cluster_id=identity.cluster_id,
         claim=Claim(machine.incarnation, is_committed=bool(machine.incarnation.id)),
         members=machine.members.all(),
         last_term=machine.applied_term,
         last_index=machine.applied_index,
         revision=machine.store.revision,
-        token=config.initial_cluster_token,
         rivals=stored.rivals,
     )
     exclusion = ""

@@ -94,8 +94,8 @@ class Endpoints:
             fields = {"peer-urls": self._peer_urls}
             self._world.probe.log("warn", "failed to get cluster from remote peers", **fields)
             return
-        self._update_client_urls({url for row in response.rows for url in row.view().endpoints})
-        peers = tuple(sorted(url for row in response.rows for url in row.peerURLs))
+        self._update_client_urls({url for row in response.rows for url in row.endpoints})
+        peers = tuple(sorted(url for row in response.rows for url in row.peer_urls))
         if peers != self._peer_urls or not self._world.disk.exists(self._path):
             self._peer_urls = peers
             await self._save_peers(peers)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
 
 from tercet.net.config import MemberConfig
 from tercet.net.member import run_member
-from tercet.net.startup.bootstrap import save_token
+from tercet.net.startup.bootstrap import plan_start
+from tercet.net.startup.identity_file import read_identity
 from tercet.net.startup.placeholder import write_placeholder
+from tercet.net.startup.recovery import recover
 from tercet.net.startup.restore import RestoreError, check_restored
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -67,9 +70,10 @@ def test_restart_does_not_take_the_placeholder_for_a_database_of_etcd() -> None:
 )
 def test_discovery_token_is_not_stored_as_the_cluster_token(config: MemberConfig) -> None:
     async def test(world: World) -> None:
-        world.disk.make_dirs("/data/member")
-        save_token(world, replace(config, data_dir="/data"))
-        assert world.disk.list("/data/member") == []
+        with ExitStack() as resources:
+            start = await plan_start(world, MemberConfig(data_dir="/data"))
+            await recover(world, replace(config, data_dir="/data"), start, resources)
+        assert read_identity(world.disk, "/data").token is None
 
     run_in_world(test)
 
