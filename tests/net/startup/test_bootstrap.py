@@ -42,7 +42,7 @@ def test_power_cut_during_the_first_start_never_leaves_a_wal_without_snap_db() -
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         host = sim.host("n1")
         cuts_with_wal = 0
-        for operation in range(1, 30):
+        for operation in range(1, 36):
             sim.crash("n1")
             host.disk.wipe()
             host.arm("disk", operation)

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from tercet.core import lifecycle
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.lifecycle import running
@@ -195,10 +196,16 @@ def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.Monk
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    ("kind", "commands"), [("grow", {"ADD"}), ("replace", {"UPDATE"}), ("wipe", {"REMOVE", "ADD"})]
-)
+@pytest.mark.parametrize(("kind", "commands"), [("grow", {"ADD"}), ("wipe", {"REMOVE", "ADD"})])
 def test_members_with_peers_make_the_change_by_themselves(kind: str, commands: set[str]) -> None:
     with patch.object(running, "conditional_change", wraps=running.conditional_change) as change:
         run_with(kind, amount=operator.WITH_PEERS)
     assert {call.args[0].name for call in change.call_args_list} == commands
+
+
+@pytest.mark.costly
+def test_member_with_peers_moves_after_the_operator_has_updated_its_address() -> None:
+    with patch.object(lifecycle, "decide_restart", wraps=lifecycle.decide_restart) as decide:
+        run_with("replace", amount=operator.WITH_PEERS)
+    ports = {call.args[0].url.rpartition(":")[2] for call in decide.call_args_list}
+    assert len(ports) == 2

@@ -44,6 +44,7 @@ class FakeMember:
         self.machine = Machine()
         self.machine.members.load([MemberView(101, "", ("http://localhost:2380",))], [])
         self.is_learner = False
+        self.is_displaced = False
         self.pending_bytes = 0
         self.database_size = lambda: (8192, 4096)
         self.on_installed: list[Callable[[int], None]] = []
