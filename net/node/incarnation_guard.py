@@ -1,7 +1,7 @@
 """Keep a member with its incarnation: apply ``core.incarnation_rule``, and react to other incarnations.
 
 A recovery or a restore removes the other members without their knowledge, and they could form a second
-quorum. So a member that has no leader, and finds a successor at the address of a peer, is *superseded*: it
+quorum. So a member that has no leader, and finds a successor at the address of a peer, is superseded: it
 does not vote, and then stops for good. One that has a leader continues: the successor may be a mistake.
 
 With etcd's flags, a founder that has lost its disk bootstraps again. It is *displaced*, and rejects requests,

@@ -70,4 +70,4 @@ def test_command_rejects_mistakes_and_recovers_the_newest_directory(
 
         second.start()
         assert second.process is not None and second.process.wait(TIMEOUT) == 0
-        assert "its cluster was recovered without it" in second.log
+        assert "was recovered or restored without it" in second.log

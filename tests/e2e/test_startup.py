@@ -116,7 +116,7 @@ def test_interrupted_restore_is_never_served_as_complete(
             assert found.get("count") == "50" or not began
         else:
             assert member.process.returncode == 1
-            assert "is incomplete: remove the directory and restore again" in member.log
+            assert "is incomplete: move it aside and restore again" in member.log
             assert "Traceback" not in member.log
     finally:
         target.kill_all()
