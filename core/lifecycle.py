@@ -322,7 +322,7 @@ def decide_join(
 def decide_leave(
     members: Sequence[MemberView], member: MemberView, problems: Mapping[int, str]
 ) -> Change | Wait | None:
-    """Decide whether a member may leave. ``problems`` says by ID why a voter does not count."""
+    """Decide whether a member may leave. ``problems`` is that of the cluster's ``Health``."""
     if member.is_learner:
         return Change(MemberCommand.REMOVE, member)
     voters = [other for other in members if not other.is_learner and other.id != member.id]

@@ -1,4 +1,4 @@
-"""``member/identity``: what a node must remember about its place in a cluster, apart from its log."""
+"""``member/identity``: the facts about a node's place in a cluster that are not in its log."""
 
 from __future__ import annotations
 
