@@ -1,6 +1,8 @@
 """A Hypothesis state machine over the life cycle of embedded nodes, under crashes and partitions.
 
-No rule waits for its effect, so operations overlap. ``LIFECYCLE_EXAMPLES=2000`` selects a long search.
+The operator also makes mistakes with a second history: copies, backups, forced recoveries, and another
+cluster with the same names. ``LifecycleChecker`` has the safety properties, and ``settle`` checks liveness.
+Few rules wait for their effect, so operations overlap. ``LIFECYCLE_EXAMPLES=2000`` selects a long search.
 """
 
 from __future__ import annotations
@@ -9,49 +11,61 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from string import ascii_lowercase
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
 from hypothesis import Phase, seed, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.internal.conjecture.engine import ConjectureRunner
+from hypothesis.stateful import initialize, rule, run_state_machine_as_test
 from msgspec.structs import replace
 
 import tercet
 from tercet.core import lifecycle
 from tercet.core.members import Members
 from tercet.jepsen_like.testing.stateful import ClusterMachine
+from tercet.net.common.safeguards import Safeguard
 
-from tests.support.net.deployment import Deployment, Node
+from tests.support.net.deployment import Deployment, Directory, Node
+from tests.support.net.lifecycle_checker import REMOVED, LifecycleChecker
 
 LONG_SEARCH = int(os.environ.get("LIFECYCLE_EXAMPLES", "0"))
-RULES = ("add", "restart", "stop", "wipe", "move", "leave", "clone", "force_recovery")
+RULES: list[str] = []
 NODES_MAX = 5
+STRAYS_MAX = 3  # no rule adds further ones to this many
+SAMPLE_SECONDS = 0.25
+RESTART_SECONDS = 2  # between two starts by the service manager
+FORCE = {"force_new_cluster": True}
 OUTCOMES: Counter[str] = Counter()
-REMEDY = re.compile("tercetutl recover|delete|stop one|aside|member remove|correct the lists")
+REMEDY = "stop one|stop all nodes|aside|member remove|correct the lists"
 
 #: The founder and the newest node are the most interesting ones.
 indexes = st.sampled_from((0, -1, 1, 2, 3, 0, -1))
 groups = st.lists(indexes, min_size=1, max_size=3)
-pauses = st.sampled_from((3, 1, 0.3, 0.01, 3, 6))
+pauses = st.sampled_from((3, 1, 0.3, 0.01, 2, 7))
+#: What happens to the other nodes while one is restored or recovered. Only "emptied" follows the guide.
+fates = st.sampled_from(("stopped", "running", "cut off", "emptied"))
 #: The kind, the index of the target (None: the subject of the rule), milliseconds, and the count of
 #: operations after which an armed crash happens.
-faults = st.tuples(
-    st.sampled_from(("isolate", "", "crash-at-disk", "crash-at-network", "power-cut", "pause", "partition")),
+faults = st.none() | st.tuples(
+    st.sampled_from(("isolate", "crash-at-disk", "crash-at-network", "power-cut", "pause", "partition")),
     st.sampled_from((None, 0, None, 1, -1)),
     st.sampled_from((3000, 500, 7000)),
     st.integers(1, 90),
-).map(lambda fault: fault if fault[0] else None)
+)
 
 
 def simulated(method: Callable[..., Any]) -> Callable[..., None]:
     """Turn an async method into a rule that runs it in the simulation."""
 
     def run(self: LifecycleMachine, **arguments: Any) -> None:
-        self.run(lambda: method(self, **arguments))
+        self.run(partial(method, self, **arguments))
 
+    RULES.append(method.__name__)
     run.__name__ = method.__name__
     return run
 
@@ -64,22 +78,28 @@ class LifecycleMachine(ClusterMachine):
     def __init__(self) -> None:
         super().__init__()
         self.names = iter(ascii_lowercase)
-        self.healed_at = 0.0
-        self.has_cloned = False
-        self.leavers: set[str] = set()
+        self.emptied: set[Node] = set()  # by ``keep_history_of``
+        self.has_restored = False
+        self.has_rivals = False  # the operator has left the data of two histories on the nodes
+        self.missing: dict[Node, Directory] = {}
 
     @initialize(
         world_seed=st.integers(0, 999),
-        size=st.sampled_from((3, 1, 3, 2, 1, 3)),
-        fault=st.none() | faults,
+        size=st.sampled_from((3, 1, 3, 2, 3)),
+        has_service_manager=st.booleans(),
+        fault=faults,
         pause=pauses,
     )
-    def found(self, world_seed: int, size: int, fault: Any, pause: float) -> None:
+    def found(self, world_seed: int, size: int, has_service_manager: bool, fault: Any, pause: float) -> None:
         self.world = tercet.SimulatedWorld(world_seed)
+        # Campaigns check the power cuts that a run does not have. Here, they would only cost examples.
+        self.world._simulation.checkers._new_history.keywords["hypothetical"] = False
+        self.has_service_manager = has_service_manager
         self.keeps_quorum = world_seed % 3 != 2
         # Half of the clusters compact their logs, so that a new member needs a snapshot.
         short_log = {"snapshot_count": 5, "snapshot_catchup_entries": 2} if world_seed % 2 else {}
         self.site = Deployment(self.world, **short_log)
+        self.checker = LifecycleChecker(self.site)
         self.run(lambda: self.launch(self.new_nodes(size), fault, pause if fault else 3))
 
     def new_nodes(self, count: int) -> list[Node]:
@@ -97,14 +117,41 @@ class LifecycleMachine(ClusterMachine):
                 targets += subjects
             hosts = tuple(dict.fromkeys(node.host for node in targets))
             self.world.play((tercet.Fault(0, kind, milliseconds, hosts, count if "-at-" in kind else 0),))
-            self.healed_at = max(self.healed_at, self.world.now + 2 * milliseconds / 1000)
+            self.checker.healed_at = max(self.checker.healed_at, self.world.now + 2 * milliseconds / 1000)
 
     async def launch(self, nodes: list[Node], fault: Any, pause: float, *, update: bool = False) -> None:
         await self.site.stop(*nodes)
         self.inject(fault, nodes)
         await trio.sleep(0.001)
         await self.site.start(*nodes, update=update)
-        await trio.sleep(pause)
+        await self.watch(pause)
+
+    async def watch(self, seconds: float, until: Callable[[], object] = lambda: False) -> None:
+        """Let time pass, check the properties, and act as the service manager."""
+        site = self.site
+        deadline = self.world.now + seconds
+        while self.world.now < deadline and not until():
+            for node in (*site.nodes.values(), *site.strays):
+                is_due = node.has_exited and self.world.now > node.started_at + RESTART_SECONDS
+                if self.has_service_manager and node.program is not None and is_due:
+                    self.checker.check()
+                    await site.start(node)
+            await trio.sleep(min(seconds, SAMPLE_SECONDS))
+            self.checker.check()
+
+    def is_calm(self) -> bool:
+        return self.world.now > self.checker.healed_at
+
+    def is_healthy(self) -> bool:
+        is_leaving = any(node.leaves.is_set() for node in self.site.nodes.values())
+        has_leader = any(node.member and node.member.is_leader for node in self.site.nodes.values())
+        return self.is_calm() and has_leader and self.site.has_converged() and not is_leaving
+
+    def has_lost_quorum(self, *also_wiped: Node) -> bool:
+        wiped_ids = {node.member.member_id for node in also_wiped if node.member}
+        return self.checker.has_lost_quorum(self.site.lost_ids | wiped_ids)
+
+    # The life cycle of one history.
 
     @rule(count=st.integers(1, 2), extend_lists=st.booleans(), fault=faults, pause=pauses)
     @simulated
@@ -123,7 +170,7 @@ class LifecycleMachine(ClusterMachine):
     @simulated
     async def stop(self, index: int, pause: float) -> None:
         await self.site.stop(*self.select([index]))
-        await trio.sleep(pause)
+        await self.watch(pause)
 
     @rule(group=st.lists(indexes, min_size=1, max_size=2), fault=faults, pause=pauses)
     @simulated
@@ -133,18 +180,32 @@ class LifecycleMachine(ClusterMachine):
         while nodes and self.keeps_quorum and self.has_lost_quorum(*nodes):
             nodes.pop()
         if not nodes:
-            await trio.sleep(pause)
+            await self.watch(pause)
             return
         await self.site.wipe(*nodes)
         await self.launch(nodes, fault, pause)
 
-    @rule(group=groups, fault=faults, pause=pauses)
+    @rule(index=indexes, keeps_data=st.booleans(), fault=faults, pause=pauses)
     @simulated
-    async def move(self, group: list[int], fault: Any, pause: float) -> None:
-        nodes = self.select(group)
-        await self.site.stop(*nodes)
-        await self.site.wipe(*[node for node in nodes if node.member is None])  # it would draw a new ID
-        await self.launch([await self.site.move(node) for node in nodes], fault, pause, update=True)
+    async def move(self, index: int, keeps_data: bool, fault: Any, pause: float) -> None:
+        """Update a member's address and move its data, or start an empty node with its name."""
+        site = self.site
+        (node,) = self.select([index])
+        if keeps_data and self.is_healthy():
+            moved = site.new_host(node.name)
+            if len(site.nodes) > 1:
+                async with site.connect(site.leader()) as db:
+                    await db.update_member(node.member.member_id, moved.url)
+            await site.put_back(moved, await site.move_aside(node))
+            OUTCOMES["moved with its data"] += 1
+        elif self.keeps_quorum and self.has_lost_quorum(node):
+            return
+        else:
+            moved = site.new_host(node.name)
+            await site.wipe(node)
+        self.missing.pop(node, None)
+        site.nodes[node.name] = moved
+        await self.launch([moved], fault, pause)
 
     @rule(group=groups, fault=faults, pause=pauses)
     @simulated
@@ -152,127 +213,210 @@ class LifecycleMachine(ClusterMachine):
         nodes = self.select(group)
         self.inject(fault, nodes)
         for node in nodes:
-            self.leavers.add(node.name)
+            self.checker.leavers.add(node.name)
             node.leaves.set()
-        await trio.sleep(pause)
+        await self.watch(pause)
 
-    @rule(index=indexes, companions=st.none() | st.lists(indexes, max_size=1))
+    # A second history on the cluster's own nodes.
+
+    @rule(group=st.none() | groups, returns=st.booleans(), pause=pauses)
     @simulated
-    async def clone(self, index: int, companions: list[int] | None) -> None:
-        """Start a copy beside its original, or in a minority with ``companions``. It must not take part.
+    async def miss_directories(self, group: list[int] | None, returns: bool, pause: float) -> None:
+        """Restart nodes (None: all) in turn without their volumes. Those return now, or at the end."""
+        for node in self.select(group or list(range(NODES_MAX))):
+            if node not in self.missing:
+                self.missing[node] = await self.site.move_aside(node)
+                self.checker.missed_ids |= self.missing[node].member_ids
+                await self.launch([node], None, min(pause, 2))
+        await self.watch(pause)
+        if returns:
+            await self.return_directories()
 
-        A copy whose original the leader cannot reach is a move, so this needs a healthy cluster.
-        """
-        site = self.site
-        is_healthy = site.has_converged() and self.world.now > self.healed_at and not self.leavers
-        if not is_healthy or len(site.nodes) < 3 or self.has_cloned:
-            return
-        self.has_cloned = True
-        OUTCOMES["a member was cloned"] += 1
-        (original,) = self.select([index])
-        copy = await site.copy(original)
-        await site.start(original)
-        await site.until(site.has_converged)
-        if companions is not None:
-            others = [node for node in self.select(companions) if node is not original]
-            self.inject(("partition", None, 4000, 0), [copy, *others])
-        await self.launch([copy], None, 3.5)
-        await site.stop(copy)
-        assert copy.member is None, "a member runs twice"
+    async def return_directories(self) -> None:
+        for node, directory in self.missing.items():
+            await self.site.put_back(node, directory)
+            await self.site.start(node)
+        self.missing.clear()
 
-    @rule(index=indexes, is_isolated=st.sampled_from((False, False, True)))
+    @rule(index=indexes, others=fates, pause=pauses)
     @simulated
-    async def force_recovery(self, index: int, is_isolated: bool) -> None:
-        """Recover after the loss of a quorum or, by mistake, during a partition."""
+    async def restore(self, index: int, others: str, pause: float) -> None:
         (node,) = self.select([index])
-        if node.member and (is_isolated or self.has_lost_quorum()) and not self.was_forced():
-            node.flags = {"force_new_cluster": True}
-            await self.launch([node], ("isolate", None, 8000, 0) if is_isolated else None, 7.5)
+        sources = list(filter(self.site.is_serving, self.site.nodes.values()))
+        # A second restore could repeat a member ID.
+        if sources and self.is_calm() and not sources[0].leaves.is_set() and not self.has_restored:
+            self.has_restored = True
+            backup = await self.site.back_up(sources[0])
+            await self.site.restore(node, backup)
+            OUTCOMES["restored"] += 1
+            await self.start_successor(node, others, pause)
+
+    @rule(index=indexes, moves=st.booleans(), others=fates, pause=pauses)
+    @simulated
+    async def force_recovery(self, index: int, moves: bool, others: str, pause: float) -> None:
+        """Start a node with the flag, whether or not its cluster has lost its quorum."""
+        (node,) = self.select([index])
+        if node.was_voter and node.name not in self.checker.leavers:
+            if moves:
+                self.missing.pop(node, None)
+                node = await self.site.move(node)
+            node.flags = FORCE
+            OUTCOMES["forced"] += 1
+            await self.start_successor(node, others, pause)
             node.flags = {}
-            if "recover another member" in str(node.error):  # it has left, so the operator gives up
+            if node.has_exited:
                 await self.site.start(node)
 
-    def was_forced(self) -> bool:
-        return any(node.incarnation.ancestors for node in self.world._cluster.nodes.values())
+    async def start_successor(self, node: Node, fate: str, pause: float) -> None:
+        site = self.site
+        others = [other for other in site.nodes.values() if other is not node]
+        self.has_rivals = True
+        if fate == "stopped":
+            await site.stop(*others)
+        elif fate == "emptied":
+            await site.wipe(*others)
+        seconds = 8 if node.flags else 2  # with the flag, it first waits for the others
+        fault = ("isolate", None, 1000 * seconds, 0) if fate == "cut off" else None
+        await self.launch([node], fault, 0, update=True)
+        await self.watch(seconds + 1, until=lambda: node.db)
+        await self.watch(SAMPLE_SECONDS)
+        if fate in ("stopped", "emptied"):
+            await site.start(*others, update=True)
+        await self.watch(pause)
 
-    def has_lost_quorum(self, *also_wiped: Node) -> bool:
-        """Return whether half of the voters of a cluster have lost their disks, as far as survivors know."""
-        lost = self.site.lost_ids | {node.member.member_id for node in also_wiped if node.member}
-        for starts in (
-            self.site.starts,
-            [start for start in self.site.starts if start.member_id not in lost],
-        ):
-            by_progress = sorted(starts, key=lambda start: start.state.applied_index)
-            for voters in {
-                start.cluster_id: start.state.configuration.voters for start in by_progress
-            }.values():
-                if voters and 2 * len(lost.intersection(voters)) >= len(voters):
-                    return True
-        return False
+    # Stray nodes. They run until the end.
 
-    @invariant()
-    def one_cluster_accepts_writes(self) -> None:
-        writes = self.site.writes
-        assert len({(write.incarnation, write.revision) for write in writes}) == len(writes)
-        if len({write.incarnation for write in writes}) > 1:
-            # One of 2 voters is no majority. One node may only found again if it was the only voter.
-            latest = {start.member_id: start.state.configuration.voters for start in self.site.starts}
-            was_alone = any(
-                voters == (lost,) for lost, voters in latest.items() if lost in self.site.lost_ids
+    @rule(index=indexes, use=st.sampled_from(("beside", "instead", "forced", "listed")), pause=pauses)
+    @simulated
+    async def clone(self, index: int, use: str, pause: float) -> None:
+        """Start a copy of a stopped voter at another address."""
+        site = self.site
+        (original,) = self.select([index])
+        if not original.was_voter or len(site.strays) >= STRAYS_MAX:
+            return
+        is_shared = self.is_healthy() and len(site.nodes) > 2
+        copy = await site.copy(original)
+        site.strays.append(copy)
+        OUTCOMES["cloned a node"] += 1
+        if use == "forced":
+            copy.flags = FORCE
+            copy.peers = {copy.name: copy.host}
+        elif use != "instead":
+            await site.start(original)
+        if use == "listed" and is_shared:
+            # The original is only cut off, but the operator takes it for lost.
+            (companion,) = self.select([index + 1])
+            companion.peers = copy.peers
+            await self.launch([copy, companion], ("partition", None, 5000, 0), pause)
+        else:
+            await self.launch_strays([copy], pause)
+
+    @rule(count=st.sampled_from((2, NODES_MAX)), is_recovered=st.booleans(), pause=pauses)
+    @simulated
+    async def clone_cluster(self, count: int, is_recovered: bool, pause: float) -> None:
+        """Copy all volumes to hosts that list only each other, and start some before the originals."""
+        site = self.site
+        originals = [node for node in site.nodes.values() if node.was_voter]
+        if not originals or len(site.strays) >= STRAYS_MAX:
+            return
+        await site.stop(*originals)
+        copies = [await site.copy(node) for node in originals]
+        site.strays += copies
+        OUTCOMES["cloned the cluster"] += 1
+        for copy in copies:
+            copy.peers = {other.name: other.host for other in copies}
+        if is_recovered:
+            copies[0].flags = FORCE
+            await site.wipe(*copies[1:])
+        await self.launch(copies[:count], None, pause)
+        await self.launch(originals, None, 3)
+
+    @rule(typo=indexes | st.none(), in_outage=st.booleans(), pause=pauses)
+    @simulated
+    async def start_namesakes(self, typo: int | None, in_outage: bool, pause: float) -> None:
+        """Start a cluster with the same names and another token. It may list one of this cluster's hosts."""
+        site = self.site
+        if len(site.strays) >= STRAYS_MAX:
+            return
+        listed = [] if typo is None else self.select([typo])
+        namesakes = [site.new_host(node.name) for node in self.select([0, 1]) if node not in listed]
+        site.strays += namesakes
+        OUTCOMES["started namesakes"] += 1
+        for node in namesakes:
+            node.peers = {other.name: other.host for other in (*namesakes, *listed)}
+            node.flags = {"initial_cluster_token": "staging"}
+        if in_outage and namesakes:
+            await site.stop(site.nodes[namesakes[0].name])
+            pause = 7  # long enough for a replacement
+        await self.launch_strays(namesakes, pause)
+
+    async def launch_strays(self, strays: list[Node], pause: float) -> None:
+        """Start stray nodes. A healthy cluster must keep its leader and its members."""
+        leader = self.site.leader() if self.is_healthy() else None
+        await self.launch(strays, None, pause)
+        if leader is not None:
+            assert self.is_healthy() and self.site.leader() is leader, (
+                "a stray node has disturbed the cluster"
             )
-            has_lost_majority = was_alone or (len(self.site.lost_ids) > 1 and self.has_lost_quorum())
-            assert has_lost_majority or self.was_forced(), "two clusters have accepted writes"
-        # The simulator stops checking a history when it receives a message from another one.
-        assert all(history.is_checked for history in self.world._simulation.checkers._histories)
 
-    @invariant()
-    def nodes_join_one_at_a_time(self) -> None:
-        for start in self.site.starts:
-            assert len(start.state.configuration.learners) <= 1, "two nodes are joining"
-
-    @invariant()
-    def each_voter_lists_a_majority(self) -> None:
-        if not self.site.lost_ids:  # a replacement lacks one of the listed nodes for a moment
-            for node in self.site.nodes.values():
-                voters = [one for one in self.site.members(node) if not one.is_learner] if node.db else []
-                for voter in voters:
-                    assert 2 * sum(one.name in voter.peers for one in voters) > len(voters), (
-                        "a list is too short"
-                    )
+    # The end of an example.
 
     async def settle(self) -> None:
         """End the faults, and start all nodes with the present addresses. Require a cluster, or a remedy."""
         site = self.site
         await self.world.wait_until_healed()
+        await self.return_directories()
         for node in site.nodes.values():
             is_outdated = node.peers != site.addresses()
             if node.program is None or node.leaves.is_set() or is_outdated:
                 await site.start(node, update=True)
 
-        def is_settled() -> bool:
-            self.nodes_join_one_at_a_time()
+        deadline = self.world.now + 60
+        while not site.has_converged() and self.world.now < deadline:
+            await self.watch(SAMPLE_SECONDS)
             for node in list(site.nodes.values()):
-                if node.name in self.leavers and "removed from the cluster" in str(node.error):
-                    del site.nodes[node.name]
-            if site.has_converged():
-                return True
-            needs_operator = self.has_lost_quorum() or self.was_forced()
-            return needs_operator and all(
-                node.db or REMEDY.search(site.messages(node)) for node in site.nodes.values()
-            )
+                if REMOVED.search(str(node.error)):
+                    await site.wipe(node)
+                    await site.start(node)
+            if self.needs_operator():
+                serving = [node for node in site.nodes.values() if site.is_serving(node)]
+                if not serving:
+                    OUTCOMES["needs an operator"] += 1
+                    return
+                await self.keep_history_of(serving[0])
+        await site.until(site.has_converged, 0)
+        await site.converge()
+        OUTCOMES["converged"] += 1
 
-        await site.until(is_settled)
-        if site.nodes and site.has_converged():
-            OUTCOMES["converged"] += 1
-            await site.converge()
-        else:
-            OUTCOMES["needs an operator"] += 1
+    def needs_operator(self) -> bool:
+        """Return whether the nodes have a reason to wait, and each one that does has named a remedy."""
+        site = self.site
+        cluster_ids = {node.member.cluster_id for node in site.nodes.values() if node.member}
+        has_reason = self.has_rivals or len(cluster_ids) > 1 or self.has_lost_quorum()
+        # Beside a working cluster, a recovery would be no remedy.
+        remedy = REMEDY if any(map(site.is_serving, site.nodes.values())) else f"{REMEDY}|tercetutl recover"
+        return has_reason and all(
+            site.is_serving(node) or re.search(remedy, site.messages(node, since=node.started_at))
+            for node in site.nodes.values()
+        )
+
+    async def keep_history_of(self, kept: Node) -> None:
+        """Move the data of all other histories aside, once for each node."""
+        site = self.site
+        for node in site.nodes.values():
+            is_member = node.is_running and site.incarnation_of(node) == site.incarnation_of(kept)
+            if not is_member and node not in self.emptied:
+                self.emptied.add(node)
+                await site.wipe(node)
+                await site.start(node)
 
     def _stop_and_check(self) -> None:
         try:
             if hasattr(self, "site"):
                 self.run(self.settle)
-                self.one_cluster_accepts_writes()
+                # The simulator stops checking a history when it receives a message from another one.
+                histories = self.world._simulation.checkers._histories
+                assert all(history.is_checked for history in histories), "two histories have mixed"
         finally:
             self._stop()
 
@@ -282,9 +426,11 @@ def search(machine: type[LifecycleMachine], examples: int, **options: Any) -> No
     options |= {"phases": (Phase.reuse, Phase.generate), "report_multiple_bugs": False}
     OUTCOMES.clear()
     try:
-        run_state_machine_as_test(
-            machine, settings=settings(max_examples=examples, stateful_step_count=6, **options)
-        )
+        # Hypothesis follows each example with several near copies, which cost as much as new ones.
+        with patch.object(ConjectureRunner, "generate_mutations_from"):
+            run_state_machine_as_test(
+                machine, settings=settings(max_examples=examples, stateful_step_count=6, **options)
+            )
     finally:
         print(dict(OUTCOMES))
 
@@ -309,6 +455,10 @@ def never_evict(original: Any, members: Any, node: Any, absent: Any) -> Any:
     )
 
 
+def all_but(disabled: str) -> Callable[..., bool]:
+    return lambda original, safeguard, environment: safeguard != disabled
+
+
 #: The owner of a function, its name, a replacement that also receives the original, the failure, and the
 #: rules to which a short search is limited.
 PLANTED_BUGS = {
@@ -318,10 +468,18 @@ PLANTED_BUGS = {
         (lifecycle, "check_lists", lambda *_: None, "too short|two clusters", "add"),
     "change is unconditional":
         (Members, "_check_condition", lambda *_: True, "two nodes are joining", "add"),
-    "move needs no confirmation":
-        (lifecycle, "decide_restart", lambda *_: lifecycle.Restart(), "runs twice", "clone"),
     "joining node is never evicted":
         (lifecycle, "decide_join", never_evict, "no progress", "add wipe"),
+    "data runs at any address":
+        (Safeguard, "is_enabled", all_but("stored-address"), "stray node|match index", "clone_cluster"),
+    "sole voter ignores another history":
+        (Safeguard, "is_enabled", all_but("other-history"), "serves beside", "restore"),
+    "empty node forgets the cluster that it has seen":
+        (Safeguard, "is_enabled", all_but("seen-cluster"), "has seen a cluster", "miss_directories"),
+    "join ignores the token":
+        (Safeguard, "is_enabled", all_but("cluster-token"), "stray node", "start_namesakes"),
+    "superseded member stores nothing":
+        (Safeguard, "is_enabled", all_but("stored-successor"), "runs again", "restore"),
 }  # fmt: skip
 
 

@@ -6,7 +6,6 @@ import json
 import shutil
 import urllib.error
 import urllib.request
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,19 +18,7 @@ from tercet.net.lifecycle.inquiries import Inquirer
 from tercet.net.startup.exclusion import MemberRemoved
 
 from tests.support.net.client.interruptions import save_snapshot
-from tests.support.net.deployment import Deployment, Node
-
-
-def run(test: Callable[[Deployment], Awaitable[None]]) -> None:
-    tercet.SimulatedWorld(1).run(lambda world: test(Deployment(world)))
-
-
-def simulated(test: Callable[[Deployment], Awaitable[None]]) -> Callable[[], None]:
-    @pytest.mark.costly
-    def run_test() -> None:
-        run(test)
-
-    return run_test
+from tests.support.net.deployment import Deployment, Node, run, simulated
 
 
 async def leave(site: Deployment, *nodes: Node) -> None:
@@ -204,8 +191,7 @@ async def test_copy_and_namesake_of_a_running_member_do_not_start(site: Deployme
 async def test_original_stops_once_it_finds_that_its_member_has_moved(site: Deployment) -> None:
     _, _, c = await site.found("abc")
     await move_with_update(site, c)
-    site.world._simulation.checkers.freeze()
-    site.world._simulation.checkers.detach()  # they expect one process for each ID
+    site.detach_checkers()  # they expect one process for each ID
     with site.world.cut(c.host):
         await site.start(c)
         await trio.sleep(3)
@@ -427,16 +413,6 @@ def test_node_queries_a_bounded_number_of_stored_urls(monkeypatch: pytest.Monkey
     run(test)
 
 
-async def restore(site: Deployment, node: Node, snapshot: bytes, flags: str = "") -> None:
-    host = site.world.host(node.host)
-    url = f"http://{node.host}:2380"
-    await host.run(Path("backup.db").write_bytes, snapshot)
-    await host.run(
-        f"tercetutl snapshot restore /data/backup.db --name {node.name} --data-dir /data/state "
-        f"--initial-cluster {node.name}={url} --initial-advertise-peer-urls {url} {flags}"
-    )
-
-
 @simulated
 async def test_client_follows_a_restore_once_the_original_has_stopped(site: Deployment) -> None:
     a, b, c = await site.found("abc")
@@ -445,7 +421,7 @@ async def test_client_follows_a_restore_once_the_original_has_stopped(site: Depl
         snapshot = await save_snapshot(db)
         await db.put("key", "later")
         await site.wipe(a)
-        await restore(site, a, snapshot)
+        await site.restore(a, snapshot)
         await site.start(a)
         await trio.sleep(10)
         assert b.db and c.db and not a.db
@@ -470,7 +446,7 @@ def test_restore_with_a_token_or_at_another_address_is_another_cluster(change: s
             snapshot = await save_snapshot(db)
         await site.wipe(a)
         node = a if change == "token" else site.new_host("a")
-        await restore(site, node, snapshot, "--initial-cluster-token new" if change == "token" else "")
+        await site.restore(node, snapshot, "--initial-cluster-token new" if change == "token" else "")
         await site.start(node)
         await site.until(lambda: node.db)
         assert node.member.cluster_id != old_id
@@ -487,7 +463,7 @@ def test_restore_on_one_node_leaves_one_writable_cluster(others_start: str, flag
         async with tercet.connect("a1:2379") as db:
             snapshot = await save_snapshot(db)
         await site.wipe(a)
-        await restore(site, a, snapshot, flags)
+        await site.restore(a, snapshot, flags)
         if others_start != "before":
             await site.stop(b, c)
         if others_start == "together":
