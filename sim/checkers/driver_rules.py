@@ -200,7 +200,7 @@ class DriverChecker:
                 continue
             request_id = entry.data[1 : HEADER.size]  # the header without its first byte, the command
             first_index = self._index_of_requests.setdefault(request_id, entry.index)
-            if first_index != entry.index:
+            if first_index != entry.index and any(request_id):  # the entry of a recovery has no request
                 self._report(
                     name,
                     "propose at most once",

@@ -202,6 +202,8 @@ class Checkers:
             return None
         log = member.state.log
         if log.last_index and log.base_index != newest.base_index:
+            if member.state.configuration.voters == (member.member_id,) and not member.incarnation_id:
+                return None  # it was restored alone, and the snapshot has recorded the cluster ID
             self._stop_checking(newest, member, "starts with a log of unknown origin")
         return newest
 

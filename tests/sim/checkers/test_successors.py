@@ -1,0 +1,24 @@
+"""The checkers follow a cluster with ``peers`` through restores and recoveries."""
+
+from __future__ import annotations
+
+from tests.support.net.deployment import Deployment, simulated
+
+
+@simulated
+async def test_restore_that_keeps_the_cluster_id_begins_a_checked_history(site: Deployment) -> None:
+    (a,) = await site.found("a")
+    await site.restore(a, await site.back_up(a))
+    await site.start(a)
+    await site.converge()
+    assert [history.is_checked for history in site.world._simulation.checkers._histories] == [True, True]
+
+
+@simulated
+async def test_entries_of_two_recoveries_are_no_repeated_request(site: Deployment) -> None:
+    a, b = await site.found("ab")
+    for _ in range(2):
+        await site.wipe(b)
+        await site.recover(a)
+        await site.start(a, b)
+        await site.converge()
