@@ -193,7 +193,8 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
     if not has_address(stored.peer_urls, own.url):
         return Wait(
             f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. If {own.name} has moved, "
-            f"and will never run there again, {update}. If all nodes have moved or are copies, stop them, "
+            f"and will never run there again, {update}. That needs a quorum, so first start enough nodes at "
+            "their stored addresses. If all nodes have moved or are copies, stop them, "
             "run 'tercetutl recover' on the newest data, and move that of the others aside"
         )
     if own.url.startswith("http:") and all(url.startswith("https:") for url in stored.peer_urls):
@@ -261,7 +262,10 @@ def address_problems(own: NodeReport, reports: Reports) -> list[str]:
         elif own.cluster_id and not node.cluster_id:
             problems.append(f"{name} has no data: check its volume and its directory")
         elif own.cluster_id and not node.shares_history(own):
-            problems.append(f"{name} has another history: see its log")
+            problems.append(
+                f"{name} has another history: move the data of the obsolete one aside, but keep it, because "
+                "it may have acknowledged writes that the other lacks"
+            )
     return problems
 
 

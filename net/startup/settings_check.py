@@ -51,7 +51,8 @@ def contradictions(config: MemberConfig, own_id: int, members: Sequence[MemberVi
         if set(urls) != set(member.peer_urls) and not is_default:
             yield (
                 f"{name} is configured at {listed}, but the cluster has stored {','.join(member.peer_urls)}. "
-                f"Run 'etcdctl member update {member.id:x} --peer-urls={listed}', or correct the settings"
+                f"Correct the settings. Only if {name} runs at {listed}, "
+                f"run 'etcdctl member update {member.id:x} --peer-urls={listed}' instead"
             )
     voter_ids = {member.id for member in members if not member.is_learner}
     is_discovered = config.discovery or config.discovery_endpoints or config.discovery_srv
