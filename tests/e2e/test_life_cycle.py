@@ -1,4 +1,4 @@
-"""The life cycle of real processes with TLS, with nothing but starts, stops and ``leave()``."""
+"""The life cycle of real processes with TLS, while each node writes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import tercet
 from tercet.net.tls.commands import certs
 
 from tests.support.e2e import ticket_node
-from tests.support.e2e.processes import TIMEOUT, free_ports, wait_until
+from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, UTL, free_ports, wait_until
 
 pytestmark = pytest.mark.costly
 
@@ -66,6 +66,10 @@ class Site:
             status = self.processes[name].wait(TIMEOUT)
             assert status == 0 or number == signal.SIGKILL, Path(f"{name}.err").read_text()
 
+    def member_ids(self) -> dict[str, int]:
+        with tercet.connect_sync(list(self.endpoints.values()), tls="certs", timeout=TIMEOUT) as db:
+            return {member.name: member.id for member in db.members()}
+
     def check(self) -> str:
         """Check the membership and all acknowledged tickets, and return the name of the leader."""
         acknowledged = tickets("*")
@@ -98,7 +102,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     site.stop("".join(site.processes), signal.SIGKILL)
 
 
-def test_cluster_grows_is_wiped_moves_and_shrinks_under_writes(site: Site) -> None:
+def test_cluster_grows_is_wiped_and_shrinks_under_writes(site: Site) -> None:
     site.assign_addresses("a")
     site.start("a")
     site.stop("a")
@@ -115,17 +119,64 @@ def test_cluster_grows_is_wiped_moves_and_shrinks_under_writes(site: Site) -> No
         shutil.rmtree(f"{name}.etcd")
         site.start(name)
 
-    for names in (*"abcde", "abcde"):
-        site.check()
-        site.stop(names)
-        site.assign_addresses(names)
-        site.start(names)
-
     leader = site.check()
     leaving = leader + ("d" if leader == "e" else "e")
     site.stop(leaving, signal.SIGUSR1)
     for name in leaving:
         del site.peers[name]
+    site.check()
+
+
+def run(*command: str) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("keeps_data", [False, True])
+def test_leader_moves_under_writes(site: Site, keeps_data: bool) -> None:
+    """The first two ways of "Move a node" in docs/reference/peers.md."""
+    site.assign_addresses("abc")
+    site.start("abc")
+    name = site.check()
+    old_id = site.member_ids()[name]
+    old_endpoint = site.endpoints[name]
+    site.assign_addresses(name)
+    if keeps_data:
+        tls = ("--cacert=certs/ca.crt", "--cert=certs/app.crt", "--key=certs/app.key")
+        update = ("member", "update", f"{old_id:x}", f"--peer-urls=https://{site.peers[name]}")
+        run(*CTL, *CTL_TIMEOUT_FLAGS, *tls, f"--endpoints={old_endpoint}", *update)
+    site.stop(name)
+    if not keeps_data:
+        shutil.move(f"{name}.etcd", "aside")
+    site.start(name)
+    for other in "abc".replace(name, ""):  # each gets the new list, while the moved node keeps the quorum
+        site.stop(other)
+        site.start(other)
+    site.check()
+    assert (site.member_ids()[name] == old_id) == keeps_data
+
+
+def test_all_nodes_move_through_a_recovery_of_the_newest_data(site: Site) -> None:
+    """The third way of "Move a node" in docs/reference/peers.md."""
+
+    def log_position(name: str) -> tuple[int, int]:
+        table = run(*UTL, "recover", "--dry-run", f"{name}.etcd")
+        [(term, index)] = re.findall(rf"^{name} +(\d+) +(\d+) ", table, re.MULTILINE)
+        return int(term), int(index)
+
+    site.assign_addresses("abc")
+    site.start("abc")
+    site.stop("a")
+    sold = len(tickets("b"))
+    wait_until("a ticket that a lacks", lambda: len(tickets("b")) > sold + 1)
+    site.stop("bc")
+    *others, newest = sorted("abc", key=log_position)
+    run(*UTL, "recover", f"{newest}.etcd")
+    for name in others:
+        shutil.move(f"{name}.etcd", f"{name}.aside")
+    site.assign_addresses("abc")
+    site.start("abc")
     site.check()
 
 
