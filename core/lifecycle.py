@@ -180,14 +180,19 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
             "data aside and start them, or drop them from peers"
         )
     nodes = [node for node in reports.values() if isinstance(node, NodeReport) and node.shares_history(own)]
-    if not checks_address or any(node.has_removed_sender for node in nodes):
+    if not checks_address:
+        return Restart()
+    if any(node.has_removed_sender for node in nodes):
+        if stored is not None and not has_address(stored.peer_urls, own.url):
+            return Stop(f"{own.name} was removed from the cluster: move this data aside")
         return Restart()  # a removed member then records its removal
     newest = max(
         (own, *nodes),
         key=lambda node: (node.member(own.member_id) is not None, node.has_leader, node.members_index),
     )
     stored = newest.member(own.member_id)
-    if stored is None or len(newest.members) == 1:
+    # If only another node reports that this member is alone, the cluster has shrunk since this copy was made.
+    if stored is None or len(own.members) == len(newest.members) == 1:
         return Restart()
     update = f"run 'tercetctl member update {stored.id:x} --peer-urls={own.url}'"
     if not has_address(stored.peer_urls, own.url):

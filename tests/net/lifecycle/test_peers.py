@@ -572,3 +572,21 @@ async def test_node_that_receives_its_snapshot_shows_progress_and_asks_for_no_qu
         await site.start(b)
         await site.expect(b, "is receiving a snapshot, and has", 20)
     assert "quorum" not in site.messages(b)
+
+
+@pytest.mark.parametrize("leaver", ["a", "b"])
+@simulated
+async def test_waiting_clone_does_not_start_when_the_cluster_shrinks(site: Deployment, leaver: str) -> None:
+    a, b = site.add("ab")
+    a.peers = {"a": a.host}
+    await site.start(a)
+    await site.until(lambda: a.db)
+    await site.start(a, b, update=True)
+    await site.until(lambda: b.member)
+    clone = await site.copy(a)  # the only voter in its log, so it would need no other vote
+    site.strays.append(clone)
+    await site.start(a, clone)
+    await site.converge()
+    await leave(site, site.nodes[leaver])
+    await trio.sleep(5)
+    assert clone.member is None
