@@ -584,6 +584,7 @@ async def test_waiting_clone_does_not_start_when_the_cluster_shrinks(site: Deplo
     await site.start(a, b, update=True)
     await site.until(lambda: b.member)
     clone = await site.copy(a)  # the only voter in its log, so it would need no other vote
+    clone.peers = {"a": clone.host}
     site.strays.append(clone)
     await site.start(a, clone)
     await site.converge()
