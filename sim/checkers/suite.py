@@ -91,6 +91,9 @@ class _History:
         self._listeners: tuple[StepListener, ...] = (self.safety, self.replay, *self._step_checkers)
         self._sim = sim
 
+    def has_voter(self, member_id: int) -> bool:
+        return any(member_id in member.state.configuration.voters for member in self.members.values())
+
     def attach(self, member: SimMember, running: RunningMember) -> None:
         """Observe the components of a member that has just started."""
         name = member.name
@@ -194,6 +197,8 @@ class Checkers:
         if previous is not None and _has_all_data_of(member, previous):
             return earlier_history
         newest = histories[-1]
+        if member.config.peers and previous is None and histories[0].has_voter(member.member_id):
+            newest = histories[0]  # a founder may have its first start after a restore or a recovery
         for history in histories:  # a node can also join the original of a recovered cluster
             nodes = [other.node for other in history.members.values() if other.node is not None]
             if member.incarnation_id and any(node.incarnation.id == member.incarnation_id for node in nodes):

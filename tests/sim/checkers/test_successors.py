@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import trio
+
 from tests.support.net.deployment import Deployment, simulated
 
 
@@ -22,3 +24,23 @@ async def test_entries_of_two_recoveries_are_no_repeated_request(site: Deploymen
         await site.recover(a)
         await site.start(a, b)
         await site.converge()
+
+
+@simulated
+async def test_founder_that_first_starts_after_a_restore_continues_the_original(site: Deployment) -> None:
+    a, b, c = site.add("abc")
+    await site.start(b, c)
+    await trio.sleep(4.5)  # they now query their peers only once per second
+    await site.start(a)
+    await site.until(lambda: a.member)
+    await site.stop(b)
+    assert b.member is None
+    await site.until(lambda: c.db)
+    await site.restore(c, await site.back_up(c))
+    await site.stop(a)
+    await site.start(c)
+    await site.until(lambda: c.db)
+    await site.stop(c)
+    await site.start(a, b)
+    await site.until(lambda: b.db)
+    assert [history.is_checked for history in site.world._simulation.checkers._histories] == [True, True]
