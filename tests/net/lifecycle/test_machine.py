@@ -286,7 +286,7 @@ class LifecycleMachine(ClusterMachine):
 
     # Stray nodes. They run until the end.
 
-    @rule(index=indexes, use=st.sampled_from(("beside", "instead", "forced", "listed")), pause=pauses)
+    @rule(index=indexes, use=st.sampled_from(("alongside", "instead", "forced", "listed")), pause=pauses)
     @simulated
     async def clone(self, index: int, use: str, pause: float) -> None:
         """Start a copy of a stopped voter at another address."""
@@ -393,7 +393,7 @@ class LifecycleMachine(ClusterMachine):
         site = self.site
         cluster_ids = {node.member.cluster_id for node in site.nodes.values() if node.member}
         has_reason = self.has_rivals or len(cluster_ids) > 1 or self.has_lost_quorum()
-        # Beside a working cluster, a recovery would be no remedy.
+        # Alongside a working cluster, a recovery would be no remedy.
         remedy = REMEDY if any(map(site.is_serving, site.nodes.values())) else f"{REMEDY}|tercetutl recover"
         return has_reason and all(
             site.is_serving(node) or re.search(remedy, site.messages(node, since=node.started_at))
@@ -473,7 +473,7 @@ PLANTED_BUGS = {
     "data runs at any address":
         (Safeguard, "is_enabled", all_but("stored-address"), "stray node|match index", "clone_cluster"),
     "sole voter ignores another history":
-        (Safeguard, "is_enabled", all_but("other-history"), "serves beside", "restore"),
+        (Safeguard, "is_enabled", all_but("other-history"), "serves alongside", "restore"),
     "empty node forgets the cluster that it has seen":
         (Safeguard, "is_enabled", all_but("seen-cluster"), "has seen a cluster", "miss_directories"),
     "join ignores the token":

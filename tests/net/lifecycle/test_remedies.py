@@ -1,6 +1,6 @@
 """An operator follows each remedy that a message gives. The cluster recovers, and loses no write by it.
 
-If two histories have accepted writes, one of them has to be given up, and the message must say so.
+If two histories have accepted writes, one of them has to be given up, and the message must warn about that.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ async def test_nodes_at_other_addresses_run_after_the_recovery_of_the_newest(sit
 
 @pytest.mark.parametrize("remedy", ["move this node's data aside", "stop them all", "drop them from peers"])
 @simulated
-async def test_restored_node_beside_a_cluster(site: Deployment, remedy: str) -> None:
+async def test_restored_node_alongside_a_cluster(site: Deployment, remedy: str) -> None:
     a, b, c = await site.found("abc")
     saved_count = len(site.writes)
     await site.restore(a, await site.back_up(site.leader()))

@@ -123,7 +123,7 @@ class Deployment:
             self.starts.append(member)
 
     def detach_checkers(self) -> None:
-        """Finish the simulator's checks, so that the members may contradict their past from now on."""
+        """Finish the simulator's checks, so that the members may contradict their history from now on."""
         self.world._simulation.checkers.freeze()
         self.world._cluster.stop_observing()
         self._check_member = lambda member: None

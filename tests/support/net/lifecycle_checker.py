@@ -25,7 +25,7 @@ class LifecycleChecker:
     def __init__(self, site: Deployment) -> None:
         self.site = site
         self.healed_at = 0.0  # no fault has an effect after this time
-        self.leavers: set[str] = set()  # the names of the nodes that were told to leave
+        self.leavers: set[str] = set()  # the names of the nodes that have attempted to leave
         self.missed_ids: set[int] = set()  # whose directories have been missing for a while
         self._incarnations: list[int] = []  # in the order in which they began to serve
         self._serving_since: dict[Node, float] = {}
@@ -91,7 +91,7 @@ class LifecycleChecker:
             return
         message = str(node.error)
         if SUPERSEDED.search(message):
-            own = self.site.incarnation_of(node)
+            own = node.member.node.incarnation.id  # its data may have moved since then
             has_successor = any(
                 _successor_id(start) and start.node.incarnation.id != own for start in self.site.starts
             )
@@ -125,7 +125,7 @@ class LifecycleChecker:
             assert not is_founder, f"{witness.host} has seen a cluster, and has founded another one"
 
     def _check_split(self, node: Node) -> None:
-        """Allow a node to serve beside another incarnation only if its side could not see that one."""
+        """Allow a node to serve alongside another incarnation only if its side could not see that one."""
         site = self.site
         own = site.incarnation_of(node)
         side = [peer for peer in site.nodes.values() if peer.is_running and site.incarnation_of(peer) == own]
@@ -134,12 +134,12 @@ class LifecycleChecker:
         for rival, since in self._serving_since.items():
             if rival not in side and since < started_at and all(peer.lists(rival) for peer in side):
                 assert len(site.members(node)) > 1 or self.leavers, (
-                    f"the sole voter {node.host} serves beside a cluster"
+                    f"the sole voter {node.host} serves alongside a cluster"
                 )
                 # In a rolling restart, a cluster keeps its leader, and so it may continue.
                 if _successor_id(rival.member) and self._stopped_at.get(own, 0) > since:
                     assert order(own) > order(site.incarnation_of(rival)), (
-                        f"{node.host} serves beside its successor"
+                        f"{node.host} serves alongside its successor"
                     )
 
     def _check_membership(self, node: Node) -> None:
