@@ -6,6 +6,7 @@ several, also with equal cluster and member IDs. ``Checkers._history_for`` assig
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -44,6 +45,8 @@ from .serving import ServingChecker
 from .shared_limits import SharedLimitsChecker
 from .state import StateChecker
 
+_RECENT_MESSAGES = 64  # of each member
+
 
 class _History:
     """The checkers of one history, which begins with the data of ``first``."""
@@ -55,6 +58,8 @@ class _History:
         self.base_index = first.state.log.base_index
         #: The latest start of each member, by name.
         self.members: dict[str, SimMember] = {}
+        #: The hashes of messages, by sender. They may arrive after it has begun another history.
+        self.recently_sent: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=_RECENT_MESSAGES))
         #: False once the test has broken the assumptions of Raft.
         self.is_checked = True
         # The checkers look up a member's components on each use, because a restart replaces them.
@@ -225,7 +230,10 @@ class Checkers:
         def on_step(name: str, event: object, effects: object, state: RaftState) -> None:
             if len(self._histories) > 1 and type(event) is Receive:
                 _, of_sender = self._latest.get((member.cluster_id, event.message.sender), (None, history))
-                if of_sender is not history:
+                if (
+                    of_sender is not history
+                    and hash(event.message) not in history.recently_sent[event.message.sender]
+                ):
                     self._stop_checking(history, member, "receives a message from another history")
             if history.is_checked:
                 history.on_step(name, event, effects, state)
@@ -249,6 +257,7 @@ class Checkers:
         def on_sent(message: Message) -> None:
             for member, history in self._latest.values():
                 if member.member_id == message.sender and member.process is process and history.is_checked:
+                    history.recently_sent[message.sender].append(hash(message))
                     history.durability.on_sent(member.name, message)
 
         is_peer_port = any(port == peer_port for _, peer_port in self._cluster.peer_ports)

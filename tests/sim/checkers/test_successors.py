@@ -44,3 +44,17 @@ async def test_founder_that_first_starts_after_a_restore_continues_the_original(
     await site.start(a, b)
     await site.until(lambda: b.db)
     assert [history.is_checked for history in site.world._simulation.checkers._histories] == [True, True]
+
+
+@simulated
+async def test_delayed_message_from_before_a_recovery_belongs_to_the_original(site: Deployment) -> None:
+    await site.found("abc")
+    leader = site.leader()
+    with site.world.cut(leader.host):
+        await trio.sleep(0.5)  # TCP retransmits these heartbeats after the process has ended
+        await site.stop(leader)
+        await site.world.host(leader.host).run("tercetutl recover /data/state --skip-peer-check")
+        await site.start(leader)
+        await site.until(lambda: leader.db)
+    await trio.sleep(5)
+    assert [history.is_checked for history in site.world._simulation.checkers._histories] == [True, True]
