@@ -1,8 +1,9 @@
 """Limit the rate of warnings and errors in a log. Every ``Probe`` does so, and its callers need not.
 
-The first line with a message starts an interval. Within it, at most ``LINES_MAX`` lines with that message are
-logged, and no two with the same fields. After it, one line reports how many were suppressed. So a frequent
-message hides no other message, and a lasting cause, such as one peer that is down, hides no other cause.
+The first line with a message starts an interval. Within it, ``LINES_MAX`` lines with that message are logged,
+and no two with the same fields. Each pause in them allows ``LINES_PER_PAUSE`` more, so that a past burst
+hides no later event. After the interval, one line reports how many were suppressed. So a frequent message
+hides no other message, and a lasting cause, such as one peer that is down, hides no other cause.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from typing import Final
 
 INTERVAL_SECONDS: Final = 30.0  # Fixed: affects only the log.
 LINES_MAX: Final = 10
+PAUSE_SECONDS: Final = 1.25  # Fixed: affects only the log.
+LINES_PER_PAUSE: Final = 3
 #: The number of messages with an interval of their own. Further ones share that of ``_OTHER_MESSAGES``.
 MESSAGES_MAX: Final = 256
 SUMMARY: Final = "suppressed repeated log lines"
@@ -28,6 +31,8 @@ class _Interval:
     ends_at: float
     logged_fields: list[dict[str, object]] = field(default_factory=list)
     suppressed: int = 0
+    lines_max: int = LINES_MAX
+    last_line_at: float = 0.0  # logged or suppressed
 
 
 class WarningLimiter:
@@ -56,7 +61,8 @@ class WarningLimiter:
             message = _OTHER_MESSAGES
         interval = self._intervals.setdefault(message, _Interval(level, self._now() + INTERVAL_SECONDS))
         compared = {name: value for name, value in fields.items() if name not in _ADDRESS_FIELDS}
-        if len(interval.logged_fields) >= LINES_MAX or compared in interval.logged_fields:
+        interval.last_line_at = self._now()
+        if len(interval.logged_fields) >= interval.lines_max or compared in interval.logged_fields:
             interval.suppressed += 1
             return False
         interval.logged_fields.append(compared)
@@ -68,7 +74,13 @@ class WarningLimiter:
         Call this before building the fields of a warning that every request can cause.
         """
         interval = self._intervals.get(message)
-        if interval is None or len(interval.logged_fields) < LINES_MAX or self._now() >= interval.ends_at:
+        now = self._now()
+        if interval is None or now >= interval.ends_at:
+            return False
+        if now - interval.last_line_at >= PAUSE_SECONDS:
+            interval.lines_max = max(interval.lines_max, len(interval.logged_fields) + LINES_PER_PAUSE)
+        interval.last_line_at = now
+        if len(interval.logged_fields) < interval.lines_max:
             return False
         interval.suppressed += 1
         return True

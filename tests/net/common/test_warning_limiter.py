@@ -36,6 +36,18 @@ def test_flood_is_counted_and_hides_no_other_message(level: str) -> None:
     run_in_world(test)
 
 
+def test_past_burst_hides_no_later_event() -> None:
+    async def test(world: World) -> None:
+        for number in range(100):
+            world.probe.log("warn", "slow", number=number)
+        await world.clock.sleep(2)
+        for number in range(100, 200):
+            world.probe.log("warn", "slow", number=number)
+        assert [fields["number"] for _, fields in logged(world)[LINES_MAX:]] == [100, 101, 102]
+
+    run_in_world(test)
+
+
 def test_lasting_cause_is_logged_once_and_hides_no_other_cause() -> None:
     async def test(world: World) -> None:
         for port in range(100):
