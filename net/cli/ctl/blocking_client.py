@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, TypeVar, cast
 
 from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.rpc_errors import NO_LEADER, RpcError, Status
 from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -28,7 +28,7 @@ from tercet.net.client.rpc.errors import (
     rpc_error,
 )
 from tercet.net.client.rpc.framing import ClientFraming, Event, FramingError
-from tercet.net.client.rpc.identity import ClusterIdentity, cluster_id_of, identity_queries
+from tercet.net.client.rpc.identity import STATUS_PATH, ClusterIdentity, cluster_id_of, identity_queries
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.response import Reply, framed
 from tercet.net.client.rpc.retry import RETRY_SECONDS, RetryState
@@ -44,6 +44,8 @@ RECEIVE_BYTES = 64 << 10
 SHORTEST_SECONDS = 1e-3  # Fixed: a lower bound of the caller's timeout.
 #: Stands in for "no timeout", within the range that sockets accept.
 NO_TIMEOUT_SECONDS = 86_400.0  # Fixed: it is not meant to be reached.
+
+_LEADER_QUERY_SECONDS = 0.2  # Fixed: it affects only the text of an error.
 
 ResponseT = TypeVar("ResponseT")
 
@@ -163,10 +165,11 @@ class BlockingClient:
         try:
             response = self._call_with_retries(retry, deadline, response_deadline)
         except _DeadlineExceeded:
+            lacks_leader = self._lacks_leader()
             self._disconnect()
             unreachable = Unreachable(self._why_unreachable())
             # Report the error of the last attempt, if there was one. Dial errors since then become its cause.
-            error = retry.error_at_timeout()
+            error = retry.error_at_timeout(lacks_leader)
             if error is None:
                 raise unreachable from None
             raise error from (unreachable if self._dial_errors else None)
@@ -174,6 +177,17 @@ class BlockingClient:
         if self._identity is not None and not self._identity.cluster_id:
             self._identity.cluster_id = cluster_id_of(path, response)
         return response
+
+    def _lacks_leader(self) -> bool:
+        """After a timeout, return whether the connected member promptly reports that it has no leader."""
+        if self._connection is None:
+            return False
+        try:
+            deadline = time.monotonic() + _LEADER_QUERY_SECONDS
+            self._connection.unary(STATUS_PATH, b"", (("hasleader", "true"),), deadline)
+        except (TercetError, _DeadlineExceeded) as error:
+            return error == NO_LEADER
+        return False
 
     def _call_with_retries(self, retry: RetryState, deadline: float, response_deadline: float) -> bytes:
         """Retry until there is a response or a non-retryable error."""

@@ -27,7 +27,7 @@ from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsReque
 from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
-from tercet.net.client.rpc.retry import wants_token
+from tercet.net.client.rpc.retry import timeout_advice, wants_token
 from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess
 from tercet.net.tls.settings import ClientTls
 
@@ -244,9 +244,10 @@ def _describe_member_error(error: TercetError | None) -> str:
     """Return why one member has no status. None means that it has no client URL."""
     if error is None:
         return "it has not started yet, or it has no client port and no other member reaches it"
-    if isinstance(error, RequestTimedOut) and error.__cause__ is None:
-        return "the request timed out"  # without its advice to run this command
-    return _describe(error)
+    description = _describe(error)
+    # One member may be cut off from a working cluster. Only the summary can say that the quorum is lost.
+    has_advice = description.endswith((timeout_advice(lacks_leader=True), timeout_advice(lacks_leader=False)))
+    return "the request timed out" if has_advice else description
 
 
 def _read_login(user: str, password: str) -> tuple[str, str] | None:
