@@ -56,7 +56,7 @@ class Unavailable(Rejected):
         try:
             await db.put("orders/7", "paid")
         except tercet.Unavailable:
-            print("nothing was written: try again later")
+            print("nothing was written: retry later")
     """
 
 

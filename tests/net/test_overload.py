@@ -190,6 +190,20 @@ def test_client_keeps_the_excess_of_an_overload_from_its_member(monkeypatch: pyt
     with_cluster(test)
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("is_client_link", [False, True])
+def test_constant_latency_within_the_timeout_fails_no_put(is_client_link: bool) -> None:
+    async def test(env: ClusterEnv) -> None:
+        names = followers_first(env)
+        async with connect(env, names[::-1], timeout=1) as db:
+            await db.put("key", "")
+            for link in env.sim.network.links(names, ["app"] if is_client_link else names[-1:]):
+                link.extra_latency += 650_000_000
+            assert not any(await offer(lambda number: db.put("key", str(number)), 1200, rate=100, burst=10))
+
+    with_orders(test)
+
+
 def test_puts_leave_a_frozen_member_after_half_of_the_timeout() -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)

@@ -182,6 +182,7 @@ class RpcClient(LeaseCalls):
         #: Called with the dial errors when every endpoint has failed, once per outage.
         self.on_unreachable: Callable[[str], object] = lambda causes: None
         self._outage_reported = False
+        self._no_leader_at = -math.inf  # the monotonic time at which a member last reported NO_LEADER
         #: Grows as the client moves on: ``divmod`` by the number of endpoints gives the lap and the endpoint.
         self._rotation = 0
         self._dial_errors: dict[str, OSError] = {}  # by URL, since the last successful dial
@@ -602,6 +603,8 @@ class RpcClient(LeaseCalls):
                 try:
                     return await send(connection, retry, seconds_left)
                 except (RpcError, NotProcessed, OutcomeUnknown) as error:
+                    if error == rpc_errors.NO_LEADER:
+                        self._no_leader_at = clock.monotonic()
                     decision = retry.decide(error, has_token=bool(token), has_login=self.has_login)
                     if decision.switch_endpoint:
                         self.rotate_from(connection)
@@ -623,7 +626,12 @@ class RpcClient(LeaseCalls):
         is_slow = retry.path in self._windows and self._windows[retry.path].is_slow
         if had_time and not is_slow:
             self.rotate_from(connection)
-        return retry.error_at_timeout(connection.lacks_leader()) or not_sent_error(retry.path)
+        return retry.error_at_timeout(self._lacks_leader(connection, timeout)) or not_sent_error(retry.path)
+
+    def _lacks_leader(self, connection: GrpcChannel | None, seconds: float) -> bool:
+        """Return whether the connection's member has no leader, or any has reported that in ``seconds``."""
+        is_reported = self._no_leader_at > self.world.clock.monotonic() - seconds
+        return is_reported or (connection is not None and connection.lacks_leader())
 
     def _token_for(self, path: str) -> tuple[tuple[str, str], ...]:
         # Other calls keep the old token during a renewal; without a token they would be rejected.
@@ -670,7 +678,7 @@ class RpcClient(LeaseCalls):
         self.rotate()
         if self._dial_errors:
             raise self._unreachable()
-        lacks_leader = connection is not None and connection.lacks_leader()
+        lacks_leader = self._lacks_leader(connection, self.request_timeout)
         raise Unreachable(f"timed out opening {stream}; {timeout_advice(lacks_leader)}")
 
     def _unreachable(self) -> Unreachable:
@@ -777,6 +785,7 @@ class RpcClient(LeaseCalls):
                 if dial.scope.cancel_called:
                     channel.close("another attempt has replaced it")
                 else:
+                    channel.on_late_response = partial(self._return_to, channel, url, dial.rotation)
                     self._adopt(channel, url, dial.rotation)
         except OSError as error:
             if not dial.scope.cancel_called:
@@ -792,6 +801,13 @@ class RpcClient(LeaseCalls):
         if isinstance(error, OtherCluster) and not isinstance(self._dial_errors.get(url), OtherCluster):
             self.world.probe.log("warn", "skipping an endpoint of another cluster", url=url, error=str(error))
         self._dial_errors[url] = error
+
+    def _return_to(self, channel: GrpcChannel, url: str, position: int) -> bool:
+        """Adopt a retired connection again unless another one has replaced it. Return whether it did."""
+        if self.current_connection is not None:
+            return False
+        self._adopt(channel, url, position)
+        return True
 
     def _adopt(self, channel: GrpcChannel, url: str, position: int) -> None:
         """Make a new connection the current one, and cancel the other attempts.
@@ -974,6 +990,8 @@ class RpcClient(LeaseCalls):
     def rotate_from(self, connection: GrpcChannel) -> None:
         """Like ``rotate``, but only if ``connection`` is still the current one."""
         if connection is self._current:
+            if connection.lacks_leader():
+                self._no_leader_at = self.world.clock.monotonic()
             self._current = None
             self._rotation += 1
             connection.retire()

@@ -108,6 +108,9 @@ class GrpcConnection(GrpcChannel):
         self._lacks_leader = False  # as the member has reported since the last successful call
         #: Called with this connection when a probe finds its server silent or without a leader.
         self.on_unresponsive: Callable[[GrpcChannel], None] = lambda channel: None
+        #: Called when a server that was silent responds after all. Returns whether to accept calls again.
+        self.on_late_response: Callable[[], bool] = lambda: False
+        self._silent_since: float | None = None  # set while only a probe has retired this connection
         #: Called once, with the first cluster ID in a response, before the response's caller runs.
         self.on_cluster_id: Callable[[int], None] | None = None
         #: The methods of the open calls, while ``on_cluster_id`` is set.
@@ -210,6 +213,11 @@ class GrpcConnection(GrpcChannel):
     def _on_data(self, data: bytes) -> bool:
         """Dispatch received bytes to the calls. Return False if no more data is expected."""
         self._received_at = self._world.clock.monotonic()
+        if self._silent_since is not None:
+            # The link may have become slow, and a new connection would then take several round trips.
+            self._round_trip_seconds = self._received_at - self._silent_since
+            self._silent_since = None
+            self.usable = not self._close_reason and not self.idle and self.on_late_response()
         for event in self._framing.receive(data):
             self._handle_event(event)
         if self._framing.has_settings and not self._handshake_ended.is_set():
@@ -241,6 +249,7 @@ class GrpcConnection(GrpcChannel):
         self._connection.close()
         self._probed.clear()
         self._paths_for_cluster_id.clear()
+        self.on_late_response = lambda: False  # break the reference cycle
         calls = self._calls
         self._calls = {}
         for call in calls.values():
@@ -369,7 +378,10 @@ class GrpcConnection(GrpcChannel):
                     if call.is_retryable:
                         self._reset_call(call, timeout_error(request.path))
                 self._probed.clear()
+                was_usable = self.usable
                 self.on_unresponsive(self)
+                if was_usable and not self.usable:
+                    self._silent_since = silent_since
             else:
                 if not oldest.ended:
                     self._query_leader()
@@ -379,7 +391,7 @@ class GrpcConnection(GrpcChannel):
         self._is_probing = False
 
     def _query_leader(self) -> None:
-        """Ask the member whether it has a leader. Like etcd, it checks ``hasleader`` before any login."""
+        """Query whether the member has a leader. Like etcd, it checks ``hasleader`` before any login."""
         try:
             call = self.start(STATUS_PATH, (("hasleader", "true"),))
         except NotProcessed:
@@ -402,7 +414,7 @@ class GrpcConnection(GrpcChannel):
         may only be paused, and ending a write would make its outcome unknown.
         """
         clock = self._world.clock
-        while self._retryable_calls():
+        while not self.usable and self._retryable_calls():
             if await self._is_silent_after_ping(RETIRED_PING_TIMEOUT):
                 for call in self._retryable_calls():
                     self._reset_call(call, ConnectionLost("the member does not respond"))

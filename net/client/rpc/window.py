@@ -4,11 +4,11 @@ Without it, the calls of an overload would wait in socket buffers. The member wo
 caller has given up, and rejecting a put costs a member almost as much as serving it. So the excess waits in
 the client, which sends only the calls that can still finish in time.
 
-As in TCP Vegas, the limit follows the latency. It shrinks if responses take more than half of the timeout,
-and otherwise grows while calls wait. Thus any number of clients keep a member busy, but not late.
+The limit follows the latency. It shrinks if responses take nearly as long as the timeout,
+and grows while they are fast and calls wait. Thus many clients keep a member busy, but not late.
 
 Waiting absorbs a burst or an election. But once a call has waited beyond its start deadline, the
-overload is a lasting one. Calls beyond the limit then fail at once, which costs the program least.
+overload is a lasting one. Calls beyond the limit then fail immediately, which costs the program least.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ CALLS_MIN: Final = 16
 CALLS_MAX: Final = 1024
 #: An overload has ended when no call has exceeded the limit for this long.
 OVERLOAD_SECONDS: Final = 0.5  # Fixed: after an early end, calls wait again instead of failing.
-#: The latency at which the limit is stable, as a share of the timeout.
-_TARGET_SHARE: Final = 0.5
+#: The limit grows below the first latency and shrinks above the second, as shares of the timeout. Between
+#: them it stays, because a long round trip is no overload.
+_FAST_SHARE: Final = 0.4
+_LATE_SHARE: Final = 0.8
 
 
 @dataclass(slots=True, eq=False)
@@ -109,22 +111,21 @@ class CallWindow:
             raise NotProcessed("the connection has been closed")
         raise not_sent_error(self._path)
 
-    def leave(self, started: float, timeout: float, has_succeeded: bool = False) -> None:
+    def leave(self, started: float, timeout: float, has_succeeded: bool = True) -> None:
         """Record the end of a counted call, which was sent at the monotonic time ``started``."""
         now = self._clock.monotonic()
         latency = now - started
-        target = timeout * _TARGET_SHARE
-        if latency < target / 2 and not self._waiting and now >= self._overloaded_until:  # the usual case
-            self._in_flight -= 1
-            return
-        if has_succeeded and latency > target / 2:
+        fast = timeout * _FAST_SHARE
+        if latency < fast:
+            if not self._waiting and now >= self._overloaded_until:  # the usual case
+                self._in_flight -= 1
+                return
+            if has_succeeded:  # one window of responses can double the limit
+                self._limit = min(self._limit + 1 - latency / fast, CALLS_MAX)
+        elif latency >= timeout * _LATE_SHARE:  # and one can halve it
+            self._limit = max(self._limit - 0.5, CALLS_MIN)
+        if has_succeeded and latency > fast / 2:
             self._slow_until = now + timeout
-        # One window of responses can raise the limit by 50%, and one of timeouts lowers it to the minimum.
-        if latency >= target:
-            excess = 1.0 if latency >= timeout else latency / target - 1
-            self._limit = max(self._limit - excess, CALLS_MIN)
-        elif self._waiting or now < self._overloaded_until:
-            self._limit = min(self._limit + (1 - latency / target) / 2, CALLS_MAX)
         self.release()
 
     def release(self) -> None:

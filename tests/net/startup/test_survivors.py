@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from tercet.core.members import MemberCommand, conditional_change
+from tercet.net.client.connect import connect
 from tercet.net.client.rpc import RequestTimedOut
 from tercet.net.dial import Dialer
 from tercet.net.startup.survivors import RecoveryRejected, open_survivors
@@ -119,8 +120,9 @@ def test_log_and_client_error_point_to_the_recovery_only_without_a_quorum() -> N
         warning = warnings_of(sim, leader, "cannot reach peer")[-1]
         assert warning.index("start the other members") < warning.index("tercetutl recover")
         assert "only if a majority of the voters is permanently lost" in warning
-        with pytest.raises(RequestTimedOut, match="tercetutl recover"):
-            await put(cluster, leader, b"value")
+        async with connect(cluster.client_url(leader), world=sim.world_for("client")) as db:
+            with pytest.raises(RequestTimedOut, match="tercetutl recover"):
+                await db.put("key", "value")
 
     in_unchecked_cluster(test)
 
