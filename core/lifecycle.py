@@ -40,7 +40,7 @@ class NodeReport(Struct, frozen=True):
     member_id: int
     cluster_id: int = 0  # 0: it is empty
     claim: Claim = NO_CLAIM
-    #: As it has applied them or, before it runs, as at the end of its log.
+    #: As it has applied them or, before it runs, as at the end of its log, without uncommitted removals.
     members: tuple[MemberView, ...] = ()
     members_index: int = 0  # the log index that ``members`` reflects
     founding_entries: tuple[Entry, ...] = ()  # empty once they are compacted

@@ -19,7 +19,7 @@ from tercet.core.command import HEADER, Command
 from tercet.core.incarnation import NO_INCARNATION, Claim
 from tercet.core.lifecycle import Decision, Found, NodeReport, RequestChange, Restart, Stop, TakePlace, Wait
 from tercet.core.machine import command_of
-from tercet.core.members import Members, bootstrap_entries
+from tercet.core.members import MemberCommand, Members, bootstrap_entries
 from tercet.core.raft.types import EntryKind
 from tercet.core.rpc_errors import NOT_READY, RpcError
 from tercet.core.wal import Identity
@@ -148,7 +148,11 @@ async def confirm_address(
 
 
 def latest_members(recovered: RecoveredState) -> Members:
-    """Return the membership at the end of the log. After a crash or a recovery, the backend lags behind."""
+    """Return the membership at the end of the log. After a crash or a recovery, the backend lags behind.
+
+    A removal counts only once it is committed. Until then, a copy of one of two voters is no sole member: it
+    would win an election with the other's vote, and take the place of its original.
+    """
     machine = recovered.committer.machine
     log = recovered.state.log
     members = Members()
@@ -162,7 +166,8 @@ def latest_members(recovered: RecoveredState) -> Members:
             with suppress(RpcError, DecodeError):  # the state machine rejects it too
                 if kind == Command.AS_USER:
                     _, kind, payload = unwrap(payload)
-                if kind in handlers:
+                is_committed = entry.index <= recovered.state.commit_index
+                if kind in handlers and (is_committed or kind != MemberCommand.REMOVE):
                     handlers[kind](payload)
     return members
 

@@ -441,6 +441,18 @@ def test_life_cycle_keeps_its_guarantees_under_faults() -> None:
     assert OUTCOMES["converged"]
 
 
+@pytest.mark.costly
+def test_clone_of_the_last_voter_does_not_get_the_vote_of_a_leaving_member() -> None:
+    machine = LifecycleMachine()
+    machine.found(world_seed=467, size=2, has_service_manager=False, fault=None, pause=0.01)
+    machine.clone_cluster(count=5, is_recovered=True, pause=0.01)
+    machine.leave(group=[1], fault=("isolate", 1, 3000, 89), pause=1)
+    machine.leave(group=[-1, 2, 0], fault=("power-cut", None, 500, 50), pause=3)
+    machine.clone(index=0, use="listed", pause=0.01)
+    machine.stop(index=2, pause=2)
+    machine.teardown()
+
+
 def ignore_silent_peers(original: Any, own: Any, reports: Any) -> Any:
     peers = {name: url for name, url in own.peers.items() if not isinstance(reports[url], str)}
     if list(peers) != [own.name]:

@@ -591,3 +591,27 @@ async def test_waiting_clone_does_not_start_when_the_cluster_shrinks(site: Deplo
     await leave(site, site.nodes[leaver])
     await trio.sleep(5)
     assert clone.member is None
+
+
+@simulated
+async def test_clone_is_no_sole_member_while_the_removal_of_the_other_is_uncommitted(
+    site: Deployment,
+) -> None:
+    nodes = await site.found("ab")
+    leader = site.leader()
+    (follower,) = (node for node in nodes if node is not leader)
+    async with site.connect(leader) as db:
+        await site.stop(follower)
+        with trio.move_on_after(0.5):
+            await db.remove_member(follower.member.member_id)
+    clone = await site.copy(leader)
+    site.strays.append(clone)
+
+    await site.start(clone, follower)
+    await trio.sleep(10)
+    assert not clone.is_running
+    await site.expect(clone, "this data belongs at")
+
+    await site.start(leader)
+    await site.until(lambda: site.is_serving(leader) and len(site.members(leader)) == 1)
+    await site.check_writes(leader)
