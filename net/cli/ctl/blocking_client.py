@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, TypeVar, cast
 
 from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.core.rpc_errors import NO_LEADER, RpcError, Status
+from tercet.core.rpc_errors import NO_LEADER, TIMEOUT, RpcError, Status
 from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -200,6 +200,8 @@ class BlockingClient:
                 # This client cannot renew a token that the settings supply, such as --auth-jwt-token.
                 has_renewable_token = bool(self._metadata) and not self._settings.token
                 decision = retry.decide(error, has_token=has_renewable_token)
+                if error == TIMEOUT and self._lacks_leader():
+                    error.__cause__ = NO_LEADER.fresh()
                 if decision.switch_endpoint:
                     self._disconnect()
                 if decision.give_up:

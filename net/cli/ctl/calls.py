@@ -115,7 +115,7 @@ def report_error(error: TercetError) -> str:
     """Log the cause of an error if etcdctl's message for it has none, and return that message."""
     if cause := cause_of(error):
         log_cause(cause)
-    if error in (NO_LEADER, UNHEALTHY):
+    if error in (NO_LEADER, UNHEALTHY) or error.__cause__ == NO_LEADER:
         log("warn", "the cluster may have no quorum; 'tercet top' shows its state", hint=LOST_QUORUM_ADVICE)
     elif error == TIMEOUT:
         log("warn", timeout_advice(lacks_leader=False))
