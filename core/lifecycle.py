@@ -307,7 +307,10 @@ def decide_join(
         return refusal
     for member in others:
         if member.is_joining:
-            if member.id in absent:
+            # After a departure, a lost voter's list may be too short for this promotion. The replacement
+            # of that voter and the joining node would then wait for each other.
+            after_promotion = [other for other in members if not other.is_learner or other is member]
+            if member.id in absent or check_lists(after_promotion):
                 return Change(MemberCommand.REMOVE, member)
             return Wait(
                 f"{member.name} is joining, and nodes join one at a time; if that lasts, see its log, or "

@@ -453,6 +453,17 @@ def test_clone_of_the_last_voter_does_not_get_the_vote_of_a_leaving_member() -> 
     machine.teardown()
 
 
+@pytest.mark.costly
+def test_replacement_does_not_wait_for_a_node_that_the_list_of_the_lost_member_blocks() -> None:
+    machine = LifecycleMachine()
+    machine.found(world_seed=371, size=3, has_service_manager=False, fault=None, pause=2)
+    machine.wipe(group=[0], fault=None, pause=3)
+    machine.add(count=2, extend_lists=False, fault=None, pause=3)
+    machine.stop(index=0, pause=1)
+    machine.leave(group=[2, 0], fault=None, pause=1)
+    machine.teardown()
+
+
 def ignore_silent_peers(original: Any, own: Any, reports: Any) -> Any:
     peers = {name: url for name, url in own.peers.items() if not isinstance(reports[url], str)}
     if list(peers) != [own.name]:
