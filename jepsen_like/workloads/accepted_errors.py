@@ -43,6 +43,8 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
         errors.PAUSED, errors.RESPONSE_EXCEEDS_MEMORY, errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
         # A client that is bound to a new member reaches it before its promotion.
         errors.NOT_SUPPORTED_FOR_LEARNER,
+        # A founder has lost its disk, and the original cluster still dials it.
+        errors.DISPLACED,
     ),
     ErrorCause.DATABASE_FULL: (errors.NO_SPACE,),
     ErrorCause.CREDENTIALS: (
