@@ -454,8 +454,10 @@ def _limit(kind: str, draft: _Draft, at: int, end_ms: int | None = None) -> list
     return [replace(fault, at=draft.rng.randint(at, max(at, latest_ms)), duration=duration_ms)]
 
 
-def _auth_limit(kind: str, draft: _Draft, _at: int) -> list[Fault]:
+def _auth_limit(kind: str, draft: _Draft, at: int) -> list[Fault]:
     """Like ``_limit``, while the run has authentication. The operator needs some time to enable it."""
+    if draft.plan.loads.has_auth:  # for the whole run
+        return _limit(kind, draft, at)
     auth = next((fault for fault in draft.plan.schedule if fault.kind == "auth"), None)
     if auth is None:
         return []
