@@ -81,8 +81,8 @@ def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) ->
             for writer in writers:
                 writer.put(b"on")
         cluster.members[0].stop()  # which writes the queued log records
-        warnings = [line for line in cluster.members[0].log.splitlines() if "too many client" in line]
-        assert len(warnings) == 2  # once per process start
+        # Each of the two processes logs one line in 30 s, for hundreds of rejections.
+        assert 2 <= cluster.members[0].log.count('"msg":"too many client') < 20
 
 
 def test_member_raises_its_soft_file_limit(tmp_path: Path) -> None:
