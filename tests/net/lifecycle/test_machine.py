@@ -7,7 +7,6 @@ Few rules wait for their effect, so operations overlap. ``LIFECYCLE_EXAMPLES=200
 
 from __future__ import annotations
 
-import gc
 import os
 import re
 from collections import Counter
@@ -78,7 +77,6 @@ class LifecycleMachine(ClusterMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        gc.collect()  # the previous world is in the oldest generation, which Python rarely collects
         self.names = iter(ascii_lowercase)
         self.emptied: set[Node] = set()  # by ``keep_history_of``
         self.has_restored = False
