@@ -209,7 +209,7 @@ class Router:
         now = self._clock.monotonic()
         while self._queue and (bytes_left > 0 or self._queue[0].deadline <= now):
             waiting = self._queue.popleft()
-            if waiting.deadline <= now or waiting.call.responded:
+            if waiting.deadline <= now:
                 # The client moves to another member after NO_LEADER, but not after an overload.
                 leader_id = self._node.leader_id
                 reaches_leader = self._node.is_leader or self._node.connected_since(leader_id) is not None
