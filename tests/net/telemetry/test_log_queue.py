@@ -33,7 +33,7 @@ def test_blocked_output_drops_and_counts_the_oldest_lines(monkeypatch: pytest.Mo
     probe.log("error", "first")
     assert entered.wait(90)
     for number in range(100):
-        probe.log("error", "line", number=number)
+        probe.log("error", f"line {number}", number=number)  # equal messages would be suppressed
     monkeypatch.setattr(log_queue, "FLUSH_SECONDS", 0.01)
     flush_logs()  # gives up
     assert not written
