@@ -2,7 +2,8 @@
 
 The operator also makes mistakes with a second history: copies, backups, forced recoveries, and another
 cluster with the same names. ``LifecycleChecker`` has the safety properties, and ``settle`` checks liveness.
-Few rules wait for their effect, so operations overlap. ``LIFECYCLE_EXAMPLES=2000`` selects a long search.
+Few rules wait for their effect, so operations overlap. ``LIFECYCLE_EXAMPLES=250`` selects a long search.
+It takes about 10 MB for each example, so repeat it instead of raising that number.
 """
 
 from __future__ import annotations
