@@ -36,8 +36,8 @@ _TXN_LEVELS: Final = 3
 def open_range_end(features: Collection[str]) -> str:
     """Return the end of a range that includes all keys from its start, next to these feature workloads."""
     # The lock of a named subscription is below ``machine/``, and the main workload's model must not see it.
-    # "queues" does the same with the rows of ``Client.spread``.
-    return PREFIX_END if "machine-client" in features or "queues" in features else "\0"
+    # The same holds for the rows of ``Client.spread``.
+    return PREFIX_END if "machine-client" in features or "spread" in features else "\0"
 
 
 class ClientView:

@@ -37,7 +37,7 @@ EXEMPT = {
 #: The workloads that use the public client. A run has those of one row.
 WORKLOAD_ROWS = (
     ("client-api", "client-leases", "watchers"),
-    ("lock", "queues", "machine-client", "members"),
+    ("lock", "queues", "spread", "machine-client", "members"),
 )
 
 

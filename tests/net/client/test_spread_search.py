@@ -144,7 +144,7 @@ def test_workload_finds_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch, s
         seconds=3.0,
         clients=3,
         pause_ms=2000,
-        workloads=("register", "queues"),
+        workloads=("register", "spread"),
         schedule=(),
         knobs={},
     )

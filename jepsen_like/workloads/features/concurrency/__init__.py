@@ -1,1 +1,1 @@
-"""Workloads for locks, elections, queues, barriers and registries."""
+"""Workloads for locks, elections, queues, barriers, registries and ``Client.spread``."""

@@ -1,4 +1,4 @@
-"""Queues, barriers, registries and spread work of the public client. Each iteration checks one of them.
+"""Queues, barriers and registries of the public client. Each iteration checks one of them.
 
 In a queue, workers finish jobs, fail, or are evicted, while they lose responses and connections. Every job
 must be finished in the end, by one worker at a time, and must never be delivered after that.
@@ -21,7 +21,6 @@ from .barriers import check_barrier
 from .holders import Hold, Holder, check_exclusion
 from .leadership import following_leadership
 from .registries import check_registry
-from .spread import check_spread
 
 _TTL: Final = 4
 _WORKERS: Final = 2
@@ -34,23 +33,22 @@ class _JobFailedError(Exception):
 
 @feature_workload(
     "queues",
-    checks="queue, barrier, registry or spread guarantee",
+    checks="queue, barrier or registry guarantee",
     gateway=False,
     pause_ms=800,
     summary=(
         "Each job is finished, by one worker at a time. Barrier parties enter and leave together. A registry "
-        "and its observers follow the instances and their health checks, and a lost entry is written again. "
-        "The keys of `spread` are divided evenly, and their tasks pass the checks of `lock`."
+        "and its observers follow the instances and their health checks, and a lost entry is written again."
     ),
     hosts=3,
     explanation=(
-        "Every job must be delivered, a barrier must release the right number of parties, a "
-        "registry must list exactly its live instances, and each key of spread must have one task."
+        "Every job must be delivered, a barrier must release the right number of parties, and a "
+        "registry must list exactly its live instances."
     ),
 )
 async def run_queues(feature: FeatureClient) -> None:
     """Check one recipe. The hosts begin with different ones, so that a short run covers most."""
-    checks = (_check_queue, check_barrier, check_registry, check_spread)
+    checks = (_check_queue, check_barrier, check_registry)
     check = checks[(feature.context.number + feature.iterations) % len(checks)]
     await check(feature)
 

@@ -13,6 +13,7 @@ from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread import LOGGER
 
+from ...workload import feature_workload
 from ..base import FeatureClient
 from ..client_group import ClientGroup, Follower, open_group
 from .lock import check_hold
@@ -24,7 +25,14 @@ _CLEANUP_SECONDS: Final = 0.1
 _SILENT_LOGGER: Final = logging.Logger("silent", logging.CRITICAL)
 
 
-async def check_spread(feature: FeatureClient) -> None:
+@feature_workload(
+    "spread",
+    checks="one task for each key",
+    gateway=False,
+    pause_ms=800,
+    summary="The keys of `spread` are divided evenly, and their tasks pass the checks of `lock`.",
+)
+async def run_spread(feature: FeatureClient) -> None:
     """Check a new block with two nodes."""
     LOGGER.set(_SILENT_LOGGER)
     async with open_group(feature, size=2) as group:
