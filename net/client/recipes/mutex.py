@@ -9,7 +9,7 @@ share the same queue.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from math import inf
 from typing import Final, Literal, NamedTuple
 
@@ -89,6 +89,10 @@ class LockHandle:
         Waiters ignore a key that was overwritten without its lease, so the next holder may have started.
         """
         return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
+
+    def fenced_call(self) -> AbstractContextManager[None]:
+        """Return the context in which the client sends each attempt of a write with this handle."""
+        return nullcontext()
 
 
 def owned_key(held: LockHandle) -> OwnedKey:
