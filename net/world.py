@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
 
+from .common.task_events import TaskEvent
 from .common.wakeup import Waker
 from .common.warning_limiter import WarningLimiter
 from .request_memory import RequestMemory
@@ -706,6 +707,8 @@ class World:
     )
     #: Receives a description of a task, and its exception that no caller gets. It fails a simulated test.
     report_bug: Callable[[str, BaseException], None] = field(default=lambda source, error: None, kw_only=True)
+    #: Receives the starts, ends and moves of the tasks of ``Client.spread``, which a simulation records.
+    report_task: Callable[[TaskEvent], None] = field(default=lambda event: None, kw_only=True)
     descriptors: int = 1 << 20  # open file limit
     #: False if the garbage collector belongs to an embedding program.
     owns_process: bool = field(default=True, kw_only=True)

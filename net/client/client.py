@@ -26,7 +26,7 @@ from .recipes.election import Election
 from .recipes.mutex import LockHandle, WaitQueue, recipe_label
 from .recipes.queue import Queue
 from .recipes.registry import Registry
-from .recipes.spread import Participant, Spread
+from .recipes.spread.participant import Participant, Spread
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
 from .rpc.values import Compare, KeyValue, Member, Put, Status

@@ -16,7 +16,7 @@ import pytest
 
 import tercet
 from tercet.net.client import lease
-from tercet.net.client.recipes import spread
+from tercet.net.client.recipes.spread import participant as spread
 
 from tests.support.e2e.etcd_servers import SERVERS, cluster_of
 from tests.support.e2e.processes import TIMEOUT

@@ -31,7 +31,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from ..recipes.spread import Claim
+from ..recipes.spread.participant import Claim
 from .asyncio_cancellation import (
     PAUSE_SECONDS,
     RepeatedCancellation,

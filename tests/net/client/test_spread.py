@@ -13,7 +13,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.recipes.spread import Participant
+from tercet.net.client.recipes.spread.participant import Participant
 from tercet.net.common.warning_limiter import LINES_MAX
 from tercet.sim.faults.operator import LOGIN, call_unary
 

@@ -14,7 +14,7 @@ from hypothesis import settings
 
 import tercet
 from tercet.jepsen_like.campaign.plan import run_plan
-from tercet.net.client.recipes import spread
+from tercet.net.client.recipes.spread import participant as spread
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan

@@ -11,7 +11,7 @@ import trio
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.recipes.mutex import LockHandle
-from tercet.net.client.recipes.spread import LOGGER
+from tercet.net.client.recipes.spread.runner import LOGGER
 
 from ...workload import feature_workload
 from ..base import FeatureClient

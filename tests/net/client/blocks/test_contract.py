@@ -28,7 +28,7 @@ from tercet.net.client import lease
 from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
-from tercet.net.client.recipes import spread
+from tercet.net.client.recipes.spread import participant as spread
 from tercet.net.client.rpc import lease as rpc_lease
 
 from tests.support.net.client.blocks.member import BOUND, TTL, Member, Ticked, Ticker, member_options

@@ -13,11 +13,9 @@ has expired or an operator has deleted it.
 from __future__ import annotations
 
 import json
-import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -33,20 +31,17 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.tasks import in_background
 from tercet.net.statemachine.errors import StateMachineError
 
-from ...common.warning_limiter import WarningLimiter
-from ..bridges.bridge import TaskNotAsync, is_client_error
-from ..encoding import decode, encode, prefix_span
-from ..lease import Lease, LeaseLost, check_ttl, first_write, open_lease
-from ..observe import Observer, is_transient
-from ..rpc.channel import GrpcChannel
-from ..rpc.client import RpcClient
-from ..rpc.errors import ClusterMismatch
-from ..rpc.values import Compare, Delete, Get, KeyValue, Put
-from .mutex import RECHECK_SECONDS, LockHandle, contender_key, is_contender, owned_key
-
-_DEFAULT_LOGGER: Final = logging.getLogger("tercet.spread")
-#: A campaign sets a silent one: a log record reads the time, which only ``tercet.simulate`` replaces.
-LOGGER: Final = ContextVar("spread_logger", default=_DEFAULT_LOGGER)
+from ....common.warning_limiter import WarningLimiter
+from ...bridges.bridge import TaskNotAsync, is_client_error
+from ...encoding import decode, encode, prefix_span
+from ...lease import Lease, LeaseLost, check_ttl, first_write, open_lease
+from ...observe import Observer, is_transient
+from ...rpc.channel import GrpcChannel
+from ...rpc.client import RpcClient
+from ...rpc.errors import ClusterMismatch
+from ...rpc.values import Compare, Delete, Get, KeyValue, Put
+from ..mutex import RECHECK_SECONDS, LockHandle, contender_key, is_contender, owned_key
+from .runner import LOGGER
 
 #: Every node reads all claims and listings after each change, so their sizes are limited.
 KEYS_MAX: Final = 4096

@@ -1,0 +1,120 @@
+"""Run the tasks of a block, and report them in the log, in metrics and to a simulation."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any, Final
+
+from tercet.core.errors import OutcomeUnknown
+from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.task_events import Reason, TaskEvent
+from tercet.net.common.warning_limiter import WarningLimiter
+from tercet.net.statemachine.errors import StateMachineError
+from tercet.net.world import World
+
+from ...bridges.bridge import TaskNotAsync, is_client_error
+from .claim import Claim, Run
+
+_DEFAULT_LOGGER: Final = logging.getLogger("tercet.spread")
+#: A campaign sets a silent one: a log record reads the time, which only ``tercet.simulate`` replaces.
+LOGGER: Final = ContextVar("spread_logger", default=_DEFAULT_LOGGER)
+
+#: The pause before the first restart of a task, which then doubles up to the maximum.
+PAUSE_SECONDS: Final = 0.25  # Fixed: only a pause between attempts.
+BACKOFF_SECONDS_MAX: Final = 4.0  # Fixed: only a pause between attempts.
+_COUNTERS: Final = {
+    "start": "tercet_spread_task_starts_total",
+    "end": "tercet_spread_task_ends_total",
+    "move": "tercet_spread_moves_total",
+}
+
+
+def pause_after(ends: int) -> float:
+    """Return the seconds before the next start of a task that has ended ``ends`` >= 1 times in a row."""
+    doublings = min(ends - 1, 32)  # a float overflows after 1,023
+    return min(PAUSE_SECONDS * 2.0**doublings, BACKOFF_SECONDS_MAX)
+
+
+class Runner:
+    """Runs ``task`` for the block ``name`` on ``node``."""
+
+    def __init__(
+        self, world: World, name: str, node: str, task: Callable[[Any, Run], Awaitable[object]]
+    ) -> None:
+        self.name = name
+        self.node = node
+        self.limiter = WarningLimiter(world.clock.monotonic, self._log_summary)
+        self._world = world
+        self._task = task
+        self._running = 0
+
+    async def repeat(self, key: str, claim: Claim) -> None:
+        """Run the task of a listed key again and again, until it fails or the claim is lost."""
+        clock = self._world.clock
+        returns = 0
+        while not claim.lost:  # after a pause of the process, the cancellation may still be on its way
+            started_at = clock.monotonic()
+            run = Run(claim)
+            reason = await self.run(key, run)
+            if reason is Reason.FAILED or claim.reason is Reason.UNKNOWN_WRITE:
+                claim.failure = (OutcomeUnknown if run.error is None else type(run.error)).__name__
+                return
+            if reason is Reason.RETURNED:
+                self.warn("{task} has returned, and starts again", task=self.describe(key))
+            if clock.monotonic() - started_at >= BACKOFF_SECONDS_MAX:
+                returns = 0
+            returns += 1
+            await clock.sleep(pause_after(returns))
+
+    async def run(self, key: object, run: Run) -> Reason:
+        """Run the task once, and return why it has ended. Raise only ``TypeError``, if it is not async."""
+        self._running += 1
+        self.report(TaskEvent("start", self.name, self.node, key, run.revision))
+        try:
+            with run.cancel_scope:
+                await self._task(key, run)
+        except* TaskNotAsync as group:
+            # A plain TypeError, so that an enclosing block does not blame its own task.
+            raise TypeError(str(only_leaf(group))) from None
+        except* Exception as group:  # a cancellation in the same group passes
+            run.error = only_leaf(group)
+            if not is_client_error(run.error) or group.subgroup(StateMachineError):
+                self._report_bug(key, run.error)
+            elif not run.lost:
+                self.warn("{task} starts again after {error}", task=self.describe(key), error=repr(run.error))
+        finally:
+            if run.lost:
+                reason = run.reason or run.claim.reason or Reason.LEASE_ENDED
+            else:
+                reason = Reason.RETURNED if run.error is None else Reason.FAILED
+            run.end()
+            self._running -= 1
+            self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason))
+        return reason
+
+    def describe(self, key: object) -> str:
+        """Return the words for the task of ``key`` in a message."""
+        return f"the task of {key!r} in spread {self.name!r}"
+
+    def report(self, event: TaskEvent) -> None:
+        """Log and count an event."""
+        LOGGER.get().info("%s", str(event), extra={"spread": event})
+        labels = {} if event.reason is None else {"reason": event.reason.value}
+        self._world.probe.count(_COUNTERS[event.kind], block=self.name, **labels)
+        self._world.probe.gauge("tercet_spread_tasks", self._running, block=self.name)
+        self._world.report_task(event)
+
+    def warn(self, template: str, **fields: str) -> None:
+        """Log a warning, at a limited rate for each ``template``."""
+        if self.limiter.try_admit("warn", template, fields):
+            LOGGER.get().warning("%s", template.format_map(fields))
+
+    def _report_bug(self, key: object, error: BaseException) -> None:
+        if self.limiter.try_admit("error", "a task has failed", {"key": key, "error": type(error)}):
+            LOGGER.get().error("%s has failed", self.describe(key), exc_info=error)
+        self._world.report_bug(self.describe(key), error)
+
+    def _log_summary(self, _level: str, message: str, fields: dict[str, object]) -> None:
+        LOGGER.get().warning("spread %r on %s %s: %s", self.name, self.node, message, fields)

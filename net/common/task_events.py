@@ -1,0 +1,41 @@
+"""What happens to the tasks of ``Client.spread``, as values for logs, metrics and simulated runs."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Literal, NamedTuple
+
+
+class Reason(StrEnum):
+    """Why a task has ended, or a key has moved. docs/spread.md explains each value."""
+
+    RETURNED = "returned"
+    FAILED = "failed"
+    UNKNOWN_WRITE = "unknown-write"
+    REBALANCED = "rebalanced"
+    LEFT = "left"
+    LEASE_ENDED = "lease-ended"
+    PAUSED = "paused"
+    ACCESS_DENIED = "access-denied"
+    CLAIM_DELETED = "claim-deleted"
+    ROW_DELETED = "row-deleted"
+
+
+class TaskEvent(NamedTuple):
+    """A task has started or ended on ``node``, or a key has moved to it."""
+
+    kind: Literal["start", "end", "move"]
+    block: str  # the name of the block
+    node: str
+    key: object  # a listed key, or that of a row
+    token: int
+    reason: Reason | None = None  # None for a start
+    previous_node: str | None = None  # only for a move
+
+    def __str__(self) -> str:
+        key = f"{self.key!r} in spread {self.block!r}"
+        if self.kind == "start":
+            return f"the task of {key} starts on {self.node} with token {self.token}"
+        if self.kind == "end":
+            return f"the task of {key} has ended on {self.node}: {self.reason}"
+        return f"{key} has moved from {self.previous_node} to {self.node}: {self.reason}"
