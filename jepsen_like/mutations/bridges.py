@@ -33,7 +33,7 @@ MUTATIONS = (
         "Tercet, CPython 86296",
         "On asyncio, the body of a lost lock or leadership is cancelled only once.",
         "a deposed holder that stops a helper task, or whose `wait_for` drops the cancellation",
-        partial(replaced, RepeatedCancellation, "_begin_burst", RepeatedCancellation._cancel),
+        partial(replaced, RepeatedCancellation, "_repeat", RepeatedCancellation._cancel),
         world="simulated",
     ),
     Mutation(

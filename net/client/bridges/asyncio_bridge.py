@@ -25,6 +25,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from math import inf
+from operator import methodcaller
 from types import TracebackType
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -53,7 +54,8 @@ from .trio_thread import CannotWait, ClientClosed, Deadline, Notifier, Operation
 
 #: Seconds for which a closing client waits for the scopes that are still open.
 CLOSE_SCOPES_SECONDS: Final = 2.0  # Fixed: it bounds the delay of a cancellation.
-#: Seconds after which a cancelled callback that still runs is cancelled at every suspension.
+#: Seconds after which a cancelled callback that still runs is cancelled at every suspension. The
+#: cleanup of a claim's task is instead checked for a loss at this interval.
 CALLBACK_CLEANUP_SECONDS: Final = 0.25  # Fixed: it bounds the delay of a cancellation.
 
 #: On Trio: the loop of the asyncio task for which the current task works.
@@ -275,7 +277,7 @@ class _BridgeThread(TrioThread):
 
         Args:
             claim: The function is the task of this claim, so the wait has no limit, and its cleanup
-                is interrupted only when the lease could have expired. None: it is another callback.
+                is interrupted only if the claim or its lease is lost. None: it is another callback.
             context: The context variables of the task. None: those of the calling Trio task.
         """
         loop = _CALLER_LOOP.get()
@@ -296,23 +298,45 @@ class _BridgeThread(TrioThread):
             task = loop.create_task(call(), context=context)
             task.add_done_callback(lambda _: self.on_trio(ended.set))
 
-        def cancel_task(cleanup_seconds: float) -> None:
+        def cancel_task(cancel: Callable[[RepeatedCancellation], None]) -> None:
             assert task is not None  # asyncio runs callbacks in order, so ``start_task`` has run
-            if claim is not None and cancellation is not None and cancellation.contains_shield():
-                cancellation.start()  # ``task.cancel`` would ignore the shield, and abandon a worker thread
-            elif task.cancel() and cancellation is not None:
-                loop.call_later(cleanup_seconds, cancellation.start)
+            if cancellation is None:  # the task has not begun
+                task.cancel()
+            else:
+                cancel(cancellation)
+
+        async def wait_for_end(seconds: float) -> bool:
+            if loop.is_running():
+                with trio.move_on_after(seconds, shield=True):
+                    await ended.wait()
+            return ended.is_set() or not loop.is_running()
+
+        async def end_task_of(claim: Claim) -> None:
+            """Cancel the task once while the claim is exclusive, and repeatedly after its loss."""
+            cancel = RepeatedCancellation.cancel_once
+            cancel_at = -inf
+            while seconds := claim.exclusive_seconds():
+                if trio.current_time() >= cancel_at:
+                    _on_asyncio(loop, cancel_task, cancel)
+                    cancel = RepeatedCancellation.cancel_again_if_dropped
+                    cancel_at = trio.current_time() + seconds
+                if await wait_for_end(min(seconds, CALLBACK_CLEANUP_SECONDS)):
+                    return
+            _on_asyncio(loop, cancel_task, methodcaller("start"))
+            while not await wait_for_end(self.timeout):
+                pass
 
         _on_asyncio(loop, start_task)
         try:
             await ended.wait()
         except trio.Cancelled:
-            _on_asyncio(loop, cancel_task, claim.exclusive_seconds() if claim else CALLBACK_CLEANUP_SECONDS)
-            while loop.is_running() and not ended.is_set():
-                with trio.move_on_after(self.timeout, shield=True):
-                    await ended.wait()
-                if claim is None:
-                    break
+            if claim is not None:
+                await end_task_of(claim)
+            else:
+                _on_asyncio(loop, cancel_task, RepeatedCancellation.cancel_once)
+                if not await wait_for_end(CALLBACK_CLEANUP_SECONDS):
+                    _on_asyncio(loop, cancel_task, methodcaller("start"))
+                    await wait_for_end(self.timeout)
             if claim is not None and task is not None and task.done() and not task.cancelled():
                 task.result()  # an error of the cleanup is reported, as on Trio
             raise

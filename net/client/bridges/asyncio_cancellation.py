@@ -8,13 +8,16 @@ imported AnyIO is cancelled through AnyIO's public interface, so that its shield
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
-from collections.abc import Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 #: The number of consecutive suspensions at which a task is cancelled before a pause. A timer alone would
 #: always miss the short wait of a loop that suppresses the cancellation of its long wait.
@@ -31,6 +34,85 @@ class UncancellableFuture(asyncio.Future[bool]):
 
     def cancel(self, msg: Any = None) -> bool:
         return False
+
+
+class _Scan:
+    """The relations between all tasks of the running loop. It is valid until one of them runs."""
+
+    def __init__(self) -> None:
+        self._tasks = {id(task): task for task in asyncio.all_tasks()}
+        # The future of ``wait_for`` or a ``TaskGroup`` does not name its tasks, but their callbacks name it.
+        self._tasks_by_waiter = defaultdict[object, list[asyncio.Task[Any]]](list)
+        for task in self._tasks.values():
+            for callback, _ in getattr(task, "_callbacks", None) or ():
+                self._tasks_by_waiter[_waiter_of(callback)].append(task)
+
+    def children(self, task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+        """Return the tasks that a task awaits: directly, or in ``gather``, ``wait_for`` or ``TaskGroup``."""
+        future = _awaited_future(task)
+        if future is None:
+            return []
+        # The future of ``gather`` lists its tasks in ``_children``. Any other future may be a task itself.
+        awaited = [*getattr(future, "_children", [future]), *self._tasks_by_waiter[future]]
+        return [child for child in awaited if isinstance(child, asyncio.Task)]
+
+    def anyio_tree(self, task: asyncio.Task[Any]) -> list[tuple[asyncio.Task[Any], Any]]:
+        """Return a task and those of its AnyIO groups, at any depth, each with its ``anyio.TaskInfo``."""
+        by_id, by_parent_id = self._anyio_infos
+        infos = [by_id[id(task)]]
+        for info in infos:
+            infos.extend(by_parent_id[info.id])
+        return [(self._tasks[info.id], info) for info in infos]
+
+    @cached_property
+    def _anyio_infos(self) -> tuple[dict[int, Any], dict[int, list[Any]]]:
+        by_id = {info.id: info for info in sys.modules["anyio"].get_running_tasks()}
+        by_parent_id = defaultdict(list)
+        for info in by_id.values():
+            by_parent_id[info.parent_id].append(info)
+        return by_id, by_parent_id
+
+
+class _Scanner:
+    """Passes one ``_Scan`` to all callbacks that are due, because a lost lease cancels thousands of tasks."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._due: deque[Callable[[_Scan], None]] = deque()
+        self._repeated: dict[Callable[[_Scan], None], None] = {}  # an ordered set
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def call_soon(self, callback: Callable[[_Scan], None]) -> None:
+        """Call back before the tasks that are woken from now on. During a scan, use that scan."""
+        self._due.append(callback)
+        if self._task is None or self._task.done():
+            # AnyIO lists its tasks only for another task. The loop's task factory might start that eagerly.
+            self._task = asyncio.Task(self._scan(), loop=self._loop, name="tercet: scan")
+
+    def repeat(self, callback: Callable[[_Scan], None]) -> None:
+        """Call back soon, and then every ``PAUSE_SECONDS``, until ``discard``."""
+        self.call_soon(callback)
+        self._repeated[callback] = None
+        if self._timer is None:
+            self._timer = self._loop.call_later(PAUSE_SECONDS, self._end_pause)
+
+    def discard(self, callback: Callable[[_Scan], None]) -> None:
+        self._repeated.pop(callback, None)
+
+    def _end_pause(self) -> None:
+        self._timer = None
+        for callback in list(self._repeated):
+            self.repeat(callback)
+
+    async def _scan(self) -> None:
+        scan = _Scan()
+        while self._due:
+            self._due.popleft()(scan)
+
+
+#: By the ID of their loop. Cancellations keep them alive, so that a closed loop can be collected.
+_SCANNERS: Final = WeakValueDictionary[int, _Scanner]()
 
 
 class RepeatedCancellation:
@@ -57,7 +139,8 @@ class RepeatedCancellation:
         self._is_started = False
         self._is_stopped = False
         self._cancellations_left_in_burst = CANCELLATIONS_PER_BURST
-        self._timer: asyncio.TimerHandle | None = None
+        self._scanner = _SCANNERS.setdefault(id(task.get_loop()), _Scanner(task.get_loop()))
+        self._anyio: Any = None  # the module, if the task may have AnyIO task groups
         #: ``_after_step`` is scheduled, or is a callback of ``_watched_future``.
         self._is_after_step_pending = False
         self._watched_future: asyncio.Future[Any] | None = None
@@ -68,15 +151,29 @@ class RepeatedCancellation:
         """Begin, unless that has happened or ``stop`` was called. The task must not be the caller."""
         if not self._is_started and not self._is_stopped:
             self._is_started = True
-            self._begin_burst()
+            self._repeat()
 
-    def stop(self) -> None:
+    def cancel_once(self) -> None:
+        """Cancel the task as a ``TaskGroup`` would, so that its cleanup can wait."""
+        self._cancel_each([self._task])
+
+    def cancel_again_if_dropped(self) -> None:
+        """Repeat ``cancel_once`` for code that has dropped it, as ``wait_for`` can on Python 3.11."""
+        self._scanner.call_soon(lambda scan: self._cancel_each(_dropped_cancellations(self._task, scan)))
+
+    def _cancel_each(self, tasks: list[asyncio.Task[Any]]) -> None:
+        if tasks and self._contains_shield():
+            self.start()  # ``task.cancel`` would ignore the shield, and abandon a worker thread
+        else:
+            for task in _sorted_by_name(tasks):
+                task.cancel()
+
+    def stop(self, _: object = None) -> None:
         """Cancel the task no more. The tasks that it has awaited are still cancelled until they end."""
         if self._is_stopped:
             return
         self._is_stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._scanner.discard(self._on_scan)
         if self.has_cancelled and self._task.cancelling() > self._count_at_creation:
             self._task.uncancel()
 
@@ -84,7 +181,7 @@ class RepeatedCancellation:
         """In the task: return whether a shield keeps the cancellation from it."""
         return False
 
-    def contains_shield(self) -> bool:
+    def _contains_shield(self) -> bool:
         """From outside the task: return whether it, or a task of its groups, is inside an AnyIO shield."""
         return False
 
@@ -111,34 +208,38 @@ class RepeatedCancellation:
     def _is_own(self, error: asyncio.CancelledError) -> bool:
         return error.args == (self._message,)
 
-    def _begin_burst(self) -> None:
-        """Cancel the task at its next suspensions, cancel its children, and schedule the next burst."""
+    def _repeat(self) -> None:
+        self._scanner.repeat(self._on_scan)
+
+    def _on_scan(self, scan: _Scan) -> None:
         if self._task.done():
-            return
-        self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
+            self.stop()
+        elif not self._is_stopped:
+            self._begin_burst(scan)
+
+    def _begin_burst(self, scan: _Scan) -> None:
+        """Cancel the task at its next suspensions, and its children, even if it has not run meanwhile."""
+        # Stop waiting for the future of the last burst. This one looks up what the task awaits now.
+        if self._watched_future is not None and self._watched_future.remove_done_callback(self._after_step):
+            self._is_after_step_pending = False
         self._cancellations_left_in_burst = CANCELLATIONS_PER_BURST
-        children = _awaited_tasks(self._task)
+        # In an AnyIO group of this task, a ``gather`` would abandon its tasks before the next scan.
+        parents = [task for task, _ in scan.anyio_tree(self._task)] if self._anyio else [self._task]
+        children = [child for parent in parents for child in scan.children(parent)]
         self._cancel_and_await_step()
         self._cancel_children(children)
 
     def _cancel_children(self, children: list[asyncio.Task[Any]]) -> None:
         # A child can miss its one cancellation. A ``TaskGroup`` would then wait for it without a limit, and
         # ``gather`` would leave it running.
-        for child in children:
+        for child in _sorted_by_name(children):
             if child not in self._descendants:
                 self._descendants.add(child)
                 cancellation = RepeatedCancellation(child)
                 cancellation._descendants = self._descendants
+                cancellation._anyio = self._anyio
                 cancellation.start()
-
-    def _after_pause(self) -> None:
-        """Begin the next burst, even if the task has not run since its last cancellation."""
-        # Stop waiting for the future of the last burst. The new burst looks up what the task awaits now.
-        if self._watched_future is not None:
-            removed_count = self._watched_future.remove_done_callback(self._after_step)
-            if removed_count:
-                self._is_after_step_pending = False
-        self._begin_burst()
+                child.add_done_callback(cancellation.stop)
 
     def _cancel_and_await_step(self) -> None:
         """Cancel the task, and call ``_after_step`` once the task has run again."""
@@ -191,7 +292,6 @@ class _AnyioCancellation(RepeatedCancellation):
         self._cancel_scope = anyio.CancelScope().__enter__()
         #: It becomes a shield if the cancellation must end while the scopes cannot be exited.
         self._inner_scope = anyio.CancelScope().__enter__()
-        self._child_finder: asyncio.Task[None] | None = None
         self._abandoned: list[_AnyioCancellation] = []  # inner ones that have left such a shield
         self._enclosing = _INNERMOST_CANCELLATION.get()
         _INNERMOST_CANCELLATION.set(self)
@@ -201,21 +301,20 @@ class _AnyioCancellation(RepeatedCancellation):
             return
         self.has_cancelled = True
         self._count_before_cancelling = self._task.cancelling()
-        # Created first, so that it runs while the cancelled tasks still await their children.
-        self._child_finder = self._task.get_loop().create_task(self._find_children())
+        # This comes first, so that the scan runs while the cancelled tasks still await their children.
+        self._scanner.repeat(self._on_scan)
         self._cancel_scope.cancel()
         for abandoned in self._abandoned:
             abandoned._update_shield()
 
-    def stop(self) -> None:
+    def stop(self, _: object = None) -> None:
         """Also exit the cancel scopes. If the caller cannot, they remain, and cancel nothing."""
         if self._is_stopped:
             return
         self._is_stopped = True
         if self._task.get_loop().is_closed():  # the garbage collector closes the task
             return
-        if self._child_finder is not None:
-            self._child_finder.cancel()
+        self._scanner.discard(self._on_scan)
         self._exit_stopped_scopes()
         for abandoned in self._abandoned:
             abandoned._update_shield()
@@ -241,7 +340,7 @@ class _AnyioCancellation(RepeatedCancellation):
     def is_shielded(self) -> bool:
         return self.has_cancelled and self._anyio.current_effective_deadline() > -inf
 
-    def contains_shield(self) -> bool:
+    def _contains_shield(self) -> bool:
         scopes = [self._inner_scope]
         for scope in scopes:  # AnyIO has no public way to list the scopes of another task
             scopes.extend(getattr(scope, "_child_scopes", ()))
@@ -273,27 +372,10 @@ class _AnyioCancellation(RepeatedCancellation):
         without_context = asyncio.CancelledError(*error.args)
         return bool(scope.__exit__(asyncio.CancelledError, without_context, None))
 
-    async def _find_children(self) -> None:
-        """Cancel the tasks that the cancelled tasks await. AnyIO lists its tasks only for another task."""
-        while not self._task.done():
-            tasks = {id(task): task for task in asyncio.all_tasks()}
-            infos = {info.id: info for info in self._anyio.get_running_tasks()}
-            roots = {id(task) for task in (self._task, *self._descendants)}
-            children = []
-            for info in infos.values():
-                ancestor = info
-                while ancestor.id not in roots and ancestor.parent_id in infos:
-                    ancestor = infos[ancestor.parent_id]
-                # Below a child, the cancellation is still on its way, and a ``gather`` would abandon its
-                # tasks before the next search.
-                is_below_child = ancestor.id != id(self._task)
-                if ancestor.id in roots and (is_below_child or info.has_pending_cancellation()):
-                    children += _awaited_tasks(tasks[info.id])
-            if self._descendants.issuperset(children):
-                await asyncio.sleep(PAUSE_SECONDS)
-            else:
-                self._cancel_children(_sorted_by_name(children))
-        self.stop()
+    def _begin_burst(self, scan: _Scan) -> None:
+        """Cancel the children of the tasks that AnyIO cancels."""
+        parents = [task for task, info in scan.anyio_tree(self._task) if info.has_pending_cancellation()]
+        self._cancel_children([child for parent in parents for child in scan.children(parent)])
 
 
 _INNERMOST_CANCELLATION: Final = ContextVar[_AnyioCancellation | None]("innermost_cancellation", default=None)
@@ -339,19 +421,18 @@ def _awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     return getattr(task, "_fut_waiter", None)
 
 
-def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
-    """Return the tasks that a task awaits: directly, in ``gather`` or ``wait_for``, or as a ``TaskGroup``."""
-    future = _awaited_future(task)
-    if future is None:
-        return []
-    # The future of ``gather`` lists its tasks in ``_children``. Any other future may be a task itself.
-    children = [child for child in getattr(future, "_children", [future]) if isinstance(child, asyncio.Task)]
-    # The future of ``wait_for`` or of a ``TaskGroup`` does not name its tasks, but their callbacks name it.
-    for other in asyncio.all_tasks(task.get_loop()):
-        callbacks = getattr(other, "_callbacks", None) or ()
-        if any(_would_resolve(callback, future) for callback, _ in callbacks):
-            children.append(other)
-    return _sorted_by_name(children)
+def _dropped_cancellations(task: asyncio.Task[Any], scan: _Scan) -> list[asyncio.Task[Any]]:
+    """Return those of a cancelled task and its cancelled descendants that are not in their cleanup."""
+    children = [child for child in scan.children(task) if child.cancelling() and not child.done()]
+    if children:
+        return [dropped for child in children for dropped in _dropped_cancellations(child, scan)]
+    # A coroutine that is suspended in ``except``, ``finally`` or ``__aexit__`` refers to the exception.
+    coroutine = task.get_coro()
+    while coroutine is not None:
+        if any(isinstance(referent, asyncio.CancelledError) for referent in gc.get_referents(coroutine)):
+            return []
+        coroutine = getattr(coroutine, "cr_await", None)
+    return [task]
 
 
 def _sorted_by_name(tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
@@ -359,9 +440,9 @@ def _sorted_by_name(tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
     return sorted(tasks, key=lambda task: (len(task.get_name()), task.get_name()))
 
 
-def _would_resolve(callback: object, future: asyncio.Future[Any]) -> bool:
-    """Return whether a task's callback belongs to a ``wait_for`` or ``TaskGroup`` that awaits ``future``."""
+def _waiter_of(callback: object) -> object:
+    """Return the future of the ``wait_for`` or ``TaskGroup`` that a task's callback belongs to, or None."""
     if isinstance(callback, partial):  # ``wait_for`` runs its argument in a task only on Python 3.11
-        return callback.func is getattr(asyncio.tasks, "_release_waiter", None) and callback.args == (future,)
+        return callback.args[0] if callback.func is getattr(asyncio.tasks, "_release_waiter", None) else None
     group = getattr(callback, "__self__", None)
-    return isinstance(group, asyncio.TaskGroup) and getattr(group, "_on_completed_fut", None) is future
+    return getattr(group, "_on_completed_fut", None) if isinstance(group, asyncio.TaskGroup) else None

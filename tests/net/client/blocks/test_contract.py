@@ -231,7 +231,7 @@ def test_block_without_a_lease_can_outlast_an_anyio_scope(setting: Setting, name
 def test_planted_single_cancellation_after_a_loss_is_found(
     setting: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RepeatedCancellation, "_begin_burst", RepeatedCancellation._cancel)
+    monkeypatch.setattr(RepeatedCancellation, "_repeat", RepeatedCancellation._cancel)
     monkeypatch.setattr(LossRun, "CANCELLATION_SECONDS", 0.2)
     with pytest.raises(AssertionError, match="the body still runs after the loss"):
         check_points(LossRun, setting, BLOCKS["lock"], RUNTIMES["timeout"], slice(None))

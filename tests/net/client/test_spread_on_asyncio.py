@@ -1,0 +1,133 @@
+"""How the tasks of ``Client.spread`` end on asyncio, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import anyio
+import pytest
+
+import tercet
+from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
+
+from tests.support.net.client.spread import until
+
+pytestmark = pytest.mark.costly
+
+TTL = 2
+Work = Callable[[], Awaitable[None]]
+
+
+def run(scenario: Callable[[tercet.Client], Awaitable[None]], has_anyio: bool = True) -> None:
+    async def main() -> None:
+        IGNORES_ANYIO.set(not has_anyio)
+        async with tercet.connect() as db:
+            await scenario(db)
+
+    @tercet.simulate(members=1, clients=1, faults="none", seeds=1)
+    async def simulated(world: tercet.SimulatedWorld) -> None:
+        await world.run_clients(lambda: asyncio.run(main()))
+
+    simulated()
+
+
+async def directly(work: Work) -> None:
+    await work()
+
+
+async def in_a_group(work: Any) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(work())
+
+
+@pytest.mark.parametrize("call", [directly, in_a_group])
+@pytest.mark.parametrize("drops_cancellation", [False, True])
+def test_cleanup_can_outlast_the_ttl(call: Any, drops_cancellation: bool) -> None:
+    async def work(db: tercet.Client, held: tercet.LockHandle) -> None:
+        if drops_cancellation:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(60)
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.wait_for(asyncio.sleep(3 * TTL), 60)
+            await db.put("checkpoint", "saved", held=held)
+
+    async def scenario(db: tercet.Client) -> None:
+        async with db.spread("work", ["a"], lambda key, held: call(partial(work, db, held)), ttl=TTL):
+            await asyncio.sleep(1)
+            left_at = time.monotonic()
+        assert time.monotonic() - left_at < 5 * TTL
+        assert await db.get("checkpoint") == "saved"
+
+    run(scenario)
+
+
+def test_loss_during_a_cleanup_interrupts_it() -> None:
+    async def task(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await db._rpc.lease_revoke(held.lease.id)
+            await asyncio.sleep(60)
+
+    async def scenario(db: tercet.Client) -> None:
+        async with db.spread("work", ["a"], task, db, ttl=30):
+            await asyncio.sleep(1)
+            left_at = time.monotonic()
+        assert time.monotonic() - left_at < 3
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("has_anyio", [False, True])
+def test_tasks_of_a_lost_lease_share_their_scans(has_anyio: bool) -> None:
+    keys = list(map(str, range(60)))
+
+    async def scenario(db: tercet.Client) -> None:
+        leases: list[int] = []
+        ended: list[str] = []
+
+        async def work(key: str, held: tercet.LockHandle) -> None:
+            leases.append(held.lease.id)
+            try:
+                await asyncio.sleep(600)
+            finally:
+                if held.lease.id == leases[0]:
+                    with suppress(asyncio.CancelledError):
+                        await asyncio.sleep(600)
+                    ended.append(key)
+
+        async with db.spread("work", keys, lambda key, held: in_a_group(partial(work, key, held))):
+            await until(lambda: len(leases) == len(keys))
+            with mock.patch.object(asyncio, "all_tasks", wraps=asyncio.all_tasks) as scans:
+                await db._rpc.lease_revoke(leases[0])
+                await until(lambda: len(ended) == len(keys), 3)
+        assert 0 < scans.call_count <= len(keys) / 4
+
+    run(scenario, has_anyio)
+
+
+def test_thread_of_anyio_ends_before_its_successor_starts() -> None:
+    async def scenario(db: tercet.Client) -> None:
+        steps: dict[str, list[str]] = {"a": [], "b": []}
+
+        def upload(node: str, key: str, held: tercet.LockHandle) -> None:
+            steps[key].append(f"{node} starts")
+            while not held.lost:
+                time.sleep(4 * TTL)
+            steps[key].append(f"{node} ends")
+
+        async with db.spread("work", steps, anyio.to_thread.run_sync, upload, "x", ttl=TTL):
+            await until(lambda: all(steps.values()))
+            async with db.spread("work", steps, anyio.to_thread.run_sync, upload, "y", ttl=TTL):
+                await asyncio.sleep(6 * TTL)
+                assert sorted(steps.values()) == [["x starts"], ["x starts", "x ends", "y starts"]]
+
+    run(scenario)
