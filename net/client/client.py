@@ -29,7 +29,7 @@ from .recipes.registry import Registry
 from .recipes.spread.participant import Participant, Spread
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
-from .rpc.values import Compare, KeyValue, Member, Put, Status
+from .rpc.values import Compare, Delete, DeleteResult, KeyValue, Member, Put, Status
 from .state_machines import NamedSubscription, Subscription, call_machine
 from .transaction import Transaction, run_transaction
 from .txn_builder import TxnOp, TxnResult, run_txn
@@ -178,10 +178,10 @@ class Client:
             return result.header.revision
         conditions = [] if if_revision is None else [Compare.mod_revision(put.key, "=", if_revision)]
         may_retry = idempotent and not conditions
-        revision = await write_if(self._client, conditions, [put], held, idempotent=may_retry)
-        if revision is None:
+        written = await write_if(self._client, conditions, [put], held, idempotent=may_retry)
+        if not written.succeeded:
             raise Conflict(f"{decode(put.key)!r} is not at revision {if_revision}; read it again and retry")
-        return revision
+        return written.header.revision
 
     async def get(self, key: AnyStr, *, serializable: bool = False) -> AnyStr | None:
         """Return the value of a key, or None if the key does not exist."""
@@ -240,23 +240,33 @@ class Client:
         return Pages(self._client, prefix, size, revision, serializable)
 
     async def delete(
-        self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, idempotent: bool = False
+        self,
+        key: AnyStr | None = None,
+        *,
+        prefix: AnyStr | None = None,
+        held: LockHandle | None = None,
+        idempotent: bool = False,
     ) -> int:
         """Delete one key, or all keys with a prefix.
 
         Args:
             key: The key to delete. Pass either this or ``prefix``.
             prefix: Delete all keys that start with this; "" selects every key.
+            held: Delete only if this lock, leadership or job is still held.
             idempotent: Retry if the outcome is unknown. The returned count may then be too low.
 
         Returns:
             The number of keys deleted.
 
         Raises:
+            Conflict: ``held`` was lost. Nothing was deleted.
             OutcomeUnknown: The keys may or may not have been deleted.
         """
         (start, end), _ = span_of(key, prefix)
-        return (await self._client.delete(start, range_end=end, idempotent=idempotent)).deleted
+        if held is None:
+            return (await self._client.delete(start, range_end=end, idempotent=idempotent)).deleted
+        result = await write_if(self._client, (), [Delete(start, end)], held, idempotent=idempotent)
+        return cast("DeleteResult", result.responses[0]).deleted
 
     def watch(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, since: int | None = None
@@ -305,7 +315,12 @@ class Client:
         return Observer(self._client, span, load)
 
     async def txn(
-        self, *, when: Sequence[Compare] = (), then: Sequence[TxnOp] = (), otherwise: Sequence[TxnOp] = ()
+        self,
+        *,
+        when: Sequence[Compare] = (),
+        then: Sequence[TxnOp] = (),
+        otherwise: Sequence[TxnOp] = (),
+        held: LockHandle | None = None,
     ) -> TxnResult:
         """Run an if/then/else transaction atomically, at a single revision.
 
@@ -316,14 +331,17 @@ class Client:
             when: The conditions to evaluate.
             then: The operations to run if all conditions are true.
             otherwise: The operations to run if any condition is false.
+            held: Run either branch only if this lock, leadership or job is still held. The two branches
+                then share the limit of ``--max-txn-ops``.
 
         Returns:
             Which branch ran, and the result of each of its operations.
 
         Raises:
+            Conflict: ``held`` was lost. Neither branch ran.
             OutcomeUnknown: The transaction may or may not have been applied.
         """
-        return await run_txn(self._client, when, then, otherwise)
+        return await run_txn(self._client, when, then, otherwise, held)
 
     async def transaction(
         self, function: Callable[[Transaction], Awaitable[Result]], *, held: LockHandle | None = None

@@ -160,8 +160,8 @@ class Transaction:
         compares: list[Compare] = []
         for span, read in self._reads.items():
             compares += self._unchanged(span, read)
-        revision = await write_if(self._client, compares, list(self._disjoint_writes()), self._held)
-        return revision is not None
+        result = await write_if(self._client, compares, list(self._disjoint_writes()), self._held)
+        return result.succeeded
 
     def _unchanged(self, span: tuple[bytes, bytes], read: GetResult) -> list[Compare]:
         """Return the conditions that no key in the range was created, modified or deleted since the read."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, AnyStr, Generic, NamedTuple
 
+from .conflict import write_if
 from .encoding import Reader, encode, prefix_span, reader_of
 from .lease import Lease
+from .recipes.mutex import LockHandle
 from .rpc.client import RpcClient
 from .rpc.values import Compare, Delete, DeleteResult, Get, GetResult, Operation, Put, Result
 from .values import Listing, key_value_of
@@ -173,7 +175,11 @@ class TxnResult:
 
 
 async def run_txn(
-    client: RpcClient, when: Sequence[Compare], then: Sequence[TxnOp], otherwise: Sequence[TxnOp]
+    client: RpcClient,
+    when: Sequence[Compare],
+    then: Sequence[TxnOp],
+    otherwise: Sequence[TxnOp],
+    held: LockHandle | None,
 ) -> TxnResult:
     """Run one transaction; see ``Client.txn``."""
     for condition in when:
@@ -185,9 +191,11 @@ async def run_txn(
     if when and not then and not otherwise:
         # A member evaluates a txn without operations on its own state, which may be stale. One linearizable
         # read makes it wait for a read index, and this one needs no further permission.
-        response = await client.txn(when, [Get(when[0].key, count_only=True)])
+        response = await write_if(client, when, [Get(when[0].key, count_only=True)], held)
         return TxnResult(response.succeeded, response.header.revision, ())
-    response = await client.txn(when, [op.operation for op in then], [op.operation for op in otherwise])
+    response = await write_if(
+        client, when, [op.operation for op in then], held, otherwise=[op.operation for op in otherwise]
+    )
     ops = then if response.succeeded else otherwise
     revision = response.header.revision
     results = tuple(_result(result, op, revision) for result, op in zip(response.responses, ops, strict=True))

@@ -199,6 +199,32 @@ async def test_ranges_conditions_and_compaction(cluster: Cluster) -> None:
         assert await db.delete(prefix="kv/") == 3
 
 
+def test_every_write_accepts_its_holder_and_rejects_a_former_one(cluster: Cluster) -> None:
+    key = tercet.Key("fenced/a")
+    with tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as db:
+        queue = db.queue("fenced/queue")
+        with db.lock("fence", ttl=TTL) as held:
+            assert db.txn(when=[key.missing], then=[key.put("1")], otherwise=[key.delete()], held=held)
+            assert not db.txn(when=[key.missing], held=held)
+            assert db.txn(when=[key.missing], then=[key.delete()], held=held).results == ()
+            assert db.delete(prefix="fenced/", held=held) == 1
+            result = db.txn(when=[key.exists], otherwise=[key.put("2"), key.get()], held=held)
+            assert (result.succeeded, result.results[1].mod_revision) == (False, result.revision)
+            queue.put("job", held=held)
+        writes: list[Callable[[], object]] = [
+            lambda: db.delete("fenced/a", held=held),
+            lambda: db.delete(prefix="fenced/", held=held, idempotent=True),
+            lambda: db.txn(then=[key.put("3")], held=held),
+            lambda: db.txn(when=[key.missing], otherwise=[key.put("3")], held=held),
+            lambda: db.txn(when=[key.exists], held=held),
+            lambda: queue.put("late", held=held),
+        ]
+        for write in writes:
+            with pytest.raises(tercet.Conflict, match="no longer held"):
+                write()
+        assert (db.get("fenced/a"), queue.size()) == ("2", 1)
+
+
 async def test_same_code_runs_on_trio_and_asyncio(cluster: Cluster) -> None:
     async def use(name: str) -> list[str | None]:
         async with connect(cluster) as db:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
+from ..conflict import write_if
 from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import Lease, hold_by_lease
 from ..rpc.client import RpcClient
@@ -62,15 +63,21 @@ class Queue(Generic[AnyStr]):
         self._keys = QueueKeys(self._name)
         self._read: Reader[AnyStr] = reader_of(name)
 
-    async def put(self, value: str | bytes) -> None:
+    async def put(self, value: str | bytes, *, held: LockHandle | None = None) -> None:
         """Append a job to the queue.
 
+        Args:
+            value: The value of the ``Job``.
+            held: Add the job only if this lock, leadership or job is still held.
+
         Raises:
+            Conflict: ``held`` was lost. The job was not added.
             OutcomeUnknown: The job may or may not have been added.
         """
         # This write only allocates a revision, which becomes the job's number.
         ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
-        await self._client.put(self._keys.jobs + b"%016x" % ticket.header.revision, encode(value))
+        put = Put(self._keys.jobs + b"%016x" % ticket.header.revision, encode(value))
+        await write_if(self._client, (), [put], held)
 
     async def size(self, *, serializable: bool = False) -> int:
         """Return the number of unfinished jobs, including those that are claimed.
