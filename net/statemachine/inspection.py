@@ -29,7 +29,7 @@ from .rewrite import locate_values, rewrite_position
 from .schema import Schema
 from .shape import TABLE
 from .subscriptions import SUBSCRIPTIONS, positions
-from .table_keys import decode_key
+from .table_keys import KeyCodec, decode_key, key_type_of
 
 #: Elements per page.
 LIMIT_DEFAULT: Final = 100
@@ -37,9 +37,11 @@ LIMIT_MAX: Final = 1000
 #: A page ends with the element that exceeds this size.
 RESPONSE_BYTES: Final = 512 << 10
 _DUE_UNIX_MS_MAX: Final = 253_402_300_799_999  # Fixed: a date, the end of the year 9999.
+_PREFIX_CHARACTERS_MAX: Final = 2000  # enough for the JSON of any key
 _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
 _Groups: TypeAlias = Mapping[str, Group]
+_KeyRange: TypeAlias = tuple[bytes, bytes | None]  # the start and the stop of a scan
 
 
 class _PageElement(NamedTuple):
@@ -117,6 +119,7 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     events = groups.get(machine + EVENTS, _NO_ROWS)
     fields = sorted(name for name in schema.stored if is_field(name))
     _check_request(request, fields)
+    key_range = _prefix_range(schema, request) if request.prefix else (b"", None)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
 
@@ -130,7 +133,7 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
         elements = _event_elements(events, request.after)
         response.next = yield from _fill_page(response.events, elements, limit)
     elif request.field:
-        response.next = yield from _add_requested_field(response, groups, schema, request, limit)
+        response.next = yield from _add_requested_field(response, groups, schema, request, key_range, limit)
     else:
         _add_overview(response, groups, machine, schema)
         elements = _field_elements(groups, machine, schema, fields, request.after)
@@ -139,7 +142,12 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
 
 
 def _add_requested_field(
-    response: rpc.InspectResponse, groups: _Groups, schema: Schema, request: rpc.InspectRequest, limit: int
+    response: rpc.InspectResponse,
+    groups: _Groups,
+    schema: Schema,
+    request: rpc.InspectRequest,
+    key_range: _KeyRange,
+    limit: int,
 ) -> Steps[str]:
     """Add the field that ``request`` names to ``response``, and for a table up to ``limit`` of its items.
 
@@ -154,8 +162,21 @@ def _add_requested_field(
     # Each response describes the table, and has one page of its items.
     response.fields.append(_describe_field(groups, machine, schema, request.field))
     table_group, _ = locate_values(machine, schema, request.field)
-    elements = _item_elements(groups.get(table_group, _NO_ROWS), request.after)
+    elements = _item_elements(groups.get(table_group, _NO_ROWS), key_range, request.after)
     return (yield from _fill_page(response.items, elements, limit))
+
+
+def _prefix_range(schema: Schema, request: rpc.InspectRequest) -> _KeyRange:
+    """Return the row keys that ``request.prefix`` selects. Raises ``RpcRejected`` if it fits no key."""
+    if not request.field or schema.stored[request.field].shape.kind != TABLE:
+        raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix needs a field that is a table with tuple keys")
+    try:
+        parts = msgspec.json.decode(request.prefix[:_PREFIX_CHARACTERS_MAX], type=list)
+        kind = key_type_of(schema.stored[request.field].shape.parts["key"], len(parts))
+        return KeyCodec(kind, request.field).prefix_range(msgspec.convert(parts, kind, strict=False))
+    except (msgspec.DecodeError, TypeError, ValueError, RecursionError) as problem:
+        text = f'a prefix is a JSON array with the first parts of a tuple key, such as ["ann"]: {problem}'
+        raise RpcRejected(Status.INVALID_ARGUMENT, text) from None
 
 
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
@@ -268,7 +289,7 @@ def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterato
         )
 
 
-def _item_elements(rows: Group, page_token: str) -> _Elements:
+def _item_elements(rows: Group, key_range: _KeyRange, page_token: str) -> _Elements:
     """Yield the items of a table that follow a page token, each with its own token.
 
     From time to time this yields ``_PAUSE`` instead, which asks the caller to let the event loop run.
@@ -281,7 +302,8 @@ def _item_elements(rows: Group, page_token: str) -> _Elements:
     except ValueError:
         raise _invalid_token(page_token) from None
     pace = Pace()
-    for row_key, row in rows.scan(last_key + b"\0"):  # the smallest key above ``last_key``
+    start, stop = key_range
+    for row_key, row in rows.scan(max(start, last_key + b"\0"), stop):  # the smallest key above ``last_key``
         yield _PageElement(token=row_key.hex(), message=_describe_item(row_key, row))
         is_step_over = pace.add(size=len(row))
         if is_step_over:

@@ -252,43 +252,48 @@ class Table(MutableMapping[K, V]):
     def keys(
         self,
         *,
+        prefix: tuple[Any, ...] | None = None,
         start: K | tuple[Any, ...] | None = None,
         stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
     ) -> TableKeys[K]:
         """Return a view of the keys in a range. See ``items``."""
-        return TableKeys(self, start, stop, reverse)
+        return TableKeys(self, prefix, start, stop, reverse)
 
     def values(
         self,
         *,
+        prefix: tuple[Any, ...] | None = None,
         start: K | tuple[Any, ...] | None = None,
         stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
     ) -> TableValues[V]:
         """Return a view of the values in a range of keys. See ``items``."""
-        return TableValues(self, start, stop, reverse)
+        return TableValues(self, prefix, start, stop, reverse)
 
     def items(
         self,
         *,
+        prefix: tuple[Any, ...] | None = None,
         start: K | tuple[Any, ...] | None = None,
         stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
     ) -> TableItems[K, V]:
         """Return a view of the items with ``start <= key < stop``.
 
-        If a bound is given, ``len`` of the view has to visit every key in the range.
+        With a prefix or a bound, ``len`` of the view has to visit every key in the range.
 
         Args:
+            prefix: Only the tuple keys whose first parts equal these: ``("ann",)`` selects ``("ann", 1)``,
+                but not ``("anna", 1)``. None: all keys.
             start, stop: None is no bound. For tuple keys, a bound may be shorter: ``("ann",)`` is below
                 every key that starts with ``"ann"``.
             reverse: Visit the same items from the highest key to the lowest.
 
         Raises:
-            TypeError, ValueError: A bound cannot be compared with the keys.
+            TypeError, ValueError: The prefix or a bound cannot be compared with the keys.
         """
-        return TableItems(self, start, stop, reverse)
+        return TableItems(self, prefix, start, stop, reverse)
 
     def __repr__(self) -> str:
         shown = [f"{key!r}: {value!r}" for key, value in islice(self.items(), _REPR_ITEMS_MAX)]
@@ -324,11 +329,15 @@ class _RangeView(MappingView):
 
     _mapping: Table[Any, Any]
 
-    def __init__(self, table: Table[Any, Any], start: Any, stop: Any, reverse: bool) -> None:
+    def __init__(self, table: Table[Any, Any], prefix: Any, start: Any, stop: Any, reverse: bool) -> None:
         super().__init__(table)
         # The row keys of the bounds; None: no bound. ``_stop`` itself is outside the range.
         self._start = table._codec.key.encode_bound(start)
         self._stop = table._codec.key.encode_bound(stop)
+        if prefix is not None:
+            first, end = table._codec.key.prefix_range(prefix)
+            self._start = max(first, self._start or first)
+            self._stop = min(end, self._stop or end)
         self._reverse = reverse
 
     def _scan(self, reverse: bool, with_values: bool = False) -> Iterator[tuple[bytes, Any]]:

@@ -24,17 +24,21 @@ Each position of a key has one tag, so a range never mixes values that Python ca
 from __future__ import annotations
 
 import struct
+from ast import literal_eval
 from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, timedelta
 from itertools import repeat
 from operator import index
-from typing import Any, Final, TypeAlias
+from types import GenericAlias
+from typing import Annotated, Any, Final, TypeAlias
 from uuid import UUID
 
 import msgspec
 from msgspec import inspect as types
 
 from tercet.core.machine_rows import KEY_BYTES_MAX
+
+from .shape import INT_KEY, Shape
 
 _Encoder: TypeAlias = Callable[[Any], bytes]
 
@@ -49,6 +53,9 @@ _ALL_BITS: Final = (1 << 64) - 1
 _BYTES_AFTER_TAG: Final = {b"?": 1, b"i": 9, b"f": 8, b"u": 16, b"d": 4, b"n": 8, b"t": 8}
 #: A zero byte ends a str, a bytes or a tuple, so a zero inside a str or a bytes is escaped.
 _ESCAPED_ZERO: Final = b"\0\xff"
+_TYPES_BY_KIND: Final = {INT_KEY: int} | {
+    kind.__name__.lower(): kind for kind in (bool, int, float, str, bytes, UUID, date)
+}
 _UNSUPPORTED_KEY_MESSAGE: Final = (
     "the key of a Table must be an int, str, bytes, float, bool, UUID, date, datetime or enum, or a tuple "
     "of these"
@@ -90,6 +97,15 @@ class KeyCodec:
             error_class = TypeError if isinstance(problem, TypeError) else ValueError
             raise error_class(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
 
+    def prefix_range(self, prefix: tuple[Any, ...]) -> tuple[bytes, bytes]:
+        """Return the start and the stop of the keys that begin with these parts; see ``encode_bound``."""
+        if not isinstance(prefix, tuple):
+            raise TypeError(f"a prefix is the first parts of a tuple key, such as ({repr(prefix)[:80]},)")
+        start = self.encode_bound(prefix)
+        assert start is not None
+        # In place of the final zero, a longer key has a tag. 255 would continue a string with a zero in it.
+        return start, start[:-1] + b"\xff"
+
     def encode_for_insert(self, key: Any) -> bytes:
         """Return the row key of a new item.
 
@@ -128,6 +144,21 @@ def decode_key(data: bytes) -> Any:
     """Decode a key without its type: an enum is its value, and a named tuple is a tuple."""
     key, _end = _decode_part(data, offset=0)
     return key
+
+
+def key_type_of(shape: Shape, length: int | None = None) -> Any:
+    """Return a type that encodes keys of a stored shape, or only the first ``length`` parts of a tuple."""
+    kind = shape.kind.partition("(")[0]  # without its constraints
+    if kind in ("tuple", "record"):
+        names = sorted(shape.parts, key=lambda name: int(name.partition(":")[0]))
+        return GenericAlias(tuple, tuple(key_type_of(shape.parts[name]) for name in names[:length]))
+    if kind == "vartuple":
+        return GenericAlias(tuple, (key_type_of(shape.parts["item"]), ...))
+    if kind == "enum":
+        return type(literal_eval(next(iter(shape.parts))))
+    if kind == "datetime":
+        return Annotated[datetime, msgspec.Meta(tz="tz=False" not in shape.kind)]
+    return _TYPES_BY_KIND[kind]
 
 
 def _encoder_for(info: Any, outer_types: tuple[object, ...]) -> _Encoder:

@@ -565,6 +565,7 @@ class InspectRequest(_message.Message):
     FIELD_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     part: Global___InspectRequest.Part.ValueType
     field: _builtins.str
@@ -573,6 +574,8 @@ class InspectRequest(_message.Message):
     """of the page; 0: 100; at most 1,000. A page also ends after about 512 KiB."""
     after: _builtins.str
     """InspectResponse.next of the previous page; empty: the first page"""
+    prefix: _builtins.str
+    """with a table: a JSON array with the first parts of its tuple keys; empty: all items"""
     def __init__(
         self,
         *,
@@ -581,10 +584,11 @@ class InspectRequest(_message.Message):
         field: _builtins.str = ...,
         limit: _builtins.int = ...,
         after: _builtins.str = ...,
+        prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "field", b"field", "limit", b"limit", "machine", b"machine", "part", b"part"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "field", b"field", "limit", b"limit", "machine", b"machine", "part", b"part", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
-from typing import Any
+from datetime import UTC, date, datetime
+from typing import Annotated, Any, Literal, NamedTuple
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -159,6 +160,8 @@ def test_work_per_step_does_not_grow_with_the_rows(selection: dict[str, str]) ->
     [
         ({"machine": "m/timers"}, Status.NOT_FOUND),
         ({"field": "x"}, Status.NOT_FOUND),
+        *(({"field": field, "prefix": "[1]"}, Status.INVALID_ARGUMENT) for field in ("", "n", "d")),
+        *(({"field": "d", "prefix": text}, Status.INVALID_ARGUMENT) for text in ("ann", "1", "[" * 9999)),
         ({"part": 9}, Status.INVALID_ARGUMENT),
         ({"part": "TIMERS", "field": "d"}, Status.INVALID_ARGUMENT),
         *(({**one, "after": "²/z"}, Status.INVALID_ARGUMENT) for one in PARTS.values()),
@@ -236,3 +239,42 @@ def test_inspect_requires_read_permission_on_the_whole_prefix() -> None:
                         await db._client.call("/tercetpb.Machines/ResetTime", ResetTimeRequest(), bytes)
 
     with_cluster(test, options=OPTIONS)
+
+
+class Seat(NamedTuple):
+    row: str
+    number: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "parts"),
+    [
+        (str, ["a", "a\0", "ab"]),
+        (bytes, [b"", b"\xff"]),
+        (Annotated[int, msgspec.Meta(ge=0)], [1, 2]),
+        (float, [1.0, float("inf")]),
+        (bool, [False, True]),
+        (UUID, [UUID(int=1), UUID(int=2)]),
+        (date, [date.min, date.max]),
+        (datetime, [datetime(2030, 1, day, tzinfo=UTC) for day in (1, 2)]),
+        (Annotated[datetime, msgspec.Meta(tz=False)], [datetime.min, datetime.max]),
+        (Literal["1", "2"], ["1", "2"]),
+        (Seat, [Seat("a", 1), Seat("a", 2)]),
+        (tuple[int, ...], [(), (1,), (1, 2)]),
+    ],
+)
+def test_start_of_a_shown_key_selects_its_items_in_pages(kind: Any, parts: list[Any]) -> None:
+    fields = {"d": table_shape(tuple[kind, int], shape_of(int))}
+    schema = Schema(1, fields, stored=Plan(Schema(1, fields), None).new_fields)
+    codec = KeyCodec(tuple[kind, int], "d")
+    items = {codec.encode_for_insert((part, n)): encode(n) for part in parts for n in range(3)}
+    groups = {SCHEMAS: Group({b"m": encode(schema)}), "m.d": Group(items)}
+
+    def read(**selection: Any) -> InspectResponse:
+        return finish(inspect(groups, InspectRequest(machine="m", field="d", **selection)))
+
+    shown = list(read(prefix="[]").items)
+    for offset in range(0, len(items), 3):
+        prefix = json.dumps(json.loads(shown[offset].key)[:1])
+        first = read(prefix=prefix, limit=2)
+        assert [*first.items, *read(prefix=prefix, after=first.next).items] == shown[offset : offset + 3]

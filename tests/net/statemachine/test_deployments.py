@@ -103,6 +103,11 @@ def test_guide_tests_pass_as_printed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.costly
+def test_guide_rolls_back_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    load_guide(GUIDE.read_text(), monkeypatch).test_rollback_keeps_the_orders()
+
+
+@pytest.mark.costly
 def test_guide_test_fails_without_the_idempotency_key(monkeypatch: pytest.MonkeyPatch) -> None:
     text = GUIDE.read_text().replace(", idempotency_key=socket.gethostname()", "")
     with pytest.raises(AssertionError) as caught:

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import tercet
@@ -384,3 +384,30 @@ def test_work_per_drained_item_depends_neither_on_the_size_nor_on_earlier_deleti
         return calls / count
 
     assert calls_per_item(6000, 1000) < 1.5 * calls_per_item(200, 50)
+
+
+class Paths(tercet.StateMachine):
+    items: tercet.Table[tuple[bytes, ...], int]
+
+
+PATHS = st.lists(st.sampled_from([b"", b"a", b"a\0", b"a\xff", b"ab"]), max_size=3).map(tuple)
+
+
+@given(st.sets(PATHS), PATHS, st.none() | PATHS, st.none() | PATHS)
+@example({(b"a",), (b"a", b"a"), (b"a\0",), (b"ab",)}, (b"a",), None, None)
+def test_prefix_selects_the_keys_with_equal_first_parts(
+    keys: Any, prefix: Any, start: Any, stop: Any
+) -> None:
+    table = Paths().items
+    table.update(dict.fromkeys(keys, 0))
+    expected = [key for key in table.keys(start=start, stop=stop) if key[: len(prefix)] == prefix]
+    view = table.keys(prefix=prefix, start=start, stop=stop)
+    assert list(view) == expected == sorted(key for key in keys if key in view)
+    assert list(dict(table.items(prefix=prefix, start=start, stop=stop, reverse=True))) == expected[::-1]
+    assert len(table.values(prefix=prefix, start=start, stop=stop)) == len(expected)
+
+
+@pytest.mark.parametrize(("machine", "prefix"), [(Paths, b"a"), (Paths, (1,)), (Player, 1), (Player, (1,))])
+def test_prefix_of_another_type_is_an_error(machine: Any, prefix: Any) -> None:
+    with pytest.raises(TypeError, match=r"first parts of a tuple|cannot be a key"):
+        machine().items.keys(prefix=prefix)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -24,4 +25,6 @@ def run(program: str, *arguments: str) -> str:
 
 
 def ctl(cluster: Cluster, line: str) -> str:
-    return run("tercetctl", *CTL_TIMEOUT_FLAGS, "--endpoints", cluster.members[-1].endpoint, *line.split())
+    return run(
+        "tercetctl", *CTL_TIMEOUT_FLAGS, "--endpoints", cluster.members[-1].endpoint, *shlex.split(line)
+    )

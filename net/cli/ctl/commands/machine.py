@@ -26,7 +26,7 @@ def show(context: Context) -> None:
         len(context.arguments) in (1, 2), "machine show needs NAME [FIELD]; 'tercetctl call' lists the names"
     )
     field = context.arguments[1] if len(context.arguments) == 2 else ""
-    response = _inspect(context, field=field)
+    response = _inspect(context, field=field, prefix=context.text("prefix"))
     if not field:
         _print_page(
             context, response, _overview_document(response), _overview_lines(context.arguments[0], response)

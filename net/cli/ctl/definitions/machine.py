@@ -33,7 +33,7 @@ MACHINE: Final = Command(
                 "one ends with '...(cut)'.\n\n"
                 "$ machine show counter\n$ machine show counter votes --limit 10"
             ),
-            flags=_PAGING,
+            flags=(*_PAGING, text_flag("prefix", 'only the tuple keys with these first parts, as ["ann"]')),
             is_ours=True,
         ),
         Command(
