@@ -207,6 +207,7 @@ class _SimClientContext:
                 running.methods,
                 member.config.advertise_client_urls,
                 has_leader=lambda: running.node.leader_id != 0,
+                is_paused=lambda: running.node.fitness.is_paused,
                 request_timeout=_CALL_SECONDS,
                 login=login,
             )

@@ -26,7 +26,9 @@ from .recipes.election import Election
 from .recipes.mutex import LockHandle, WaitQueue, recipe_label
 from .recipes.queue import Queue
 from .recipes.registry import Registry
-from .recipes.spread.participant import Participant, Spread
+from .recipes.spread.participant import Participant
+from .recipes.spread.runner import Runner
+from .recipes.spread.view import Spread
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
 from .rpc.values import Compare, Delete, DeleteResult, KeyValue, Member, Put, Status
@@ -454,8 +456,9 @@ class Client:
         """Keep one task running for each key, on the nodes that are inside this ``async with`` block.
 
         A task is cancelled when its key moves, its node loses its lease, or the body ends. A task that raises
-        or returns is logged to ``tercet.spread``, and restarted after 0.25 to 4 s. The body starts after one
-        attempt to join, and an outage never cancels it. See docs/spread.md for the guarantees.
+        is tried on another node, and one that returns starts again. The logger ``tercet.spread`` reports
+        both. The body starts after one attempt to join, and an outage never cancels it. See docs/spread.md
+        for the guarantees.
 
         Args:
             name: The name of the work, which all nodes share; 1 to 256 bytes.
@@ -478,7 +481,8 @@ class Client:
         """
         if node is None:
             node = self._member_name or process_name()
-        return Participant(self._client, name, keys, bind_task(task, args), ttl, node).hold()
+        runner = Runner(self._client.world, name, node, bind_task(task, args))
+        return Participant(self._client, runner, keys, runner.repeat, ttl).hold()
 
     def election(self, name: AnyStr) -> Election[AnyStr]:
         """Return the leader election called ``name``, to campaign in it or to observe its leader."""

@@ -199,7 +199,8 @@ async def _run(
         client = LocalClient(
             embedded.world, running.methods,
             embedded.config.advertise_client_urls or embedded.config.initial_advertise_peer_urls,
-            has_leader=lambda: running.node.leader_id != 0, request_timeout=timeout, login=login,
+            has_leader=lambda: running.node.leader_id != 0, is_paused=lambda: running.node.fitness.is_paused,
+            request_timeout=timeout, login=login,
         )  # fmt: skip
         client.ping_application = ping_application
         with embedded.shielded():

@@ -38,6 +38,7 @@ class LocalClient(RpcClient):
         methods: The member's gRPC handlers.
         endpoints: The URLs that name the member in errors.
         has_leader: Returns whether the member knows a leader.
+        is_paused: Returns whether the member has paused (``net.node.fitness``).
         request_timeout: See ``open_client``, which also describes ``login``.
     """
 
@@ -48,12 +49,18 @@ class LocalClient(RpcClient):
         endpoints: Sequence[str],
         *,
         has_leader: Callable[[], bool],
+        is_paused: Callable[[], bool] = lambda: False,
         request_timeout: float,
         login: tuple[str, str] | None = None,
     ) -> None:
         super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
         self._methods = methods
         self._has_leader = has_leader
+        self._is_paused = is_paused
+
+    def is_member_paused(self) -> bool:
+        """See ``RpcClient``."""
+        return self._is_paused()
 
     async def connection(self) -> GrpcChannel:
         """Return the in-process channel. Never blocks."""

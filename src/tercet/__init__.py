@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
     from tercet.net.client.recipes.queue import Job, Queue
     from tercet.net.client.recipes.registry import Registry
-    from tercet.net.client.recipes.spread.participant import Placement, Spread
+    from tercet.net.client.recipes.spread.view import Placement, Spread
     from tercet.net.client.rpc.errors import (
         ClusterMismatch,
         ClusterRestored,
@@ -159,7 +159,7 @@ _EXPORTS = {
     "net.client.recipes.queue": ("Job", "Queue"),
     "net.client.recipes.health": ("HealthCheck",),
     "net.client.recipes.registry": ("Registry",),
-    "net.client.recipes.spread.participant": ("Placement", "Spread"),
+    "net.client.recipes.spread.view": ("Placement", "Spread"),
     "net.client.transaction": ("Transaction",),
     "net.client.values": ("Event", "Listing"),
     "net.client.observe": ("Observer",),

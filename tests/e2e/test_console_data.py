@@ -319,7 +319,7 @@ def test_spread_shows_keys_without_an_owner_unless_rows_are_unread(tmp_path: Pat
         visit(page, member, "leases")
         expect_owners(page, "jobs", {"No owner": ["y"], "a": [], "b": ["x"]})
         put(member, f"{prefix}nodes/2", "damaged", lease=2)
-        expect_owners(page, "jobs", {"No owner": ["y"], "a": [], "b (not listed)": ["x"]})
+        expect_owners(page, "jobs", {"No owner": ["y"], "a": [], "b (leaving)": ["x"]})
         put_all(member, [f"{prefix}nodes/z{number}".encode() for number in range(63)])
         expect_text(page, "The owners are unknown: the block has more than 64 nodes")
         call(member, "lease/revoke", ID="2")

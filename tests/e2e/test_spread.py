@@ -16,7 +16,7 @@ import pytest
 
 import tercet
 from tercet.net.client import lease
-from tercet.net.client.recipes.spread import participant as spread
+from tercet.net.client.recipes.spread import participant, runner
 
 from tests.support.e2e.etcd_servers import SERVERS, cluster_of
 from tests.support.e2e.processes import TIMEOUT
@@ -50,7 +50,8 @@ def library(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def run(open_client: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(lease, "REVOKE_SECONDS", TIMEOUT)  # a busy host must not make a revocation fail
-    monkeypatch.setattr(spread, "PAUSE_SECONDS", 0.005)
+    monkeypatch.setattr(participant, "PAUSE_SECONDS", 0.005)
+    monkeypatch.setattr(runner, "PAUSE_SECONDS", 0.005)
 
     async def main(scenario: Scenario) -> None:
         async with open_client() as db:
@@ -113,6 +114,7 @@ def test_keys_run_on_nodes_that_list_them_and_an_observer_follows(run: Run) -> N
 
         await expect([])
         await nodes.join("old", ["a", "b"])
+        await nodes.until_shares(old=2)
         await nodes.join("new", ["b", "c"])
         await expect(["old", "new"], a="old", b="old", c="new")
         nodes.leave("old")

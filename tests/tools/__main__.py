@@ -19,6 +19,7 @@ from tests.support.paths import TOOLS
 _SEARCHES: Final = {
     "bench": ("bench.commands:bench", "Benchmark Tercet and etcd side by side."),
     "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),
+    "spread": ("bench.spread:main", "Measure the CPU time in which a spread block settles."),
     "soak": ("soak:main", "Load and kill real members, and check for leaks."),
     "fuzz": ("fuzz.commands:fuzz_command", "Send malformed bytes to real members."),
     "fuzz-cost": ("fuzz.cost:fuzz_cost_command", "Search for requests that stall a member."),

@@ -32,7 +32,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from ..recipes.spread.participant import Claim
+from ..recipes.spread.claim import Run
 from .asyncio_cancellation import (
     PAUSE_SECONDS,
     RepeatedCancellation,
@@ -267,7 +267,7 @@ class _BridgeThread(TrioThread):
         self,
         function: Callable[..., Coroutine[Any, Any, Any]],
         *arguments: Any,
-        claim: Claim | None = None,
+        claim: Run | None = None,
         context: Context | None = None,
     ) -> Any:
         """On Trio: run an asyncio function in a new task on the caller's loop, and return its result.
@@ -311,7 +311,7 @@ class _BridgeThread(TrioThread):
                     await ended.wait()
             return ended.is_set() or not loop.is_running()
 
-        async def end_task_of(claim: Claim) -> None:
+        async def end_task_of(claim: Run) -> None:
             """Cancel the task once while the claim is exclusive, and repeatedly after its loss."""
             cancel = RepeatedCancellation.cancel_once
             cancel_at = -inf
@@ -392,7 +392,7 @@ class AsyncioProxy:
         bound = bind_task(task, arguments)
         context = copy_context()
 
-        async def run_on_asyncio(key: str, claim: Claim) -> None:
+        async def run_on_asyncio(key: str, claim: Run) -> None:
             await self._thread.call_back(bound, key, claim, claim=claim, context=context.copy())
 
         return to_asyncio(self._thread, self._target.spread(name, keys, run_on_asyncio, **options))

@@ -355,6 +355,10 @@ class RpcClient(LeaseCalls):
 
     # Cluster status.
 
+    def is_member_paused(self) -> bool:
+        """Return whether this client can reach only an embedded member that is unfit and has paused."""
+        return False
+
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the connected member."""
         response = await self.call(

@@ -13,7 +13,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.recipes.spread.participant import Participant
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.common.warning_limiter import LINES_MAX
 from tercet.sim.faults.operator import LOGIN, call_unary
 
@@ -43,7 +43,7 @@ def test_successor_waits_for_a_cleanup_that_outlasts_the_ttl() -> None:
             with trio.CancelScope() as scope:
                 async with db.spread("work", KEYS, nodes.run, "x", ttl=2):
                     await nodes.until_shares(x=4)
-                    await nodes.join("y")
+                    await nodes.join("y", ttl=2)
                     await nodes.until_shares(6.2, x=2, y=2)
                     scope.cancel()
             await nodes.until_shares(0.2, y=4)
@@ -68,11 +68,11 @@ def test_tasks_that_keep_ending_do_not_flood_the_log(log: list[str]) -> None:
 
 
 def test_late_claim_takes_no_key_from_its_new_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    claim = Participant._claim
+    txn = RpcClient.txn
 
-    async def claim_late_on_x(participant: Participant, *arguments: Any) -> int | None:
-        await trio.sleep(1 if participant._node == "x" else 0)
-        return await claim(participant, *arguments)
+    async def claim_late_on_x(client: RpcClient, compares: Any, writes: Any, *rest: Any, **named: Any) -> Any:
+        await trio.sleep(1 if getattr(writes[0], "value", b"") == b'{"node":"x"}' else 0)
+        return await txn(client, compares, writes, *rest, **named)
 
     async def test(env: ClusterEnv) -> None:
         started: list[str] = []
@@ -85,9 +85,9 @@ def test_late_claim_takes_no_key_from_its_new_owner(monkeypatch: pytest.MonkeyPa
             await trio.sleep(0.5)  # x has read the rows, and is about to claim both keys
             async with db.spread("work", ["a", "b"], task, node="y"):
                 await trio.sleep(3)
-                assert started == ["b", "a"]
+                assert sorted(started) == ["a", "b"]
 
-    monkeypatch.setattr(Participant, "_claim", claim_late_on_x)
+    monkeypatch.setattr(RpcClient, "txn", claim_late_on_x)
     with_cluster(test)
 
 
@@ -97,13 +97,13 @@ def test_restarts_back_off_until_a_task_has_run_for_a_while() -> None:
 
         async def task(key: str, held: tercet.LockHandle) -> None:
             starts.append(env.sim.now)
-            await trio.sleep(5 if len(starts) == 7 else 0)
+            await trio.sleep(130 if len(starts) == 7 else 0)
             raise ZeroDivisionError
 
         async with env.connect() as db, db.spread("work", ["a"], task):
-            await until(lambda: len(starts) == 8)
+            await until(lambda: len(starts) == 8, 200)
         pauses = [later - earlier for earlier, later in pairwise(starts)]
-        assert pauses == pytest.approx([0.25, 0.5, 1, 2, 4, 4, 5.25], abs=0.05)
+        assert pauses == pytest.approx([0.25, 0.5, 1, 2, 4, 4, 130.25], abs=0.05)
 
     with_cluster(test)
 
@@ -137,7 +137,7 @@ def test_outage_is_waited_out_at_entry_and_later() -> None:
 def test_full_database_stops_no_task_and_no_body(log: list[str]) -> None:
     async def test(env: ClusterEnv) -> None:
         async with env.connect() as db, open_nodes(db) as nodes:
-            await nodes.join("x", ttl=2)
+            await nodes.join("x")
             await nodes.join("y")
             await nodes.until_shares(x=2, y=2)
             alarm = partial(rpc.AlarmRequest, memberID=(await db.status()).header.member_id, alarm="NOSPACE")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import textwrap
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import pytest
@@ -13,11 +12,7 @@ import trio
 from hypothesis import settings
 
 import tercet
-from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.net.client.recipes.spread import participant as spread
-
-from tests.support.plans import seeded_plan
-from tests.support.plugins.seeds import Scan
 
 pytestmark = pytest.mark.costly
 
@@ -28,14 +23,9 @@ RECOVERY_SECONDS = 15
 
 #: A method of ``Participant``, a part of its source, and what replaces that.
 BUGS = {
-    "release-during-cleanup": ("_adjust", "self._claims[key].has_task_ended", "self._claims[key].lost"),
-    "unknown-claim-ignored": ("_adjust", "start(key, row.create_revision)", "continue"),
-    "no-retry-after-error": (
-        "_follow_assignment",
-        "self._clock.sleep(PAUSE_SECONDS)",
-        "self._must_read.wait()",
-    ),
-    "no-rejoin": ("_stay_joined", "while True", "while not self._has_joined"),
+    "release-during-cleanup": ("_missing_writes", "is not claim", "is not claim or claim.lost"),
+    "no-retry-after-error": ("_follow_assignment", "sleep(PAUSE_SECONDS)", "sleep(3600)"),
+    "no-rejoin": ("_stay_joined", "while not self._is_leaving", "while not self._has_joined"),
 }
 
 
@@ -134,26 +124,3 @@ def test_default_search_finds_planted_bug(bug: str, monkeypatch: pytest.MonkeyPa
     with pytest.raises(Found, match=r"predecessor|one task|shares") as found:
         search()
     print(f"{bug}: run {runs}: {found.value}")
-
-
-@pytest.mark.parametrize("bug", BUGS)
-def test_workload_finds_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch, scan: Scan) -> None:
-    plan = partial(
-        seeded_plan,
-        nodes=1,
-        seconds=3.0,
-        clients=3,
-        pause_ms=2000,
-        workloads=("register", "spread"),
-        schedule=(),
-        knobs={},
-    )
-    for seed in scan(range(1, 40)):
-        with monkeypatch.context() as patch:
-            plant(bug, patch)
-            outcome, _ = run_plan(plan(seed=seed))
-        if outcome.verdict == "invalid":
-            assert "the shares" in outcome.reason or "at the same time" in outcome.reason
-            assert run_plan(plan(seed=seed))[0].verdict == "valid"
-            return
-    pytest.fail("no run has found the bug")

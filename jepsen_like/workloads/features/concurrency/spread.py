@@ -81,7 +81,10 @@ class _SpreadModel:
     async def _wait_for_shares(self, **shares: int) -> None:
         def is_settled(owners: dict[str, str]) -> bool:
             expected = [(key, node) for key, node in owners.items() if key != _FAILING_KEY]
-            return Counter(owners.values()) == shares and sorted(self.running) == expected
+            # The failing key moves from node to node, and its place in the shares stays vacant.
+            owned = Counter(node for _, node in expected)
+            is_even = owned <= Counter(shares) and owned.total() == len(_KEYS) - 1
+            return is_even and sorted(self.running) == expected
 
         what = f"the shares {shares} of {self.name}, with one task for each key"
         await self.follower.until(what, lambda placement: is_settled(placement.owners))

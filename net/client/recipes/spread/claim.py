@@ -38,6 +38,7 @@ class Claim(_Cancellable):
     """One acquisition of a key. Its node releases it once it is cancelled and its runs have ended."""
 
     is_deleted = False
+    is_slow_to_end = False
     #: The class name of the error for which the node declines the key. None: it does not.
     failure: str | None = None
 

@@ -1,220 +1,142 @@
-"""A nursery that spans the cluster: one task for each key, on the nodes that are inside a block.
+"""One node's part of a block: its lease, its claims and its status.
 
-A node has one lease, and attaches two kinds of rows to it, below ``tercet/spread/NAME/``:
-
-- ``nodes/LEASE`` is its listing: its name and its keys, as JSON.
-- ``owners/KEY`` is its claim of a key. The value is its name, and the create revision is the fencing token.
-
-After each change, every node reads all rows and computes the same assignment. It claims its keys once they
-have no owner. It releases a key only after the task has ended, so two tasks of a key overlap only if a claim
-has expired or an operator has deleted it.
+The node compares the rows that it should have with its view, and writes the difference. Each write requires
+that its rows are as in the view, and a task starts only once the view shows its claim. So a lost response
+or a late request needs no special treatment.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Final, NamedTuple
-from urllib.parse import quote
 
+import msgspec
 import trio
 
-from tercet.core.assignment import assign
-from tercet.core.errors import TercetError
+from tercet.core.errors import TercetError, Unavailable
 from tercet.core.rpc_errors import TOO_MANY_OPERATIONS, RpcRejected, Status
-from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.tasks import in_background
-from tercet.net.statemachine.errors import StateMachineError
 
-from ....common.warning_limiter import WarningLimiter
-from ...bridges.bridge import TaskNotAsync, is_client_error
-from ...encoding import decode, encode, prefix_span
+from ...encoding import encode
 from ...lease import Lease, LeaseLost, check_ttl, first_write, open_lease
-from ...observe import Observer, is_transient
-from ...rpc.channel import GrpcChannel
+from ...observe import is_transient
 from ...rpc.client import RpcClient
 from ...rpc.errors import ClusterMismatch
 from ...rpc.values import Compare, Delete, Get, KeyValue, Put
-from ..mutex import RECHECK_SECONDS, LockHandle, contender_key, is_contender, owned_key
-from .runner import LOGGER
+from ..mutex import RECHECK_SECONDS
+from .claim import Claim
+from .runner import BACKOFF_SECONDS_MAX, PAUSE_SECONDS, Runner, pause_after
+from .view import Spread, View, owner_of
 
-#: Every node reads all claims and listings after each change, so their sizes are limited.
+#: Every node keeps all claims and listings in memory, so their sizes are limited.
 KEYS_MAX: Final = 4096
 KEY_BYTES_MAX: Final = 256
 LISTING_BYTES_MAX: Final = 1 << 20
-#: Claims in one transaction: half of the default of ``--max-txn-ops``. A node halves it after a rejection.
+#: Writes in one transaction: half of the default of ``--max-txn-ops``. A node halves it after a rejection.
 BATCH_SIZE: Final = 64
-#: The pause after a failed request, and before the first restart of a task.
-PAUSE_SECONDS: Final = 0.25  # Fixed: only a pause between attempts.
-#: The pause before a restart doubles up to this. A task that has run for as long starts with the first again.
-BACKOFF_SECONDS_MAX: Final = 4.0  # Fixed: only a pause between attempts.
+#: A node declines a key for this many times the pause before a restart: from 2 to 32 s.
+DECLINE_FACTOR: Final = 8
+#: A failure that follows the previous one of its key by more than this counts as the first again.
+_FAILURE_MEMORY_SECONDS: Final = 4 * DECLINE_FACTOR * BACKOFF_SECONDS_MAX  # Fixed: it only resets a backoff.
+#: A cleanup that takes longer is reported, and does not delay a node that joins again.
+SLOW_CLEANUP_SECONDS: Final = 1.0  # Fixed: it ends no cleanup.
+_TICK_SECONDS: Final = 0.5  # Fixed: only the interval of a poll.
+#: A node collects changes for this long per other node before it computes the assignment. So the whole block
+#: computes it at a bounded rate, and nodes that start together do not pass each key along.
+_COLLECT_SECONDS: Final = 0.01  # Fixed: it only limits a rate.
 _MISCONFIGURED: Final = (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT)
 
 
-@dataclass(frozen=True, slots=True)
-class Placement:
-    """Where the keys of ``Client.spread`` are at one revision.
+class _Failure(NamedTuple):
+    """The latest failure of a key's task on this node."""
 
-    Example::
+    number: int  # from 1
+    at: float  # on the monotonic clock
+    error_name: str
 
-        async with db.spread("reports", ["daily"], lambda key, held: trio.sleep_forever(), node="a") as work:
-            assert (await work.placement()).nodes == ["a"]
-
-    Attributes:
-        nodes: The names of the live nodes, oldest first. A node that has died stays until its lease expires.
-        owners: The name of each key's owner. A key is missing while it has none.
-    """
-
-    nodes: list[str]
-    owners: dict[str, str]
-
-
-class _Rows(NamedTuple):
-    """The rows of one block at ``revision``. A node's ID is that of its lease; the oldest node is first."""
-
-    revision: int
-    names: dict[int, str]
-    listed_keys: dict[int, list[str]]
-    claims: dict[str, KeyValue[bytes]]
-
-
-class _Layout:
-    """Names and reads the rows of the block ``name``."""
-
-    def __init__(self, client: RpcClient, name: str) -> None:
-        self._client = client
-        prefix = encode(f"tercet/spread/{quote(name, safe='')}/")
-        self.span = prefix_span(prefix)
-        self.nodes = prefix + b"nodes/"
-        self.owners = prefix + b"owners/"
-
-    async def read(self) -> _Rows:
-        """Return the rows, from a linearizable read. Skip listings that another program has damaged."""
-        start, end = self.span
-        result = await self._client.get(start, range_end=end)
-        rows = _Rows(result.header.revision, {}, {}, {})
-        for row in sorted(result.kvs, key=lambda row: row.create_revision):
-            if row.key.startswith(self.owners):
-                rows.claims[decode(row.key.removeprefix(self.owners))] = row
-            elif is_contender(self.nodes, row):
-                with suppress(ValueError, TypeError, KeyError, RecursionError):
-                    listing = json.loads(row.value)
-                    name = str(listing["node"])
-                    rows.listed_keys[row.lease] = list(dict.fromkeys(map(str, listing["keys"])))
-                    rows.names[row.lease] = name
-        return rows
-
-
-class Spread:
-    """The handle of a ``Client.spread`` block.
-
-    Example::
-
-        async with db.spread("reports", ["daily"], lambda key, held: trio.sleep_forever()) as work:
-            async for placement in work.changes():
-                if placement.owners.get("daily") == work.node:
-                    break
-
-    Attributes:
-        node: The name of this node.
-    """
-
-    def __init__(self, client: RpcClient, layout: _Layout, node: str) -> None:
-        self._client = client
-        self._layout = layout
-        self.node = node
-
-    async def placement(self) -> Placement:
-        """Return the live nodes and the owners, from a linearizable read."""
-        placement, _revision = await self._load()
-        return placement
-
-    def changes(self) -> Observer[Placement]:
-        """Return an async iterator of ``placement()``, now and after changes. It waits out outages."""
-        return Observer(self._client, self._layout.span, self._load, wait=True)
-
-    async def _load(self) -> tuple[Placement, int]:
-        rows = await self._layout.read()
-        owners = {key: decode(row.value) for key, row in sorted(rows.claims.items()) if row.lease}
-        return Placement(list(rows.names.values()), owners), rows.revision
-
-
-class Claim(LockHandle):
-    """One acquisition of a key. It is ``lost`` once its task is cancelled, so that threads stop too."""
-
-    def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
-        super().__init__(key, revision, lease)
-        self.cancel_scope = trio.CancelScope()
-        self.has_task_ended = False
-        self.is_deleted = False
-        self._is_cancelled = False  # ``cancel_scope.cancel_called`` raises outside Trio's thread
-
-    @property
-    def lost(self) -> bool:
-        return self._is_cancelled or self.lease.lost
-
-    def cancel(self) -> None:
-        """Cancel the task, and start it no more."""
-        self._is_cancelled = True
-        self.cancel_scope.cancel()
-
-    def exclusive_seconds(self) -> float:
-        """Return the seconds for which no successor can start, unless this node releases the key."""
-        return 0.0 if self.is_deleted else self.lease.remaining
+    def is_declined(self, now: float) -> bool:
+        return now < self.at + DECLINE_FACTOR * pause_after(self.number)
 
 
 class Participant:
-    """This node's part of a block; see ``Client.spread`` for the arguments and their errors."""
+    """This node's part of a block; see ``Client.spread`` for the other arguments and their errors.
+
+    Args:
+        serve: Called once for each claim, which is released when the call ends. An exception ends the block.
+    """
 
     def __init__(
         self,
         client: RpcClient,
-        name: str,
+        runner: Runner,
         keys: Iterable[str],
-        task: Callable[[str, LockHandle], Awaitable[object]],
+        serve: Callable[[str, Claim], Awaitable[None]],
         ttl: int,
-        node: str,
     ) -> None:
         check_ttl(ttl)
-        _check_text("the name", name)
-        _check_text("the node's name", node)
-        self._listing = _encode_listing(node, keys)
+        _check_text("the name", runner.name)
+        _check_text("the node's name", runner.node)
+        self._listing = _encode_listing(runner.node, keys)
         self._client = client
         self._clock = client.world.clock
-        self._name = name
-        self._task = task
+        self._runner = runner
+        self._serve = serve
         self._ttl = ttl
-        self._node = node
-        self._layout = _Layout(client, name)
-        self._claims: dict[str, Claim] = {}  # of the current lease
-        self._lease_id = 0  # the latest one; 0: none
+        self._view = View(client, runner.name)
         self._batch_size = BATCH_SIZE
         self._has_joined = False
-        self._limiter = WarningLimiter(self._clock.monotonic, self._log_summary)
-        self._task_error: TypeError | None = None  # set if the task is not async; ends the block
+        self._is_leaving = False
+        self._error: Exception | None = None  # it ends the block
         self._first_attempt_ended = trio.Event()
-        self._must_read = trio.Event()
-        self._leaving = trio.Event()
+        self._changed = trio.Event()  # replaced by each ``_notify``
+        # By key. These outlast a lease.
+        self._serving: dict[str, Claim] = {}  # the claims whose tasks have not ended
+        self._cancelled_at: dict[str, float] = {}  # those of them that are cancelled
+        self._failures: dict[str, _Failure] = {}
+        # Of the latest lease.
+        self._lease_id = 0  # 0: none
+        self._settles_at = inf
+        self._claims: dict[str, Claim] = {}
+        self._share: dict[str, None] = {}  # the assigned keys, in the order in which to claim them
+        self._withdrawal: Reason | None = None  # why the node gives up all keys
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[Spread]:
         """Run this node's tasks during the body. Then cancel them, wait for them, and revoke the lease."""
-        async with in_background(self._stay_joined):
+        try:
+            async with in_background(self._run):
+                try:
+                    await self._first_attempt_ended.wait()
+                    yield Spread(self._client, self._runner.name, self._runner.node)
+                finally:
+                    self._leave()
+        finally:
+            self._runner.limiter.end_all_intervals()
+
+    async def _run(self) -> None:
+        async with trio.open_nursery() as self._tasks:
+            self._tasks.start_soon(self._tick)
             try:
-                await self._first_attempt_ended.wait()
-                yield Spread(self._client, self._layout, self._node)
+                await self._stay_joined()
+            except Exception as error:  # the nursery would wrap it in a group
+                self._error = error
             finally:
-                self._leaving.set()
-                self._limiter.end_all_intervals()
+                self._leave()
+        if self._error is not None:
+            raise self._error
+
+    # -- the lease --------------------------------------------------------------------------------
 
     async def _stay_joined(self) -> None:
         """Join, and join again after each loss. Raise only the errors that ``Client.spread`` lists."""
-        while True:
+        while not self._is_leaving:
             try:
                 await self._join()
             except ClusterMismatch:
@@ -228,188 +150,252 @@ class Participant:
             await self._clock.sleep(PAUSE_SECONDS)
 
     async def _join(self) -> None:
-        """Take part with a new lease, until that is lost or the body has ended."""
+        """Take part with a new lease, until that is lost or the node has withdrawn."""
+        if self._client.is_member_paused():
+            raise Unavailable("its member is unfit and has paused, so the node runs no task")
         if self._lease_id:
+            await self._wait_until(lambda: not self._serving, SLOW_CLEANUP_SECONDS)
             # A new leader extends all leases, so the lost one could keep its keys idle for another TTL.
             with suppress(RpcRejected):
                 await self._client.lease_revoke(self._lease_id)
         with trio.CancelScope() as renewals:
             async with open_lease(self._client, self._ttl) as lease:
                 self._lease_id = lease.id
-                listing = Put(contender_key(self._layout.nodes, lease.id), self._listing, lease.id)
+                listing = Put(self._view.listing_key(lease.id), self._listing, lease.id)
                 # The server also checks the permissions for the branch that it does not run. A node that is
                 # listed, but cannot read or claim, would leave its share of the keys without tasks.
-                never_run = (Get(*self._layout.span), Put(self._layout.owners, b""))
+                never_run = (Get(*self._view.span), Put(self._view.claim_key(""), b""))
                 with first_write(lease):
                     await self._client.txn((), [listing], never_run, idempotent=True)
                 self._has_joined = True
                 self._first_attempt_ended.set()
                 # The cleanup of a task may outlast the TTL, and its successor must still wait for it.
                 renewals.shield = True
-                async with in_background(partial(self._run_tasks, lease)):
-                    await self._leaving.wait()
-                    self._cancel_tasks()
+                await self._take_part(lease)
                 renewals.shield = False
 
-    async def _run_tasks(self, lease: Lease) -> None:
-        """Follow the assignment. If this node must join again, end all tasks and raise ``LeaseLost``."""
+    async def _take_part(self, lease: Lease) -> None:
+        """Follow the assignment until the node withdraws, and then release each key once its task ends."""
         self._claims = {}
-        async with trio.open_nursery() as tasks:
+        self._settles_at = self._clock.monotonic() + lease.ttl
+        self._withdrawal = Reason.LEFT if self._is_leaving else None
+        async with in_background(partial(self._follow_assignment, lease)):
             try:
-                await self._follow_assignment(lease, tasks)
+                await self._wait_until(lambda: self._withdrawal is not None)
             finally:
-                self._cancel_tasks()
-        if self._task_error is not None:
-            raise self._task_error
-        raise LeaseLost(f"the node has lost its lease {lease.id:x}, its listing or its permissions")
+                self._withdraw(Reason.LEASE_ENDED)
+            await self._wait_until(lambda: not self._serving, lease.ttl)
+            # A node that cannot write releases its keys only by ending its lease, so it waits no longer.
+            await self._wait_until(lambda: not self._serving or self._withdrawal is not Reason.LEFT)
+            # The others can tell a departure from a crash only if the listing is deleted before the lease.
+            await self._wait_until(lambda: lease.id not in self._view.listings, PAUSE_SECONDS)
 
-    def _cancel_tasks(self) -> None:
-        for claim in self._claims.values():
-            claim.cancel()
+    def _leave(self) -> None:
+        self._is_leaving = True
+        self._withdraw(Reason.LEFT)
 
-    async def _follow_assignment(self, lease: Lease, tasks: trio.Nursery) -> None:
-        """Read the rows, act on them, and wait for a change, while this node is listed and has access."""
-        while self._task_error is None:
-            self._must_read = trio.Event()
+    def _withdraw(self, reason: Reason) -> None:
+        """Cancel all tasks, and take no more keys with this lease."""
+        self._withdrawal = self._withdrawal or reason
+        for claim in self._serving.values():
+            claim.cancel(reason)
+        self._notify()
+
+    async def _tick(self) -> None:
+        """Notice a paused member, slow cleanups and the passing of time, until the last task has ended."""
+        with trio.CancelScope(shield=True):
+            while not await self._wait_until(lambda: self._is_leaving and not self._serving, _TICK_SECONDS):
+                if self._client.is_member_paused():
+                    self._withdraw(Reason.PAUSED)
+                for key, claim in self._serving.items():
+                    if claim.reason is not None:
+                        self._report_if_slow(key, claim)
+                self._runner.limiter.end_due_intervals()
+                self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def _wait_until(self, condition: Callable[[], bool], seconds: float = inf) -> bool:
+        """Test ``condition`` after each ``_notify``, for up to ``seconds``. Return its last result."""
+        with self._clock.timeout(seconds):
+            while not condition():
+                await self._changed.wait()
+        return condition()
+
+    # -- the rows ---------------------------------------------------------------------------------
+
+    async def _follow_assignment(self, lease: Lease) -> None:
+        """Run until cancelled, or until the node has lost its access. Raises ``LeaseLost``."""
+        while True:
             try:
-                connection = await self._client.connection()
-                rows = await self._layout.read()
-                self._cancel_deleted(rows)
-                if lease.id not in rows.names:
-                    return
-                await self._adjust(rows, lease, tasks)
-                self._limiter.end_due_intervals()
-                await self._wait_for_change(rows.revision, connection)
+                await self._read_and_follow(lease)
+            except LeaseLost:
+                raise
             except TercetError as error:
                 if error == TOO_MANY_OPERATIONS and self._batch_size > 1:
                     self._batch_size //= 2
                     continue
-                if _is_misconfigured(error):
-                    return
-                # The tasks continue: only the lease decides how long this node may keep its keys.
                 if not is_transient(error):
                     self._report_outage(error)
+                if _is_misconfigured(error):
+                    self._withdraw(Reason.ACCESS_DENIED)
+                    return
+                # The tasks continue: only the lease decides how long this node may keep its keys.
                 await self._clock.sleep(PAUSE_SECONDS)
 
-    def _cancel_deleted(self, rows: _Rows) -> None:
-        """Cancel the tasks whose claims are gone, and forget those that have ended."""
-        for key, claim in list(self._claims.items()):
-            if key not in rows.claims or not owned_key(claim).matches(rows.claims[key]):
-                claim.is_deleted = True
-                claim.cancel()
-                if claim.has_task_ended:
-                    del self._claims[key]
-
-    async def _adjust(self, rows: _Rows, lease: Lease, tasks: trio.Nursery) -> None:
-        """Start, cancel, release and claim what the assignment requires of this node."""
-
-        def start(key: str, token: int) -> None:
-            self._claims[key] = Claim(self._layout.owners + encode(key), token, lease)
-            tasks.start_soon(self._supervise, key, self._claims[key], name=f"{self._name}: {key}")
-
-        assignment = assign(rows.listed_keys, {key: row.lease for key, row in rows.claims.items()})
-        releases = []
-        for key, row in rows.claims.items():
-            if row.lease == lease.id:
-                if key not in self._claims:  # the response to the claim was lost
-                    start(key, row.create_revision)
-                # A cancelled claim is released even if the key is assigned to this node again, because an
-                # earlier release with an unknown outcome could delete it while a new task runs.
-                if self._claims[key].has_task_ended:
-                    releases.append(row)
-                elif assignment.get(key) != lease.id:
-                    self._claims[key].cancel()
-            elif not row.lease:  # it was overwritten, and would never expire
-                releases.append(row)
-        for offset in range(0, len(releases), self._batch_size):
-            await self._release(releases[offset : offset + self._batch_size])
-
-        taken = rows.claims.keys() | self._claims.keys()
-        free = [key for key, node in assignment.items() if node == lease.id and key not in taken]
-        for offset in range(0, len(free), self._batch_size):
-            batch = free[offset : offset + self._batch_size]
-            if token := await self._claim(batch, lease):
-                for key in batch:
-                    start(key, token)
-
-    async def _release(self, rows: list[KeyValue[bytes]]) -> None:
-        """Delete all ``rows``, or none if one has changed."""
-        are_unchanged = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in rows]
-        await self._client.txn(are_unchanged, [Delete(row.key) for row in rows])
-
-    async def _claim(self, keys: list[str], lease: Lease) -> int | None:
-        """Claim all ``keys`` and return their fencing token, or None if one has an owner."""
-        puts = [Put(self._layout.owners + encode(key), encode(self._node), lease.id) for key in keys]
-        result = await self._client.txn([Compare.create_revision(put.key, "=", 0) for put in puts], puts)
-        return result.header.revision if result.succeeded else None
-
-    async def _wait_for_change(self, revision: int, connection: GrpcChannel) -> None:
-        """Wait until a row may have changed since the read on ``connection``, or a task has ended."""
-
-        async def watch_rows() -> None:
-            start, end = self._layout.span
-            watch = self._client.watch(start, range_end=end, start_revision=revision + 1, resume=False)
-            with self._clock.timeout(RECHECK_SECONDS):
-                async with watch:
-                    await watch.receive()
-            self._must_read.set()
-
-        async with in_background(watch_rows):
+    async def _read_and_follow(self, lease: Lease) -> None:
+        """Read the rows, and act on their changes. Return when it is time to read them again."""
+        view = self._view
+        connection = await self._client.connection()
+        await view.read()
+        recheck_at = self._clock.monotonic() + RECHECK_SECONDS
+        async with in_background(self._watch_rows):
             # The watch on a partitioned member is silent, but the renewals retire its connection.
-            while connection.usable and not self._must_read.is_set():
-                with self._clock.timeout(self._ttl / 3):
-                    await self._must_read.wait()
+            while connection.usable and self._clock.monotonic() < recheck_at:
+                self._cancel_deleted(lease)
+                if view.assignment is None and self._withdrawal is None:
+                    other_nodes = len(view.listings.keys() - {lease.id})
+                    await self._wait_until(lambda: self._is_leaving, _COLLECT_SECONDS * other_nodes)
+                    self._cancel_deleted(lease)
+                    self._share = dict.fromkeys(view.reassign(lease.id))
+                self._start_and_cancel(lease)
+                writes = list(islice(self._missing_writes(lease), self._batch_size))
+                if not writes:
+                    await self._changed.wait()
+                elif not await self._write(writes):
+                    return
+
+    async def _watch_rows(self) -> None:
+        view = self._view
+        start, end = view.span
+        watch = self._client.watch(start, range_end=end, start_revision=view.revision + 1, resume=False)
+        async with watch:
+            async for batch in watch:
+                view.apply(batch.events)
+                self._notify()
+
+    def _cancel_deleted(self, lease: Lease) -> None:
+        """Cancel the tasks whose claims are gone. Raise ``LeaseLost`` if all rows of the node are."""
+        rows = self._view.claims.get(lease.id, {})
+        if not rows and lease.id not in self._view.listings and self._withdrawal is None:
+            for claim in self._claims.values():
+                claim.is_deleted = True
+            raise LeaseLost(f"the node has lost its lease {lease.id:x} or its listing")
+        for key, claim in list(self._claims.items()):
+            if key not in rows or rows[key].create_revision != claim.revision:
+                claim.is_deleted = True
+                claim.cancel(Reason.CLAIM_DELETED)
+                del self._claims[key]
+
+    def _start_and_cancel(self, lease: Lease) -> None:
+        """Start the tasks of new claims, and cancel those of the keys that must move."""
+        for key, row in self._view.claims.get(lease.id, {}).items():
+            if key not in self._claims:
+                self._claims[key] = Claim(row.key, row.create_revision, lease)
+                # Otherwise the request has arrived late, and the claim is released without a task.
+                if key in self._share and key not in self._serving and self._withdrawal is None:
+                    self._start(key, row)
+            elif key not in self._share:
+                self._claims[key].cancel(Reason.REBALANCED)
+
+    def _missing_writes(self, lease: Lease) -> Iterator[Put | Delete]:
+        """Yield the writes that this node owes. A decline must not follow the release of its key."""
+        view = self._view
+        if self._withdrawal is not None and lease.id in view.listings:
+            yield Delete(view.listing_key(lease.id))
+        status = self._status(lease)
+        for row_key, value in status.items():
+            row = view.rows.get(row_key)
+            if row is None or (row.value, row.lease) != (value, lease.id):
+                yield Put(row_key, value, lease.id)
+        # A claim without a task is released even if the key is assigned to this node again, because an
+        # earlier release with an unknown outcome could delete it while a new task runs.
+        for key, claim in self._claims.items():
+            if self._serving.get(key) is not claim:
+                yield Delete(claim.key)
+        for row in view.claims.get(0, {}).values():  # it was overwritten, and would never expire
+            yield Delete(row.key)
+        for row in view.status_rows.values():
+            if row.lease == lease.id and row.key not in status:
+                yield Delete(row.key)
+        for key in self._share:
+            if key not in view.owners and key not in self._serving and self._withdrawal is None:
+                owner = view.next_owner(key, self._runner.node)
+                yield Put(view.claim_key(key), msgspec.json.encode(owner), lease.id)
+
+    def _status(self, lease: Lease) -> dict[bytes, bytes]:
+        """Return the status rows that this node should have now."""
+        now = self._clock.monotonic()
+        row_key = partial(self._view.status_key, lease.id)
+        status = {row_key("settled"): b""} if now >= self._settles_at else {}
+        for key, failure in self._failures.items():
+            if failure.is_declined(now):
+                status[row_key("failing/", key)] = encode(f"{failure.error_name} (failure {failure.number})")
+        for key in self._cancelled_at:
+            if self._serving[key].is_slow_to_end:
+                status[row_key("stopping/", key)] = encode(str(self._serving[key].reason))
+        return status
+
+    async def _write(self, writes: list[Put | Delete]) -> bool:
+        """Apply all ``writes``, or none if a row has changed. Return whether the view has then caught up."""
+        view = self._view
+        are_unchanged = []
+        for write in writes:
+            row = view.rows.get(write.key)
+            are_unchanged.append(Compare.mod_revision(write.key, "=", row.mod_revision if row else 0))
+        next_revision = view.revision + 1
+        result = await self._client.txn(are_unchanged, writes)
+        # After a failed comparison, the header may have a revision that changed no row of this block.
+        revision = result.header.revision if result.succeeded else next_revision
+        return await self._wait_until(lambda: view.revision >= revision, self._ttl / 3)
+
+    # -- the tasks --------------------------------------------------------------------------------
+
+    def _start(self, key: str, row: KeyValue[bytes]) -> None:
+        runner = self._runner
+        claim = self._serving[key] = self._claims[key]
+        claim.cancel_scope.shield = True  # the task outlives a cancelled body, until ``_leave``
+        if move := owner_of(row).move:
+            previous, reason = move
+            runner.report(TaskEvent("move", runner.name, runner.node, key, claim.revision, reason, previous))
+        self._tasks.start_soon(self._supervise, key, claim, name=f"{runner.name}: {key}")
 
     async def _supervise(self, key: str, claim: Claim) -> None:
-        """Run the task of a key, again and again, until the claim is cancelled."""
-        pause = PAUSE_SECONDS
-        with claim.cancel_scope:
-            while not claim.lost:  # after a pause of the process, the cancellation may still be on its way
-                started_at = self._clock.monotonic()
-                await self._run_task(key, claim)
-                if self._clock.monotonic() - started_at >= BACKOFF_SECONDS_MAX:
-                    pause = PAUSE_SECONDS
-                await self._clock.sleep(pause)
-                pause = min(2 * pause, BACKOFF_SECONDS_MAX)
-        claim.has_task_ended = True
-        self._must_read.set()
-
-    async def _run_task(self, key: str, claim: Claim) -> None:
-        """Run the task once, and report its end unless the loss of the claim explains it."""
-        source = f"the task of {key!r} in spread {self._name!r}"
+        """Serve a claim, and record its failure."""
+        previous = self._failures.get(key)
         try:
-            await self._task(key, claim)
-        except* TaskNotAsync as group:
-            # A plain TypeError, so that an enclosing block does not blame its own task.
-            self._task_error = TypeError(str(only_leaf(group)))
-            self._cancel_tasks()
-        except* Exception as group:  # a cancellation in the same group passes
-            error = only_leaf(group)
-            if not is_client_error(error) or group.subgroup(StateMachineError):
-                if self._limiter.try_admit("error", "a task has failed", {"key": key, "error": type(error)}):
-                    LOGGER.get().error("%s has failed", source, exc_info=error)
-                self._client.world.report_bug(source, error)
-            elif not claim.lost:
-                self._warn("{task} starts again after {error}", task=source, error=repr(error))
-        else:
-            if not claim.lost:
-                self._warn("{task} has returned, and starts again", task=source)
+            with claim.cancel_scope:
+                if previous and previous.is_declined(self._clock.monotonic()):  # so all nodes decline it
+                    await self._clock.sleep(pause_after(previous.number))
+                await self._serve(key, claim)
+        except BaseException as error:
+            self._leave()  # the other tasks are shielded from the nursery's cancellation
+            if not isinstance(error, Exception):
+                raise
+            self._error = error
+        finally:
+            del self._serving[key]
+            self._cancelled_at.pop(key, None)
+            self._notify()
+        if claim.failure is not None:
+            now = self._clock.monotonic()
+            number = previous.number + 1 if previous and now < previous.at + _FAILURE_MEMORY_SECONDS else 1
+            self._failures[key] = _Failure(number, now, claim.failure)
+
+    def _report_if_slow(self, key: str, claim: Claim) -> None:
+        now = self._clock.monotonic()
+        cancelled_at = self._cancelled_at.setdefault(key, now)
+        if now >= cancelled_at + SLOW_CLEANUP_SECONDS and not claim.is_slow_to_end:
+            claim.is_slow_to_end = True
+            template = "{task} was cancelled ({reason}), but has not ended; its next start may have to wait"
+            self._runner.warn(template, task=self._runner.describe(key), reason=str(claim.reason))
 
     def _report_outage(self, error: TercetError) -> None:
-        if not self._leaving.is_set():
-            self._warn(
-                "spread {name!r} on {node} tries again: {error}",
-                name=self._name,
-                node=self._node,
-                error=str(error),
-            )
-
-    def _warn(self, template: str, **fields: str) -> None:
-        if self._limiter.try_admit("warn", template, fields):
-            LOGGER.get().warning("%s", template.format_map(fields))
-
-    def _log_summary(self, _level: str, message: str, fields: dict[str, object]) -> None:
-        LOGGER.get().warning("spread %r on %s %s: %s", self._name, self._node, message, fields)
+        if not self._is_leaving:
+            template = "spread {name!r} on {node} tries again: {error}"
+            self._runner.warn(template, name=self._runner.name, node=self._runner.node, error=str(error))
 
 
 def _is_misconfigured(error: TercetError) -> bool:

@@ -1,0 +1,277 @@
+"""The rows of a block, and a copy of them that a watch keeps current.
+
+A node has one lease, whose ID is the node's. It attaches these rows to it, below ``tercet/spread/NAME/``:
+
+- ``nodes/LEASE`` is its *listing*: its name and its keys, as JSON. A node that leaves deletes this first.
+- ``owners/KEY`` is its claim of a key, an ``Owner`` as JSON. The create revision is the fencing token.
+- ``status/LEASE/settled`` exists once it has been listed for one TTL.
+- ``status/LEASE/failing/KEY`` exists while it declines a key. The value describes the failure.
+- ``status/LEASE/stopping/KEY`` exists while a cancelled task is slow to end. The value is the ``Reason``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple, TypeAlias
+from urllib.parse import quote
+
+import msgspec
+
+from tercet.core.assignment import Candidate, Ownership, assign
+from tercet.net.common.task_events import Reason
+
+from ...encoding import decode, encode, prefix_span
+from ...observe import Observer
+from ...rpc.client import RpcClient
+from ...rpc.values import Event, KeyValue
+from ..mutex import contender_key, is_contender
+
+StatusKind: TypeAlias = Literal["settled", "failing/", "stopping/"]
+_DAMAGED: Final = (msgspec.DecodeError, ValueError, RecursionError)
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where the keys of ``Client.spread`` are at one revision.
+
+    Example::
+
+        async with db.spread("reports", ["daily"], lambda key, held: trio.sleep_forever(), node="a") as work:
+            assert (await work.placement()).nodes == ["a"]
+
+    Attributes:
+        nodes: The names of the live nodes, oldest first, and then of those that are leaving. A node that
+            has died stays until its lease expires.
+        owners: The name of each key's owner. A key is missing while it has none.
+        failing: For each key whose task has recently failed, a description of that by the node's name.
+        stopping: For each key whose task is slow to end, the reason why it was cancelled.
+        moves: For each key that has come from another node, that node's name and the reason. It is history,
+            so ``==`` ignores it. docs/spread.md lists the reasons.
+    """
+
+    nodes: list[str]
+    owners: dict[str, str]
+    failing: dict[str, dict[str, str]] = field(default_factory=dict)
+    stopping: dict[str, str] = field(default_factory=dict)
+    moves: dict[str, tuple[str, str]] = field(default_factory=dict, compare=False)
+
+
+class Owner(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The value of a claim. ``move`` has the name of the node that the key has come from, and the reason."""
+
+    node: str
+    move: tuple[str, Reason] | None = None
+
+
+def owner_of(claim: KeyValue[bytes]) -> Owner:
+    """Decode a claim. A value that another program has written counts as a name."""
+    try:
+        return msgspec.json.decode(claim.value, type=Owner)
+    except _DAMAGED:
+        return Owner(claim.value.decode(errors="replace"))
+
+
+class _EncodedListing(msgspec.Struct):
+    node: str
+    keys: msgspec.Raw
+
+
+class _Listing(NamedTuple):
+    node: str
+    encoded_keys: msgspec.Raw
+    keys: frozenset[str]
+
+
+class View:
+    """The rows of the block ``name`` at ``revision``, and the assignment that follows from them."""
+
+    def __init__(self, client: RpcClient, name: str) -> None:
+        self._client = client
+        self._name = name
+        prefix = encode(f"tercet/spread/{quote(name, safe='')}/")
+        self.span = prefix_span(prefix)
+        self._nodes_prefix = prefix + b"nodes/"
+        self._owners_prefix = prefix + b"owners/"
+        self._status_prefix = prefix + b"status/"
+
+        self.revision = 0
+        self.rows: dict[bytes, KeyValue[bytes]] = {}
+        self.listings: dict[int, _Listing] = {}  # by node
+        self.owners: dict[str, Ownership] = {}
+        #: The claims of each node, by key. Those of node 0 were overwritten without a lease.
+        self.claims: dict[int, dict[str, KeyValue[bytes]]] = {}
+        self.status_rows: dict[bytes, KeyValue[bytes]] = {}
+        #: None after a change that can alter it, until ``reassign``.
+        self.assignment: dict[str, int] | None = None
+        # The last claim of each key without an owner, with the revision of its deletion.
+        self._released: dict[str, tuple[KeyValue[bytes], int]] = {}
+        self._unlisted_at: dict[int, int] = {}  # the revision, by node
+
+    def listing_key(self, node: int) -> bytes:
+        return contender_key(self._nodes_prefix, node)
+
+    def claim_key(self, key: str) -> bytes:
+        return self._owners_prefix + encode(key)
+
+    def status_key(self, node: int, kind: StatusKind, key: str = "") -> bytes:
+        return contender_key(self._status_prefix, node) + encode(f"/{kind}{key}")
+
+    async def read(self) -> None:
+        """Update the view with a linearizable read, and forget the history that no claim can need."""
+        start, end = self.span
+        result = await self._client.get(start, range_end=end)
+        self.revision = result.header.revision
+        current = {row.key: row for row in result.kvs}
+        for row in [row for row in self.rows.values() if current.get(row.key) != row]:
+            self._remove(row)
+        for row in sorted(result.kvs, key=lambda row: row.create_revision):
+            if row.key not in self.rows:
+                self._add(row)
+        listed = frozenset[str]().union(*{listing.keys for listing in self.listings.values()})
+        self._released = {key: release for key, release in self._released.items() if key in listed}
+        former_owners = {row.lease for row, _ in self._released.values()}
+        self.claims = {node: claims for node, claims in self.claims.items() if claims}
+        for node in self._unlisted_at.keys() - former_owners - self.claims.keys():
+            del self._unlisted_at[node]
+
+    def apply(self, events: Iterable[Event]) -> None:
+        """Update the view with the next events of a watch."""
+        for event in events:
+            self.revision = event.kv.mod_revision
+            if previous := self.rows.get(event.kv.key):
+                self._remove(previous)
+            if event.kind == "put":
+                self._add(event.kv)
+
+    def _add(self, row: KeyValue[bytes]) -> None:
+        self.rows[row.key] = row
+        if row.key.startswith(self._owners_prefix):
+            key = decode(row.key.removeprefix(self._owners_prefix))
+            self.owners[key] = (row.create_revision, key, row.lease)
+            self.claims.setdefault(row.lease, {})[key] = row
+            self._released.pop(key, None)
+            if self.assignment and self.assignment.get(key) == row.lease:
+                return  # a claim that follows the assignment does not change it
+        elif row.key.startswith(self._status_prefix):
+            self.status_rows[row.key] = row
+        elif is_contender(self._nodes_prefix, row):
+            with suppress(*_DAMAGED):
+                self.listings[row.lease] = self._decode_listing(row.value)
+                self._unlisted_at.pop(row.lease, None)
+        self.assignment = None
+
+    def _remove(self, row: KeyValue[bytes]) -> None:
+        del self.rows[row.key]
+        if row.key.startswith(self._owners_prefix):
+            key = decode(row.key.removeprefix(self._owners_prefix))
+            del self.owners[key], self.claims[row.lease][key]
+            self._released[key] = (row, self.revision)
+            if self.assignment and self.assignment.get(key) != row.lease:
+                return  # a release that follows the assignment does not change it
+        elif row.key.startswith(self._status_prefix):
+            del self.status_rows[row.key]
+        elif is_contender(self._nodes_prefix, row):
+            self.listings.pop(row.lease, None)
+            self._unlisted_at[row.lease] = self.revision
+        self.assignment = None
+
+    def _decode_listing(self, value: bytes) -> _Listing:
+        """Decode a listing. Nodes normally list the same keys, which are decoded only once."""
+        encoded = msgspec.json.decode(value, type=_EncodedListing)
+        for other in self.listings.values():
+            if other.encoded_keys == encoded.keys:
+                return other._replace(node=encoded.node)
+        return _Listing(encoded.node, encoded.keys, msgspec.json.decode(encoded.keys, type=frozenset[str]))
+
+    def _status_of_keys(self, kind: StatusKind) -> Iterator[tuple[str, KeyValue[bytes]]]:
+        """Yield the status rows of one kind with their keys, in the order of their last writes."""
+        for row in sorted(self.status_rows.values(), key=lambda row: row.mod_revision):
+            prefix = self.status_key(row.lease, kind)
+            if row.key.startswith(prefix):
+                yield decode(row.key.removeprefix(prefix)), row
+
+    def reassign(self, node: int) -> list[str]:
+        """Compute ``assignment``, and return the keys of ``node``.
+
+        Declined keys are last, so that claiming them again and again cannot starve the others.
+        """
+        candidates = {}
+        for other, listing in self.listings.items():
+            is_settled = self.status_key(other, "settled") in self.rows
+            candidates[other] = Candidate(f"{self._name}/{listing.node}", listing.keys, is_settled)
+        declines: dict[str, list[int]] = {}
+        for key, row in self._status_of_keys("failing/"):
+            declines.setdefault(key, []).append(row.lease)
+        self.assignment = assign(candidates, self.owners, declines)
+        share = [key for key, owner in self.assignment.items() if owner == node]
+        return sorted(share, key=lambda key: (key in declines, key))
+
+    def next_owner(self, key: str, name: str) -> Owner:
+        """Return the value with which the node ``name`` claims a key that has no owner."""
+        if key not in self._released:
+            return Owner(name)
+        claim, released_at = self._released[key]
+        unlisted_at = self._unlisted_at.get(claim.lease)
+        if self.status_key(claim.lease, "failing/", key) in self.rows:
+            reason = Reason.FAILED
+        elif unlisted_at is None or unlisted_at > released_at:
+            reason = Reason.REBALANCED
+        else:  # the end of a lease deletes all of its rows at one revision
+            reason = Reason.LEASE_ENDED if unlisted_at == released_at else Reason.LEFT
+        previous = owner_of(claim).node
+        return Owner(name) if previous == name else Owner(name, (previous, reason))
+
+    def placement(self) -> Placement:
+        """Return the public form of this view."""
+        names = {node: listing.node for node, listing in self.listings.items()}
+        placement = Placement([], {})
+        for key, (_, _, node) in sorted(self.owners.items()):
+            if node:
+                owner = owner_of(self.claims[node][key])
+                placement.owners[key] = names.setdefault(node, owner.node)
+                if owner.move is not None:
+                    previous, reason = owner.move
+                    placement.moves[key] = (previous, reason.value)
+        placement.nodes.extend(names.values())
+        for key, row in self._status_of_keys("failing/"):
+            if row.lease in names:
+                placement.failing.setdefault(key, {})[names[row.lease]] = decode(row.value)
+        for key, row in self._status_of_keys("stopping/"):
+            placement.stopping[key] = decode(row.value)
+        return placement
+
+
+class Spread:
+    """The handle of a ``Client.spread`` block.
+
+    Example::
+
+        async with db.spread("reports", ["daily"], lambda key, held: trio.sleep_forever()) as work:
+            async for placement in work.changes():
+                if placement.owners.get("daily") == work.node:
+                    break
+
+    Attributes:
+        node: The name of this node.
+    """
+
+    def __init__(self, client: RpcClient, name: str, node: str) -> None:
+        self._client = client
+        self._name = name
+        self.node = node
+
+    async def placement(self) -> Placement:
+        """Return the live nodes and the owners, from a linearizable read."""
+        placement, _revision = await self._load()
+        return placement
+
+    def changes(self) -> Observer[Placement]:
+        """Return an async iterator of ``placement()``, now and after changes. It waits out outages."""
+        return Observer(self._client, View(self._client, self._name).span, self._load, wait=True)
+
+    async def _load(self) -> tuple[Placement, int]:
+        view = View(self._client, self._name)
+        await view.read()
+        return view.placement(), view.revision
