@@ -11,6 +11,7 @@ than merge-at-half", 1993).
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 from itertools import chain
 from operator import itemgetter
@@ -18,6 +19,8 @@ from typing import Any, Final, TypeAlias
 
 #: The rows of a leaf, and the children of a branch. A write after a copy copies one node per level.
 NODE_MAX: Final = 64
+#: The unshared nodes that ``Group.differing_keys`` visits on one level, which takes a few milliseconds.
+COMPARED_NODES_MAX: Final = 512
 
 _Leaf: TypeAlias = dict[bytes, bytes]
 
@@ -124,6 +127,27 @@ class Group(MutableMapping[bytes, bytes]):
         If the group is dropped meanwhile, its memory is therefore freed one leaf at a time.
         """
         return _release([self.copy()._root])
+
+    def differing_keys(self, other: Group) -> list[bytes] | None:
+        """Return the keys that only one of two groups has, in order. This skips the nodes that they share.
+
+        Return None if they differ in more than ``COMPARED_NODES_MAX`` nodes of one level.
+        """
+        nodes = [self._root, other._root]
+        while True:
+            # A node occurs at most once in each tree, so one that occurs twice is shared.
+            counts = Counter(map(id, nodes))
+            nodes = [node for node in nodes if counts[id(node)] == 1]
+            if len(nodes) > COMPARED_NODES_MAX:
+                return None
+            children = [child for node in nodes if type(node) is _Branch for child in node.children]
+            if not children:
+                break
+            nodes = children + [node for node in nodes if type(node) is not _Branch]
+        keys: set[bytes] = set()
+        for leaf in nodes:
+            keys.symmetric_difference_update(leaf)
+        return sorted(keys)
 
     # ---- writing
 

@@ -295,7 +295,8 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
     is_property_or_method = hasattr(type(default), "__get__")
     if is_annotated_by_mixin and is_property_or_method:
         return
-    setattr(cls, name, Field(name, default, options.formerly))
+    is_table = options.default is _NO_DEFAULT and default is None
+    setattr(cls, name, Field(name, default, options.formerly, is_table=is_table))
 
 
 def _empty_container(cls: type, field: str, annotation: Any) -> Any:

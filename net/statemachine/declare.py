@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from copy import copy, deepcopy
+from dataclasses import dataclass
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature
 from types import FrameType, MethodType
@@ -242,11 +243,20 @@ def field(*, formerly: str, default: Any = ...) -> Any:
     return FieldOptions(formerly, default)
 
 
+@dataclass(frozen=True, slots=True)
+class TableField:
+    """A ``Table`` field that was accessed through its class, as in ``db.spread(name, Shop.orders, task)``."""
+
+    machine: type
+    name: str
+
+
 class Field:
     """A state field and its initial value."""
 
-    def __init__(self, name: str, default: Any, formerly: str = "") -> None:
+    def __init__(self, name: str, default: Any, formerly: str = "", *, is_table: bool = False) -> None:
         self.name = name
+        self.is_table = is_table
         self.default = default  # None for a ``Table``
         self.formerly = formerly  # its previous name; "": it was not renamed
 
@@ -255,7 +265,7 @@ class Field:
 
         Later accesses find the value in the instance's ``__dict__`` and do not come here. When a call ends,
         it stores the changed fields from there. An access through the class, not an instance, gives
-        the initial value.
+        the initial value, or a ``TableField``.
         """
         if machine is None:
             # A command or query almost certainly wants the current value instead.
@@ -263,7 +273,7 @@ class Field:
                 raise TypeError(
                     f"{owner.__name__}.{self.name} is only the initial value: use self.{self.name}"
                 )
-            return self.default
+            return TableField(owner, self.name) if self.is_table else self.default
 
         transaction = machine._transaction
         if transaction is not None:  # a command or a query is running

@@ -29,7 +29,7 @@ _TABLE_BYTES_MAX: Final = 1 << 20  # the peers may have agreed on a larger table
 _SUBJECT_CHARS: Final = 60
 #: The methods of a cluster that change nothing.
 _READ: Final = re.compile(
-    r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)"
+    r"Range.*|Watch|Observe|Leader|Events|Inspect|TableKeys|Lease(TimeToLive|Leases)|.*(List|Get)"
 )
 #: The methods that a client calls to log in and to choose a member.
 _ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check")

@@ -44,6 +44,17 @@ def test_group_and_its_copies_match_dicts(
         assert all(rows.get(b"%d" % number) == model.get(b"%d" % number) for number in range(81))
         inside = [one for one in items if (start or b"") <= one[0] < (stop or b"\xff")]
         assert list(rows.scan(start, stop)) == list(rows.scan(start, stop, reverse=True))[::-1] == inside
+        for other_rows, other_model in pairs:
+            assert rows.differing_keys(other_rows) == sorted(model.keys() ^ other_model.keys())
+
+
+def test_comparison_skips_shared_nodes_and_gives_up_at_its_limit() -> None:
+    rows = Group(dict.fromkeys(numbered(1000), b"v"))
+    changed = rows.copy()
+    changed[b"new"] = changed[bytes(8)] = b"other"
+    with patch.object(group, "COMPARED_NODES_MAX", 4):
+        assert changed.differing_keys(rows) == [b"new"]
+        assert Group().differing_keys(rows) is None
 
 
 def numbered(count: int) -> Iterator[bytes]:

@@ -536,6 +536,114 @@ class MachineEvent(_message.Message):
 Global___MachineEvent: _TypeAlias = MachineEvent  # noqa: Y015
 
 @_typing.final
+class TableKeysRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    FIELD_FIELD_NUMBER: _builtins.int
+    FORMERLY_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    machine: _builtins.str
+    field: _builtins.str
+    formerly: _builtins.str
+    """the previous name of the field, which the active class may still use"""
+    wait_ms: _builtins.int
+    """how long to wait if the cursor is current; at most 10,000"""
+    @_builtins.property
+    def cursor(self) -> Global___TableCursor:
+        """of the previous response; absent: list the table"""
+
+    def __init__(
+        self,
+        *,
+        machine: _builtins.str = ...,
+        field: _builtins.str = ...,
+        formerly: _builtins.str = ...,
+        cursor: Global___TableCursor | None = ...,
+        wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "field", b"field", "formerly", b"formerly", "machine", b"machine", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TableKeysRequest: _TypeAlias = TableKeysRequest  # noqa: Y015
+
+@_typing.final
+class TableCursor(_message.Message):
+    """The keys that a client has received. Any other member or process starts a new listing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FEED_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    NEXT_KEY_FIELD_NUMBER: _builtins.int
+    feed: _builtins.int
+    position: _builtins.int
+    next_key: _builtins.bytes
+    """the start of the next page; empty: the client has all keys"""
+    def __init__(
+        self,
+        *,
+        feed: _builtins.int = ...,
+        position: _builtins.int = ...,
+        next_key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feed", b"feed", "next_key", b"next_key", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TableCursor: _TypeAlias = TableCursor  # noqa: Y015
+
+@_typing.final
+class TableKeysResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    IS_FIRST_PAGE_FIELD_NUMBER: _builtins.int
+    PRESENT_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    is_first_page: _builtins.bool
+    """a new listing starts, which replaces all earlier responses"""
+    problem: _builtins.str
+    """why the table is missing, so that it reads as empty; "": it exists"""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def cursor(self) -> Global___TableCursor: ...
+    @_builtins.property
+    def present(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """encoded keys that the table has; they may repeat"""
+
+    @_builtins.property
+    def absent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """encoded keys that it no longer has"""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        cursor: Global___TableCursor | None = ...,
+        is_first_page: _builtins.bool = ...,
+        present: _abc.Iterable[_builtins.bytes] | None = ...,
+        absent: _abc.Iterable[_builtins.bytes] | None = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "cursor", b"cursor", "header", b"header", "is_first_page", b"is_first_page", "present", b"present", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TableKeysResponse: _TypeAlias = TableKeysResponse  # noqa: Y015
+
+@_typing.final
 class InspectRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -51,7 +51,7 @@ _READS: Final = {
     "grpc.health.v1.Health": "Check List Watch",
     "grpc.reflection.v1.ServerReflection": "ServerReflectionInfo",
     "grpc.reflection.v1alpha.ServerReflection": "ServerReflectionInfo",
-    "tercetpb.Machines": "List OpenSession Events Inspect",
+    "tercetpb.Machines": "List OpenSession Events Inspect TableKeys",
     "tercetpb.Traffic": "Top",
     "tercetpb.ClusterHealth": "Reports Incarnation",
 }

@@ -34,6 +34,7 @@ from .lease import LeaseService
 from .machine_events import MachineEventService
 from .machine_export import MachineExportService
 from .machine_inspect import MachineInspectService
+from .machine_table_keys import TableKeyService
 from .maintenance import MaintenanceService
 from .metrics import service_samples
 from .range_stream import RangeStreamService
@@ -145,6 +146,7 @@ class Services:
         )
         machine_names = [definition.name for definition in config.machines]
         self._machine_events = MachineEventService(world.clock, node, machine_names)
+        self._table_keys = TableKeyService(world, node)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
         self._maintenance = MaintenanceService(world, parts, config, on_defragment)
 
@@ -177,6 +179,7 @@ class Services:
             ElectionService(responses, locks),
             self._machines,
             self._machine_events,
+            self._table_keys,
             MachineInspectService(),
             MachineExportService(node),
             AuthService(node, authenticator, Passwords(world, config.bcrypt_cost), self._tokens, world.probe),
@@ -218,6 +221,7 @@ class Services:
             nursery.start_soon(self._maintenance.run)
             nursery.start_soon(self._machines.run)
             nursery.start_soon(self._machine_events.run)
+            nursery.start_soon(self._table_keys.run)
             nursery.start_soon(self.watch.run, self._progress_interval)
 
     def shutdown(self) -> None:

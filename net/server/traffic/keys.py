@@ -42,6 +42,7 @@ _KEY_FIELDS: Final[Mapping[str, tuple[int, ...]]] = {
     _MACHINES + "CallMany": (2, 1),
     _MACHINES + "Events": (1,),
     _MACHINES + "Export": (1,),
+    _MACHINES + "TableKeys": (1,),
 }
 _COMPARE: Final = 1  # of a TxnRequest; its other fields are operations
 _COMPARE_KEY: Final = 3

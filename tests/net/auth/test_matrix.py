@@ -126,6 +126,7 @@ _MACHINES = {
         "Events",
         "Subscription",
         "Inspect",
+        "TableKeys",
         "ResetTime",
         "Export",
         "Manage",

@@ -72,6 +72,7 @@ _PROBES: Final[tuple[_PermissionProbe, ...]] = (
         required_permissions={"@subscriptions/s": WRITE, "@events": READ},
     ),
     _PermissionProbe("Inspect", _inspect_request(), required_permissions={"all": READ}),
+    _PermissionProbe("TableKeys", rpc.TableKeysRequest(machine="gate"), required_permissions={"all": READ}),
     _PermissionProbe("Manage", _manage_request(), required_permissions={"all": WRITE}),
     _PermissionProbe(
         "ChangeTimers",
