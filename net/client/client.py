@@ -12,6 +12,7 @@ import trio
 
 from ..common.cluster_health import Health
 from ..real.client_world import process_name
+from ..statemachine.declare import TableField
 from .bridges.bridge import bind_task
 from .bridges.trio_thread import ClientClosed, ForkGuard
 from .conflict import Conflict, write_if
@@ -28,6 +29,7 @@ from .recipes.queue import Queue
 from .recipes.registry import Registry
 from .recipes.spread.participant import Participant
 from .recipes.spread.runner import Runner
+from .recipes.spread.table import TableTasks
 from .recipes.spread.view import Spread
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
@@ -41,11 +43,13 @@ from .watch import WatchStream
 if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import ByPosition, Method
+    from tercet.net.statemachine.table import Table
 
     from .bridges.asyncio_bridge import AsyncioScope
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Key = TypeVar("Key")
 Ts = TypeVarTuple("Ts")
 Result = TypeVar("Result")
 
@@ -444,11 +448,21 @@ class Client:
         """
         return open_barrier(self._client, name, parties, ttl)
 
+    @overload
+    def spread(
+        self, name: str, keys: Table[Key, Any], task: Callable[[*Ts, Key, LockHandle], Awaitable[object]],
+        *args: *Ts, ttl: int = 5, node: str | None = None,
+    ) -> AbstractAsyncContextManager[Spread]: ...  # fmt: skip
+    @overload
+    def spread(
+        self, name: str, keys: Iterable[str], task: Callable[[*Ts, str, LockHandle], Awaitable[object]],
+        *args: *Ts, ttl: int = 5, node: str | None = None,
+    ) -> AbstractAsyncContextManager[Spread]: ...  # fmt: skip
     def spread(
         self,
         name: str,
-        keys: Iterable[str],
-        task: Callable[[*Ts, str, LockHandle], Awaitable[object]],
+        keys: Iterable[Any] | TableField,
+        task: Callable[[*Ts, Any, LockHandle], Awaitable[object]],
         *args: *Ts,
         ttl: int = 5,
         node: str | None = None,
@@ -463,7 +477,8 @@ class Client:
         Args:
             name: The name of the work, which all nodes share; 1 to 256 bytes.
             keys: The keys that this node can run: up to 4,096 distinct strings of 1 to 256 bytes. With one
-                key, the task is a singleton. With none, this node only observes.
+                key, the task is a singleton. With none, this node only observes. Or a ``Table`` field,
+                as in ``Shop.orders``: while a row exists, one task runs for it, and is retried on its node.
             task: Called as ``await task(*args, key, held)``. Pass ``held`` to its writes, as with a lock.
             args: The first arguments of ``task``.
             ttl: Seconds until the keys of a node move if it dies or loses contact with the cluster.
@@ -477,11 +492,14 @@ class Client:
             ValueError: An argument is out of range, or a key is repeated. Nothing was written in either case.
             TypeError: The first call of ``task`` has shown that it is not async. The body was cancelled.
             Rejected: The node has never joined, and may not read and write below ``tercet/spread/NAME/``.
+                For a table also if it may not read below ``machine/MACHINE/``, or the server is etcd.
             ClusterMismatch: Another cluster has replaced the client's. The body and the tasks were cancelled.
         """
         if node is None:
             node = self._member_name or process_name()
         runner = Runner(self._client.world, name, node, bind_task(task, args))
+        if isinstance(keys, TableField):
+            return TableTasks(self._client, runner, keys, ttl).hold()
         return Participant(self._client, runner, keys, runner.repeat, ttl).hold()
 
     def election(self, name: AnyStr) -> Election[AnyStr]:

@@ -77,7 +77,7 @@ async def _fenced_txn(
     write = partial(client.txn, [*conditions, *held.conditions()], operations, failure)
     deadline = client.world.clock.monotonic() + client.request_timeout
     try:
-        with held.fenced_call():
+        async with held.fenced_call():
             return await write()
     except OutcomeUnknown:
         seconds_left = deadline - client.world.clock.monotonic()
@@ -85,8 +85,9 @@ async def _fenced_txn(
             raise
         # The first attempt may have been applied before the lock was lost, so only a success is definite.
         # After any other result, the first attempt's ``OutcomeUnknown`` is raised again.
-        with suppress(Rejected), held.fenced_call():
-            result = await write(timeout=seconds_left, idempotent=True)
+        with suppress(Rejected):
+            async with held.fenced_call():
+                result = await write(timeout=seconds_left, idempotent=True)
             if result.succeeded:
                 return result
         raise

@@ -70,7 +70,7 @@ async def call_machine(
 
     is_keyed = idempotency_key is not None
     try:
-        with nullcontext() if held is None else held.fenced_call():
+        async with nullcontext() if held is None else held.fenced_call():
             if isinstance(method, Method):
                 outcome = await _send_typed(client, method, args, named, options, is_keyed=is_keyed)
             else:

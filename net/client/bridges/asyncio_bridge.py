@@ -317,7 +317,8 @@ class _BridgeThread(TrioThread):
             cancel_at = -inf
             while seconds := claim.exclusive_seconds():
                 if trio.current_time() >= cancel_at:
-                    _on_asyncio(loop, cancel_task, cancel)
+                    # One iteration later, so that a task that has deleted its row first gets the result.
+                    _on_asyncio(loop, loop.call_soon, cancel_task, cancel)
                     cancel = RepeatedCancellation.cancel_again_if_dropped
                     cancel_at = trio.current_time() + seconds
                 if await wait_for_end(min(seconds, CALLBACK_CLEANUP_SECONDS)):

@@ -9,7 +9,7 @@ share the same queue.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from math import inf
 from typing import Final, Literal, NamedTuple
 
@@ -90,7 +90,7 @@ class LockHandle:
         """
         return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
 
-    def fenced_call(self) -> AbstractContextManager[None]:
+    def fenced_call(self) -> AbstractAsyncContextManager[None]:
         """Return the context in which the client sends each attempt of a write with this handle."""
         return nullcontext()
 

@@ -6,4 +6,6 @@ Every node watches the rows of the block (``view``) and computes the same assign
 claims its keys once they have no owner (``participant``), and runs their tasks (``runner``). It releases a
 key only after the task has ended, so two tasks of a key overlap only if a lease has ended or an operator has
 deleted a claim.
+
+The keys of a block over a ``Table`` are buckets of its rows (``table``, ``table_view``).
 """

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import trio
 
@@ -53,6 +53,7 @@ class Run(_Cancellable):
         self._pending_calls: list[trio.Event] = []
         self._has_unknown_write = False
         self._has_ended = False
+        self._shields_calls = False
 
     @property
     def lost(self) -> bool:
@@ -62,15 +63,17 @@ class Run(_Cancellable):
         """Return the seconds for which no successor can start, unless this node releases the key."""
         return 0.0 if self.claim.is_deleted else self.lease.remaining
 
-    @contextmanager
-    def fenced_call(self) -> Iterator[None]:
+    @asynccontextmanager
+    async def fenced_call(self) -> AsyncIterator[None]:
         """Track one attempt of a write. Raise ``Conflict`` if the run has ended."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # such a call is not sent, so its outcome is known
         if self._has_ended:  # a thread has outlived the run, and the next run may have the same token
             raise Conflict(f"{decode(self.key)!r} is no longer held by this task, which has ended")
         returned = trio.Event()
         self._pending_calls.append(returned)
         try:
-            yield
+            with trio.CancelScope(shield=self._shields_calls):
+                yield
         except (Rejected, TypeError, ValueError):  # the last two are invalid arguments, which were not sent
             raise
         except BaseException:  # also a cancellation, which does not recall the request
@@ -80,10 +83,13 @@ class Run(_Cancellable):
             self._pending_calls.remove(returned)
             returned.set()
 
-    async def wait_for_calls(self) -> None:
-        """Wait until the calls that are pending now have returned."""
+    async def cancel_after_calls(self, reason: Reason) -> None:
+        """Cancel the run without interrupting a call, whose unknown outcome would end the whole claim."""
+        # A task that writes continuously always has a pending call, so later calls are not awaited here.
+        self._shields_calls = True
         for returned in self._pending_calls.copy():
             await returned.wait()
+        self.cancel(reason)
 
     def end(self) -> None:
         """Reject further calls. If a write may still arrive, cancel the claim, whose release fences it."""

@@ -70,6 +70,7 @@ class Participant:
 
     Args:
         serve: Called once for each claim, which is released when the call ends. An exception ends the block.
+        has_access: Returns whether the node may read what ``serve`` needs. If not, it takes no keys.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Participant:
         keys: Iterable[str],
         serve: Callable[[str, Claim], Awaitable[None]],
         ttl: int,
+        has_access: Callable[[], bool] = lambda: True,
     ) -> None:
         check_ttl(ttl)
         _check_text("the name", runner.name)
@@ -89,6 +91,7 @@ class Participant:
         self._runner = runner
         self._serve = serve
         self._ttl = ttl
+        self._has_access = has_access
         self._view = View(client, runner.name)
         self._batch_size = BATCH_SIZE
         self._has_joined = False
@@ -143,7 +146,7 @@ class Participant:
                 raise
             except TercetError as error:
                 # Any other error, such as a full quota, would stop an embedded member at every start.
-                if not self._has_joined and _is_misconfigured(error):
+                if not self._has_joined and is_misconfigured(error):
                     raise
                 self._report_outage(error)
             self._first_attempt_ended.set()
@@ -153,6 +156,8 @@ class Participant:
         """Take part with a new lease, until that is lost or the node has withdrawn."""
         if self._client.is_member_paused():
             raise Unavailable("its member is unfit and has paused, so the node runs no task")
+        if not self._has_access():
+            return
         if self._lease_id:
             await self._wait_until(lambda: not self._serving, SLOW_CLEANUP_SECONDS)
             # A new leader extends all leases, so the lost one could keep its keys idle for another TTL.
@@ -207,6 +212,8 @@ class Participant:
             while not await self._wait_until(lambda: self._is_leaving and not self._serving, _TICK_SECONDS):
                 if self._client.is_member_paused():
                     self._withdraw(Reason.PAUSED)
+                if not self._has_access():
+                    self._withdraw(Reason.ACCESS_DENIED)
                 for key, claim in self._serving.items():
                     if claim.reason is not None:
                         self._report_if_slow(key, claim)
@@ -239,7 +246,7 @@ class Participant:
                     continue
                 if not is_transient(error):
                     self._report_outage(error)
-                if _is_misconfigured(error):
+                if is_misconfigured(error):
                     self._withdraw(Reason.ACCESS_DENIED)
                     return
                 # The tasks continue: only the lease decides how long this node may keep its keys.
@@ -398,14 +405,14 @@ class Participant:
             self._runner.warn(template, name=self._runner.name, node=self._runner.node, error=str(error))
 
 
-def _is_misconfigured(error: TercetError) -> bool:
+def is_misconfigured(error: TercetError) -> bool:
     return isinstance(error, RpcRejected) and error.code in _MISCONFIGURED
 
 
 def _encode_listing(node: str, keys: Iterable[str]) -> bytes:
     """Return the value of a node's listing. Raise ``TypeError`` or ``ValueError`` for invalid keys."""
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
-        raise TypeError(f"keys must be a list of strings, got {keys!r}")
+        raise TypeError(f"keys must be a list of strings, or a Table such as Shop.orders, got {keys!r}")
     keys = list(islice(keys, KEYS_MAX + 1))
     for key in keys:
         _check_text("a key", key)
@@ -414,9 +421,7 @@ def _encode_listing(node: str, keys: Iterable[str]) -> bytes:
             raise ValueError(f"duplicate key {key!r}: list each key once")
     listing = json.dumps({"node": node, "keys": sorted(keys)}).encode()
     if len(keys) > KEYS_MAX or len(listing) > LISTING_BYTES_MAX:
-        raise ValueError(
-            f"more than {KEYS_MAX} keys, or 1 MiB of them: let each key name a shard of the work"
-        )
+        raise ValueError(f"more than {KEYS_MAX} keys, or 1 MiB of them: make them the rows of a Table")
     return listing
 
 

@@ -1,0 +1,152 @@
+"""A node's copy of the keys of a table, which follows its member's feed (``tercetpb.Machines/TableKeys``)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from typing import Final
+
+import trio
+
+from tercet.core.errors import Rejected, TercetError
+from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.backoff import Backoff
+from tercet.net.common.tasks import in_background
+
+from ...observe import is_transient
+from ...rpc.client import RpcClient
+from ...rpc.errors import ClusterMismatch
+from .participant import is_misconfigured
+from .runner import Runner
+
+TABLE_KEYS: Final = "/tercetpb.Machines/TableKeys"
+#: All nodes of a block must agree on this, and on ``bucket_of``.
+BUCKETS: Final = 256
+_KEYS_PER_ITERATION: Final = 512
+#: How long ``catch_up`` lets a long poll continue, so that many callers share the next request.
+_GATHER_SECONDS: Final = 0.01  # Fixed: only a pause between attempts.
+
+
+def bucket_names() -> list[str]:
+    """Return the keys that the nodes of a table spread."""
+    return [f"bucket-{number}" for number in range(BUCKETS)]
+
+
+def bucket_of(row_key: bytes) -> str:
+    """Return the name of the bucket of an encoded key."""
+    return f"bucket-{int.from_bytes(blake2b(row_key, digest_size=4).digest()) % BUCKETS}"
+
+
+class TableView:
+    """The encoded keys of the table that ``request`` names. ``follow`` must be running."""
+
+    def __init__(self, client: RpcClient, runner: Runner, request: rpc.TableKeysRequest) -> None:
+        self.keys: defaultdict[str, set[bytes]] = defaultdict(set)  # by bucket
+        #: By bucket: called with each key that was inserted or deleted.
+        self.listeners: dict[str, Callable[[bytes], None]] = {}
+        #: The number of the next request. Its response will reflect every write that has returned by now.
+        self.next_request = 1
+        self.is_rejected = False  # the member does not let this node read the table
+        self.first_attempt_ended = trio.Event()
+        self._client = client
+        self._runner = runner
+        self._request = request
+        self._unconfirmed: set[bytes] = set()  # the keys that an incomplete listing has not had yet
+        self._reflected_request = 0
+        self._needed_request = 0
+        self._is_needed = trio.Event()
+        self._updated = trio.lowlevel.ParkingLot()
+
+    async def catch_up(self, request: int) -> None:
+        """Wait until the keys reflect ``request``, an earlier value of ``next_request``."""
+        while self._reflected_request < request:
+            self._needed_request = max(self._needed_request, request)
+            self._is_needed.set()
+            await self._updated.park()
+
+    async def follow(self) -> None:
+        """Keep the keys current until cancelled. Raise only the errors that ``Client.spread`` lists."""
+        backoff = Backoff(self._client.world)
+        while True:
+            try:
+                await self._update()
+                backoff.reset()
+                self.first_attempt_ended.set()
+            except ClusterMismatch:
+                raise
+            except TercetError as error:
+                self._handle_error(error)
+                self.first_attempt_ended.set()
+                await backoff.sleep()
+
+    def _handle_error(self, error: TercetError) -> None:
+        is_unsupported = isinstance(error, RpcRejected) and error.code == Status.UNIMPLEMENTED
+        if not self._request.HasField("cursor"):  # no request has succeeded
+            if is_unsupported:
+                raise Rejected(
+                    f"spread {self._runner.name!r} was given a Table, but this server has no tables: "
+                    "connect to Tercet or, with etcd, pass a list of keys"
+                ) from error
+            if is_misconfigured(error):
+                error.add_note(f"spread needs read permission on the prefix machine/{self._request.machine}/")
+                raise error
+        self.is_rejected |= is_unsupported or is_misconfigured(error)
+        if not is_transient(error):
+            self._warn(str(error))
+
+    async def _update(self) -> None:
+        """Send one request, and apply its response."""
+        number = self.next_request
+        self.next_request += 1
+        response = await self._poll()
+        if response is None:
+            return
+        self.is_rejected = False
+        # The first response does not count: at the first start of a cluster, no class is active yet.
+        if response.problem and self._request.wait_ms and self._request.HasField("cursor"):
+            self._warn(response.problem)
+        self._request.cursor.CopyFrom(response.cursor)
+        if response.is_first_page:
+            self._unconfirmed = set().union(*self.keys.values())
+        await self._record(response.absent, exist=False)
+        await self._record(response.present, exist=True)
+        if not response.cursor.next_key:
+            await self._record(sorted(self._unconfirmed), exist=False)
+            self._reflected_request = number
+            self._updated.unpark_all()
+
+    async def _poll(self) -> rpc.TableKeysResponse | None:
+        """Return the next response, or None if ``catch_up`` has interrupted a long poll."""
+        may_wait = self._needed_request <= self._reflected_request and not self.is_rejected
+        # Fixed: half of the timeout, but at most the server's limit of a long poll.
+        self._request.wait_ms = min(int(self._client.request_timeout * 500), 10_000) if may_wait else 0
+        self._is_needed = trio.Event()
+
+        async def interrupt() -> None:
+            if may_wait:
+                await self._is_needed.wait()
+                await self._client.world.clock.sleep(_GATHER_SECONDS)
+                poll.cancel()
+
+        with trio.CancelScope() as poll:
+            async with in_background(interrupt):
+                read = rpc.TableKeysResponse.FromString
+                return await self._client.call(TABLE_KEYS, self._request, read, idempotent=True)
+        return None
+
+    async def _record(self, row_keys: Iterable[bytes], *, exist: bool) -> None:
+        for count, row_key in enumerate(row_keys, 1):
+            self._unconfirmed.discard(row_key)
+            bucket = bucket_of(row_key)
+            if (row_key in self.keys[bucket]) != exist:
+                self.keys[bucket] ^= {row_key}
+                if bucket in self.listeners:
+                    self.listeners[bucket](row_key)
+            if count % _KEYS_PER_ITERATION == 0:
+                await trio.lowlevel.checkpoint()
+
+    def _warn(self, problem: str) -> None:
+        template = "spread {name!r} cannot read its table, and tries again: {problem}"
+        self._runner.warn(template, name=self._runner.name, problem=problem)
