@@ -41,6 +41,7 @@ NOT_PENDING_WORK = {
     "Peers": "peers",
     "RequestRecorder": "paths",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
+    "TableKeyService": "_feeds",
     "TrafficMonitor": "_samples",
     # The next request updates these.
     "CrashGuard": "_committed _deposed _first_rejected_at _is_loaded",
