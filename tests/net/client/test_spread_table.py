@@ -172,6 +172,22 @@ def test_write_of_unknown_outcome_gives_only_its_bucket_a_new_token() -> None:
     run(test, rows=20)
 
 
+def test_task_that_always_abandons_a_write_does_not_claim_its_bucket_in_a_busy_loop() -> None:
+    async def test(env: ClusterEnv, db: tercet.Client, tasks: Any) -> None:
+        tokens = set()
+
+        async def task(key: int, held: tercet.LockHandle) -> None:
+            tokens.add(held.revision)
+            with trio.move_on_after(1e-6):
+                await db.put("late", "write", held=held)
+
+        async with db.spread("work", Jobs.rows, task):
+            await trio.sleep(2)
+        assert 4 <= len(tokens) <= 8
+
+    run(test, rows=1)
+
+
 def test_row_that_is_inserted_again_waits_for_its_own_cleanup_only() -> None:
     async def test(env: ClusterEnv, db: tercet.Client, tasks: Any) -> None:
         tasks.cleanup_seconds = 3

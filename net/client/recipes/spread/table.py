@@ -48,6 +48,7 @@ class TableTasks:
         self._codec = definition.tables[table.name].key
         self._clock = client.world.clock
         self._runner = runner
+        self._release_reasons: dict[str, Reason | None] = {}  # of the previous claim of each bucket
         self._participant = Participant(
             client, runner, bucket_names(), self._serve, ttl, has_access=lambda: not self._view.is_rejected
         )
@@ -62,6 +63,9 @@ class TableTasks:
 
     async def _serve(self, bucket: str, claim: Claim) -> None:
         """Run the tasks of a bucket until cancelled. Raise ``TypeError`` if the task is not async."""
+        if self._release_reasons.get(bucket) is Reason.UNKNOWN_WRITE:
+            # A task that always abandons a write would otherwise claim and release in a busy loop.
+            await self._clock.sleep(pause_after(1))
         await self._view.catch_up(self._view.next_request)
         present = self._view.keys[bucket]
         changed = present.copy()
@@ -100,6 +104,7 @@ class TableTasks:
             raise
         finally:
             del self._view.listeners[bucket]
+            self._release_reasons[bucket] = claim.reason
 
     async def _repeat(self, row_key: bytes, row: _Row, present: set[bytes], claim: Claim) -> None:
         """Run the task of a row again and again, while the row is ``present`` and the claim is held."""
