@@ -91,7 +91,8 @@ class _Node:
         return status.db_size, status.header.revision
 
 
-async def _serve(number: str, directory: str, *ports: str) -> None:
+async def _serve() -> None:
+    number, directory, *ports = sys.argv[1:]
     cluster = [f"m{member}=http://127.0.0.1:{port}" for member, port in enumerate(ports)]
     async with tercet.member(
         f"m{number}", data_dir=f"{directory}/m{number}", machines=[Work], initial_cluster=cluster,
@@ -214,4 +215,4 @@ def main(rows: int, churn: int, seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    trio.run(_serve, *sys.argv[1:])
+    trio.run(_serve)

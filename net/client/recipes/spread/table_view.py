@@ -148,5 +148,5 @@ class TableView:
                 await trio.lowlevel.checkpoint()
 
     def _warn(self, problem: str) -> None:
-        template = "spread {name!r} cannot read its table, and tries again: {problem}"
+        template = "spread {name!r} cannot read its table, and retries: {problem}"
         self._runner.warn(template, name=self._runner.name, problem=problem)
