@@ -296,7 +296,7 @@ def test_lifecycle_workload_finds_a_missing_last_item(monkeypatch: pytest.Monkey
 def test_every_feature_has_a_planted_bug() -> None:
     elsewhere = ["revoked-reads"]  # it needs faults of its own: see test_deferred_work.py
     elsewhere.append("client-bridges")  # see test_client_bridges.py
-    elsewhere.append("spread")  # see test_spread_search.py
+    elsewhere += ["spread", "spread-table"]  # see test_spread_bugs.py
     assert sorted([*BUGS, *elsewhere]) == sorted(workload_names(features=True))
 
 
