@@ -26,6 +26,7 @@ from . import (
     raft_votes,
     shared_limits,
     slowness,
+    spread,
     state_machines,
     storage,
     tokens,
@@ -41,7 +42,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness, shared_limits, slowness, bridges, health, backlog,
+        deferred_work, liveness, shared_limits, slowness, bridges, health, backlog, spread,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

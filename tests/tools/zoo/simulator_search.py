@@ -118,6 +118,11 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "blocking-call-ignores-loss": SearchHint("all", (3,), "client-bridges", seconds=3.0),
         "keys-only-lease": SearchHint("all", (3,), "lock"),
         "unreported-loss": SearchHint("all", (3,), "lock"),
+        "spread-reuses-token": SearchHint("all", (3,), "spread-table"),
+        "spread-releases-early": SearchHint("all", (3,), "spread"),
+        "spread-settles-early": SearchHint("all", (3,), "spread"),
+        "spread-ignores-fitness": SearchHint("all", (3,), "spread"),
+        "spread-ignores-deletion": SearchHint("all", (3,), "spread-table"),
         "unwatched-key": SearchHint("all", (3,), "lock"),
         "snapshot-ahead-of-metadata": SearchHint(
             "scenarios:left-behind", (3,), "register", knobs={"backend.thread_delay_ms": 200}
