@@ -2,7 +2,6 @@
 
 import signal
 import sys
-import zlib
 from dataclasses import dataclass
 
 import httpx
@@ -14,60 +13,64 @@ from pydantic import HttpUrl
 import tercet
 
 PEERS = {f"n{n}": f"127.0.0.1:{7300 + n}" for n in (1, 2, 3)}
-SHARDS = ["a", "b", "c", "d"]
 INTERVAL_SECONDS = 2
 TLS = httpx.create_ssl_context()
 
 
 @dataclass
 class Site:
-    shard: str
     history: list[str]  # the latest 100 changes of its status, oldest first
+
+
+@dataclass
+class Changed:
+    url: str
 
 
 class Monitor(tercet.StateMachine):
     """The replicated state: the sites by their URLs."""
 
     sites: tercet.Table[str, Site]
+    events = (Changed,)
 
     @tercet.command
     def add(self, url: str) -> Site:
-        shard = SHARDS[zlib.crc32(url.encode()) % len(SHARDS)]
-        return self.sites.setdefault(url, Site(shard, ["new"]))
+        return self.sites.setdefault(url, Site(["new"]))
 
     @tercet.command
     def record(self, url: str, status: str) -> None:
         site = self.sites[url]
         if status != site.history[-1]:
             site.history = [*site.history, status][-100:]
+            self.emit(Changed(url))
 
     @tercet.query
-    def read(self, shard: str | None = None) -> dict[str, Site]:
-        return {url: site for url, site in self.sites.items() if shard in (None, site.shard)}
+    def read(self) -> dict[str, Site]:
+        return dict(self.sites)
 
 
-async def probe(db: tercet.Client, shard: str, held: tercet.LockHandle) -> None:
-    """Probe the sites of one shard. ``held`` rejects the outdated result of a former owner."""
+async def probe(db: tercet.Client, url: str, held: tercet.LockHandle) -> None:
+    """Probe one site. ``held`` rejects the outdated result of a former owner."""
     async with httpx.AsyncClient(verify=TLS, trust_env=False) as web:
         while True:
-            for url in await db.call(Monitor.read, shard):
-                try:
-                    status = str((await web.head(url)).status_code)
-                except httpx.HTTPError:
-                    status = "down"
-                await db.call(Monitor.record, url, status, held=held)
+            try:
+                status = str((await web.head(url)).status_code)
+            except httpx.HTTPError:
+                status = "down"
+            await db.call(Monitor.record, url, status, held=held)
             await trio.sleep(INTERVAL_SECONDS)
 
 
 async def alert(db: tercet.Client, _key: str, held: tercet.LockHandle) -> None:
     """Announce the sites that are down, whenever they differ from the last announcement."""
-    while True:
-        sites = await db.call(Monitor.read)
-        down = " ".join(url for url, site in sites.items() if site.history[-1] == "down") or "none"
-        if down != await db.get("announced"):
-            print(f"sites down: {down}", flush=True)  # a real service would page someone
-            await db.put("announced", down, held=held)
-        await trio.sleep(INTERVAL_SECONDS)
+    async with db.subscribe(Monitor, Changed) as changes:
+        while True:
+            sites = await db.call(Monitor.read)
+            down = " ".join(url for url, site in sites.items() if site.history[-1] == "down") or "none"
+            if down != await db.get("announced"):
+                print(f"sites down: {down}", flush=True)  # a real service would page someone
+                await db.put("announced", down, held=held)
+            await anext(changes)
 
 
 def create_app(db: tercet.Client, probes: tercet.Spread) -> FastAPI:
@@ -102,7 +105,7 @@ async def serve(name: str, peers: dict[str, str], http_address: str) -> None:
     config = hypercorn.Config.from_mapping(bind=http_address)
     async with (
         tercet.member(name, peers=peers, machines=[Monitor]) as db,
-        db.spread("probes", SHARDS, probe, db) as probes,
+        db.spread("probes", Monitor.sites, probe, db) as probes,  # one task for each row
         db.spread("alerts", ["singleton"], alert, db),
     ):
         app = create_app(db, probes)

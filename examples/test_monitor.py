@@ -8,7 +8,7 @@ from monitor import Monitor, serve
 
 import tercet
 
-URLS = [f"http://site/{page}" for page in (0, 1, 4, 5)]  # one in each shard
+URLS = [f"http://site/{page}" for page in range(4)]
 
 
 async def serve_site() -> None:

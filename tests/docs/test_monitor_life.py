@@ -12,6 +12,7 @@ import trio
 from monitor import TLS, Monitor, serve
 
 import tercet
+from tercet.net.client.recipes.spread.table_view import BUCKETS
 
 pytestmark = pytest.mark.costly
 
@@ -43,14 +44,14 @@ async def test_growth_deployment_lost_disk_and_restore(
     urls: list[str] = []
 
     async def start(*names: str, seconds: float = 3) -> None:
-        """Start nodes. Then check that each node is a member and owns a shard."""
+        """Start nodes. Then check that each node is a member and has work."""
         for name in names:
             programs[name] = world.host(name).start(serve, name, dict(peers), "0.0.0.0:80")
         await trio.sleep(seconds)
         async with tercet.connect() as db:
             assert sorted(member.name for member in await db.members()) == sorted(programs)
         owners = await request("GET", f"http://{names[0]}/owners")
-        assert list(owners) == monitor.SHARDS and set(owners.values()) == set(programs)
+        assert len(owners) == BUCKETS and set(owners.values()) == set(programs)
 
     async def check_service(name: str) -> None:
         """Add a site that is down. Check that it is probed, and announced with all earlier ones."""

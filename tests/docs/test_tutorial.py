@@ -22,7 +22,7 @@ def test_tutorial_has_fewer_than_1300_words() -> None:
 @pytest.mark.costly
 @pytest.mark.needs("curl")
 def test_tutorial_service_runs_on_three_real_nodes(tmp_path: Path) -> None:
-    write_files(GUIDE, tmp_path, patches=1)  # with the bug, a shard that moves under load could lose a job
+    write_files(GUIDE, tmp_path, patches=1)  # with the bug, a job that moves could stay unfinished
     run_page(GUIDE, tmp_path)
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import itertools
 import sys
 import time
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -22,11 +21,21 @@ import tercet
 from .bench.counter import Counter
 from .fixed_rate import Second, make_call, offer_load
 
-#: The calls per second on each node. A call of the kind "spread" checks that the task of one key is running.
+#: The calls per second on each node. A call of the kind "spread" checks that the task of one row is running.
 RATES: Final = {"put": 10, "command": 50, "query": 50, "transaction": 5, "spread": 6}
 _KEYS: Final = 100  # for each node and kind
 _TASKS: Final = [f"tasks/{number}" for number in range(6)]
 _HEARTBEAT_SECONDS: Final = 1.0
+
+
+class Heartbeats(tercet.StateMachine):
+    """Each row has a task, which writes the key of that name."""
+
+    tasks: tercet.Table[str, bool]
+
+    @tercet.command
+    def add(self, key: str) -> None:
+        self.tasks[key] = True
 
 
 async def _write_heartbeats(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
@@ -36,8 +45,10 @@ async def _write_heartbeats(db: tercet.Client, key: str, held: tercet.LockHandle
 
 
 async def _check_heartbeat(db: tercet.Client, key: str) -> None:
-    written_at = float(await db.get(key) or "-inf")
-    if time.monotonic() - written_at > 3 * _HEARTBEAT_SECONDS:
+    written_at = await db.get(key)
+    if written_at is None:
+        await db.call(Heartbeats.add, key)
+    if time.monotonic() - float(written_at or "-inf") > 3 * _HEARTBEAT_SECONDS:
         raise tercet.TercetError(f"the task of {key} is not running")
 
 
@@ -58,8 +69,10 @@ async def _run_load(db: tercet.Client, name: str, kind: str, output: TextIO) -> 
 
 async def _serve(flags: dict[str, Any], output: TextIO) -> None:
     async with (
-        tercet.member(machines=[Counter], log_outputs=["stderr"], log_level="info", **flags) as db,
-        db.spread("soak", _TASKS, partial(_write_heartbeats, db), ttl=5),
+        tercet.member(
+            machines=[Counter, Heartbeats], log_outputs=["stderr"], log_level="info", **flags
+        ) as db,
+        db.spread("soak", Heartbeats.tasks, _write_heartbeats, db, ttl=5),
         trio.open_nursery() as nursery,
     ):
         for kind in RATES:
