@@ -103,7 +103,7 @@ class KeyCodec:
             raise TypeError(f"a prefix is the first parts of a tuple key, such as ({repr(prefix)[:80]},)")
         start = self.encode_bound(prefix)
         assert start is not None
-        # In place of the final zero, a longer key has a tag. 255 would continue a string with a zero in it.
+        # Instead of the final zero, a longer key has a tag. 255 would continue a string with a zero in it.
         return start, start[:-1] + b"\xff"
 
     def encode_for_insert(self, key: Any) -> bytes:

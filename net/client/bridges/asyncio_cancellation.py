@@ -427,7 +427,7 @@ def _dropped_cancellations(task: asyncio.Task[Any], scan: _Scan) -> list[asyncio
     if children:
         return [dropped for child in children for dropped in _dropped_cancellations(child, scan)]
     # A coroutine that is suspended in ``except``, ``finally`` or ``__aexit__`` refers to the exception.
-    coroutine = task.get_coro()
+    coroutine: object = task.get_coro()
     while coroutine is not None:
         if any(isinstance(referent, asyncio.CancelledError) for referent in gc.get_referents(coroutine)):
             return []
