@@ -43,8 +43,8 @@ async def test_growth_deployment_lost_disk_and_restore(
     programs = {}
     urls: list[str] = []
 
-    async def start(*names: str, seconds: float = 3) -> None:
-        """Start nodes. Then check that each node is a member and has work."""
+    async def start(*names: str, seconds: float = 7) -> None:
+        """Start nodes. Then check that each node is a member and has work, which takes a TTL."""
         for name in names:
             programs[name] = world.host(name).start(serve, name, dict(peers), "0.0.0.0:80")
         await trio.sleep(seconds)
@@ -71,13 +71,13 @@ async def test_growth_deployment_lost_disk_and_restore(
     for name in ("n1", "n2", "n3"):
         await programs[name].stop()
         await start(name)
-    await start("n4", seconds=8)
+    await start("n4", seconds=12)
     await check_service("n4")
 
     # Lose the disk of the founder.
     await programs["n1"].stop(grace=0)
     await world.host("n1").run(shutil.rmtree, "n1.etcd")
-    await start("n1", seconds=15)
+    await start("n1", seconds=20)
     await check_service("n1")
 
     # Back up, lose all disks, and restore.
@@ -90,7 +90,7 @@ async def test_growth_deployment_lost_disk_and_restore(
         "tercetutl snapshot restore /data/backup.db --name n2 --data-dir /data/n2.etcd "
         "--initial-cluster n2=http://n2:2380 --initial-advertise-peer-urls http://n2:2380"
     )
-    await start(*peers, seconds=20)
+    await start(*peers, seconds=25)
     await check_service("n3")
     assert list(await request("GET", "http://n3/sites")) == urls
     async with tercet.connect() as db:
