@@ -24,7 +24,7 @@ class Header(msgspec.Struct, frozen=True):
     raft_term: int
 
 
-class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True):
+class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True, gc=False):
     """A key with its value and metadata at some revision. The field names are etcd's.
 
     Example::
@@ -50,7 +50,7 @@ class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True):
     lease: int
 
 
-class Event(msgspec.Struct, frozen=True):
+class Event(msgspec.Struct, frozen=True, gc=False):
     """One change. ``kind`` is "put" or "delete". For a deletion, ``kv`` has only key and mod_revision."""
 
     kind: str

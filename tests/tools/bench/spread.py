@@ -1,6 +1,6 @@
 """The CPU time in which the clients of one ``db.spread`` block reach even shares.
 
-This file uses only the public API, so another build's interpreter can run it: ``python -P FILE``.
+The interpreter of another checkout can run this file: ``python -P FILE``.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import click
-import psutil
 import trio
 
 import tercet
+from tercet.net.common.portable import cpu_seconds
 
 _TIMEOUT_SECONDS = 600
 
 
 @contextmanager
-def _member() -> Iterator[tuple[str, psutil.Process]]:
-    """Yield the URL and the process of a new member."""
+def _member() -> Iterator[tuple[str, int]]:
+    """Yield the URL and the process ID of a new member."""
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
         url, peer_url = (f"http://127.0.0.1:{port.getsockname()[1]}" for port in (first, second))
     flags = [
@@ -41,12 +41,12 @@ def _member() -> Iterator[tuple[str, psutil.Process]]:
         try:
             with tercet.connect_sync(url, timeout=60) as db:
                 db.get("ready")
-            yield url, psutil.Process(process.pid)
+            yield url, process.pid
         finally:
             process.kill()
 
 
-async def _measure(url: str, member: psutil.Process, clients: int, keys: int, ttl: int, gap: float) -> None:
+async def _measure(url: str, member_pid: int, clients: int, keys: int, ttl: int, gap: float) -> None:
     names = [f"key-{number}" for number in range(keys)]
     shares = [0] * clients
     starts = 0
@@ -67,11 +67,7 @@ async def _measure(url: str, member: psutil.Process, clients: int, keys: int, tt
         ):
             await trio.sleep_forever()
 
-    def member_seconds() -> float:
-        times = member.cpu_times()
-        return float(times.user + times.system)
-
-    member_before = member_seconds()
+    member_before = cpu_seconds(member_pid)
     clients_before = time.process_time()
     started_at = trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -83,7 +79,7 @@ async def _measure(url: str, member: psutil.Process, clients: int, keys: int, tt
                 await trio.sleep(0.05)
         click.echo(
             f"clients {time.process_time() - clients_before:.2f} CPU s, "
-            f"member {member_seconds() - member_before:.2f} CPU s, "
+            f"member {cpu_seconds(member_pid) - member_before:.2f} CPU s, "
             f"{trio.current_time() - started_at:.1f} s, {starts} starts"
         )
         nursery.cancel_scope.cancel()
@@ -97,8 +93,8 @@ async def _measure(url: str, member: psutil.Process, clients: int, keys: int, tt
 def main(clients: int, keys: int, ttl: int, gap: float) -> None:
     """Measure the CPU time until the clients of a spread block have even shares."""
     click.echo(Path(tercet.__file__).parent)
-    with _member() as (url, member):
-        trio.run(_measure, url, member, clients, keys, ttl, gap)
+    with _member() as (url, member_pid):
+        trio.run(_measure, url, member_pid, clients, keys, ttl, gap)
 
 
 if __name__ == "__main__":

@@ -257,10 +257,15 @@ class Participant:
         view = self._view
         connection = await self._client.connection()
         await view.read()
-        recheck_at = self._clock.monotonic() + RECHECK_SECONDS
+        read_at = self._clock.monotonic()
+
+        def is_recheck_due() -> bool:
+            # Each node reads every listing, so a fixed interval would cost the square of their number.
+            return self._clock.monotonic() - read_at >= RECHECK_SECONDS * max(1, len(view.listings))
+
         async with in_background(self._watch_rows):
             # The watch on a partitioned member is silent, but the renewals retire its connection.
-            while connection.usable and self._clock.monotonic() < recheck_at:
+            while connection.usable and not is_recheck_due():
                 self._cancel_deleted(lease)
                 if view.assignment is None and self._withdrawal is None:
                     other_nodes = len(view.listings.keys() - {lease.id})
