@@ -15,6 +15,8 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from tercet.net.common.task_events import TaskEvent
+
 from .engine.engine import Engine
 from .objects import Component, ObjectId
 from .world.host import CURRENT_PROCESS, Lifecycle
@@ -136,6 +138,16 @@ class ProgramLogEvent(NoteEvent, kw_only=True):
     level: int = 0
     error: RaisedError | None = None
     is_continued: bool = False
+
+
+class SpreadEvent(ProgramLogEvent, kw_only=True):
+    """A task of ``Client.spread`` has started or ended, or a key has moved. No log level hides it.
+
+    Attributes:
+        task: The start, end or move. Its key is a string, also for a row with another type of key.
+    """
+
+    task: TaskEvent
 
 
 class ExitEvent(NoteEvent, kw_only=True):
@@ -557,6 +569,7 @@ class LogEvent(_Event, kw_only=True):
 TimelineEvent: TypeAlias = (
     NoteEvent
     | ProgramLogEvent
+    | SpreadEvent
     | ExitEvent
     | LostWriteEvent
     | ErrorEvent

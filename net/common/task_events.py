@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 
 class Reason(StrEnum):
@@ -27,7 +27,7 @@ class TaskEvent(NamedTuple):
     kind: Literal["start", "end", "move"]
     block: str  # the name of the block
     node: str
-    key: object  # a listed key, or that of a row
+    key: Any  # a listed key, or that of a row
     token: int
     reason: Reason | None = None  # None for a start
     previous_node: str | None = None  # only for a move

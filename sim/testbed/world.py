@@ -25,6 +25,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.common.address import read_url
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.situations import reporting_situations_to
+from tercet.net.common.task_events import TaskEvent
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import Definition, definition_of, machine_classes
 from tercet.net.statemachine.operations import stored_operations
@@ -49,7 +50,15 @@ from ..host_os.servers.relay import Relay, running_servers
 from ..host_os.start_time import WALL_START_NS
 from ..schedules import require_valid_schedule, target_problem
 from ..simulation import Simulation
-from ..timeline import ErrorEvent, ExitEvent, LostWriteEvent, PreemptionEvent, ProgramLogEvent, TimelineEvent
+from ..timeline import (
+    ErrorEvent,
+    ExitEvent,
+    LostWriteEvent,
+    PreemptionEvent,
+    ProgramLogEvent,
+    SpreadEvent,
+    TimelineEvent,
+)
 from ..traffic import Moment, Traffic
 from ..violation import PropertyViolation
 from ..world.connection import Endpoint
@@ -178,6 +187,7 @@ class SimulatedWorld:
         self._kernel.on_log = self._on_log
         scheduler_hook.samples = self._kernel.samples
         self._kernel.is_own_frame = is_own
+        self._sim.on_task = self._on_task
         self._sim.on_unawaited_error = self._fail
         self._kernel.shared_packages = tuple(shared_packages)
         self._sim.engine.describe = blocked_tasks
@@ -721,8 +731,14 @@ class SimulatedWorld:
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
 
+    def _on_task(self, host: str, event: TaskEvent) -> None:
+        encodable = event._replace(key=str(event.key))
+        self._timeline.note(host, str(event), SpreadEvent, level=logging.INFO, task=encodable)
+
     def _on_log(self, host: str, record: logging.LogRecord) -> None:
         """Add each line of a program's log record to the timeline. The first one carries its exception."""
+        if isinstance(getattr(record, "spread", None), TaskEvent):
+            return  # ``_on_task`` adds it
         with suppress(Exception):  # a handler reports arguments that do not fit the message
             error = logged_error(record)
             lines = ADDRESS.sub("", record.getMessage()).splitlines()

@@ -18,6 +18,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import trio
 
+from tercet.net.common.task_events import TaskEvent
 from tercet.net.work_budget import WorkBudget
 from tercet.net.world import CURRENT_WORLD, MemberObserver, World
 
@@ -84,6 +85,8 @@ class SimWorld:
         self.on_failure: Callable[[str, BaseException], None] | None = None
         #: Receives each bug of user code that no caller gets, after a description of its source.
         self.on_unawaited_error: Callable[[str, BaseException], None] | None = None
+        #: Called with the host and each event of ``World.report_task``.
+        self.on_task: Callable[[str, TaskEvent], None] | None = None
         #: Called with the host and the operation when an armed crash point fires.
         self.on_crash_point: Callable[[str, str], None] | None = None
         #: Called with the host when it starts, is killed or loses power.
@@ -169,10 +172,15 @@ class SimWorld:
             compute=SimCompute(clock, rng.stream("compute")),
             user_code=user_code,
             report_bug=user_code.report_bug,
+            report_task=lambda event: self._report_task(process, event),
             budget=WorkBudget(clock.monotonic),
             observe_member=self.observe_member,
         )
         return process
+
+    def _report_task(self, process: Process, event: TaskEvent) -> None:
+        if process.alive and self.on_task is not None:  # the tasks of a killed process still unwind
+            self.on_task(process.host.name, event)
 
     # -- running ----------------------------------------------------------------------------------
 

@@ -307,6 +307,42 @@ async def test_spread_shows_the_owner_of_each_key_below_the_locks(member: Member
         assert page.evaluate("problems") == []
 
 
+async def test_spread_shows_failures_slow_cleanups_and_moves(member: Member, page: Browser) -> None:
+    may_end = trio.Event()
+
+    async def task(node: str, key: str, held: object) -> None:
+        if key == "broken":
+            raise tercet.Rejected("always")
+        try:
+            await trio.sleep_forever()
+        finally:
+            if key == "slow":
+                with trio.CancelScope(shield=True):
+                    await may_end.wait()
+
+    async def leave_with_all_keys(task_status: trio.TaskStatus[None]) -> None:
+        async with db.spread("faults", ["slow", "quick"], task, "a", node="a", ttl=600) as work:
+            async for placement in work.changes():
+                if len(placement.owners) == 2 and placement.nodes == ["a"]:
+                    task_status.started()
+                elif "broken" in placement.failing:
+                    break
+
+    async with tercet.connect(member.endpoint) as db, trio.open_nursery() as nursery:
+        try:
+            await nursery.start(leave_with_all_keys)
+            async with db.spread("faults", ["quick", "broken"], task, "b", node="b", ttl=600):
+                await trio.to_thread.run_sync(visit, page, member, "leases")
+                for text in (
+                    "Slow to stop: left — slow",
+                    "Moved from a: left — quick",
+                    "Failing here: Rejected",
+                ):
+                    await trio.to_thread.run_sync(expect_text, page, text)
+        finally:
+            may_end.set()
+
+
 def test_spread_shows_keys_without_an_owner_unless_rows_are_unread(tmp_path: Path, page: Browser) -> None:
     with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
         (member,) = cluster.members

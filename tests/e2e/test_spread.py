@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -289,3 +290,14 @@ def test_task_that_is_not_async_ends_the_block(run: Run) -> None:
         assert not await nodes.db.range(prefix=PREFIX)
 
     run(scenario)
+
+
+async def test_embedded_member_exports_the_metrics_of_its_tasks(tmp_path: Path) -> None:
+    with member_options(tmp_path) as options:
+        async with tercet.member(**options) as db, open_nodes(db) as nodes:
+            probe: Any = db._client.world.probe
+            async with db.spread("work", KEYS, nodes.run, "x", ttl=TTL):
+                await nodes.until_shares(x=4)
+                assert b'tercet_spread_tasks{block="work"} 4' in probe.metrics.render()
+            assert b'tercet_spread_tasks{block="work"} 0' in probe.metrics.render()
+            assert b'tercet_spread_task_ends_total{block="work",reason="left"} 4' in probe.metrics.render()
