@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 
@@ -30,6 +30,7 @@ PROTOCOL_METHODS = ("__anext__", "__aenter__", "__bool__")
 EXEMPT = {
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",
+    "LockHandle.fenced_call": "Only the writes of Client call it.",
     "SyncClient": "A bridge to Client, which needs real threads. It implements no operation.",
     "SyncTransaction": "The same for Transaction.",
     "Transaction.commit": "Only Client.transaction calls it.",
@@ -56,7 +57,8 @@ def public_classes() -> dict[str, type]:
         if owner.__name__ not in EXEMPT:
             for _, function in operations_of(owner):
                 for word in re.findall(r"\w+", str(function.__annotations__.get("return"))):
-                    if word in known and known[word] not in classes:
+                    is_type_variable = isinstance(function.__globals__.get(word), TypeVar)
+                    if word in known and known[word] not in classes and not is_type_variable:
                         classes.append(known[word])
     return {owner.__name__: owner for owner in classes}
 
