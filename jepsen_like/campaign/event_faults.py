@@ -123,6 +123,12 @@ _BUSY_SNAPSHOT: Final = (
     _Action("slow-reads", "", 1500, 300),
     _Action("black-hole", OTHER, 2500, lag=200),
 )
+#: The member keeps its watchers, and the snapshot lacks the events that they have missed.
+_COMPACTED_SNAPSHOT: Final = (
+    _Action("isolate", OTHER, 2000),
+    _Action("compact", duration=350, lag=1000),
+    _Action("black-hole", OTHER, 1500, lag=1350),
+)
 _DAMAGED_SNAPSHOT: Final = (_Action("damage-snapshot", OTHER, 3000, 70),)
 _TRANSFER: Final = (_Action("move-leader", OTHER),)
 _LEARNER: Final = (_Action("grow", "", 1500, 1),)
@@ -149,6 +155,7 @@ EVENTS: Final[Mapping[str, _Event]] = {
     "snapshot.receive.whole": _Event(_STAGED, _SNAPSHOT, weight=2, members=3),
     "committer.install.staged": _Event("compact lead slow-disk", _BUSY_SNAPSHOT, weight=2, members=3),
     "committer.install.done": _Event(f"{_CRASH} lead lead lead tear", _SNAPSHOT, weight=4, members=3),
+    "snapshot installed": _Event("lead slow-reads slow-apply", _COMPACTED_SNAPSHOT, weight=5, members=3),
     "committer.commit.before": _Event(f"{_CRASH} slow-disk compact defragment disk-error", counts=6),
     "committer.purge.step": _Event(f"{_CRASH} slow-disk defragment defragment-and-fail", _COMPACT, 6, 2),
     "committer.purge.done": _Event("defragment defragment restart-and-lead", _COMPACT, 6, 2),

@@ -454,6 +454,10 @@ def _limit(kind: str, draft: _Draft, at: int, end_ms: int | None = None) -> list
     return [replace(fault, at=draft.rng.randint(at, max(at, latest_ms)), duration=duration_ms)]
 
 
+def _until_healing(kind: str, draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, kind, draft.total_ms - at)]
+
+
 def _auth_limit(kind: str, draft: _Draft, at: int) -> list[Fault]:
     """Like ``_limit``, while the run has authentication. The operator needs some time to enable it."""
     if draft.plan.loads.has_auth:  # for the whole run
@@ -562,6 +566,7 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "workload faults": Row(faults=_workload_faults),
         "client outages": Row(workloads=("client-bridges",), faults=_client_outages),
         "crashes": Row(weight=0, faults=_crashes),  # for real processes, which have no faults at events
+        "reject-own-work": Row(weight=0.5, faults=partial(_until_healing, "reject-own-work")),
         "database-full": Row(weight=0.3, is_late=True, faults=partial(_limit, "database-full")),
         "overload": Row(weight=0.15, is_late=True, faults=partial(_limit, "overload")),
         "expire-tokens": Row(weight=0.6, is_late=True, faults=partial(_auth_limit, "expire-tokens")),

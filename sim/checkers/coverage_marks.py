@@ -60,6 +60,7 @@ FAULT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     "disk.misread": "a read returned a flipped bit",
     "disk.torn": "a power cut tore the last write",
     "disk.wiped": "a member's disk was wiped and the member was replaced",
+    "own work rejected": "an expiry, a timer, a compaction or a membership change was rejected once",
     "stalled": "a program stalled at a failpoint",
     "tried again": "a client retried a call with an indeterminate outcome",
     "wire.cut-snapshot": "a snapshot transfer was aborted",

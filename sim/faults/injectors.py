@@ -30,7 +30,7 @@ from .kind import (
     fault_kind,
     grace_period,
 )
-from .limits import expire_tokens, fill_database, revoke_permission
+from .limits import expire_tokens, fill_database, reject_own_work, revoke_permission
 from .message_faults import install_proxies, isolate_until_snapshot_needed, withhold
 from .operator import Job, Operator
 from .rare_point import fault_at_rare_point
@@ -699,6 +699,12 @@ def _overload(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 def _database_full(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Lower every member's quota until this much is free. Restore it and disarm NOSPACE at the end."""
     return context.operate(Job(fill_database), fault, targets)
+
+
+@fault_kind("reject-own-work", "limit", "all", _LIMIT_TRAITS)
+def _reject_own_work(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Reject expiries, timers, compactions and membership changes once, when a member proposes them."""
+    return context.operate(Job(reject_own_work), fault, targets)
 
 
 @fault_kind("expire-tokens", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000))

@@ -1,4 +1,4 @@
-"""Faults in which the cluster reaches a limit: a full database, expired tokens and a revoked permission.
+"""Faults in which the cluster reaches a limit: a full database or log, expired tokens, a revoked permission.
 
 A short run would reach these limits only with a workload and flags that were made for them. As jobs of the
 operator, they can strike any workload. Each job has lifted its limit when it finishes.
@@ -7,15 +7,19 @@ operator, they can strike any workload. Each job has lifted its limit when it fi
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from tercet.core import rpc_errors
+from tercet.core.command import Command
 from tercet.core.errors import TercetError
+from tercet.core.raft.types import Event
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.tokens import SimpleProvider
 from tercet.net.storage.quota import Quota
 
+from ..cluster import Cluster
 from .operator import USER, SimOperator, Task, call_unary
 
 if TYPE_CHECKING:
@@ -24,6 +28,11 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 0.05
 _RETRY_SECONDS: Final = 0.3
 _LOGIN_SECONDS: Final = 0.5  # for the clients to get their tokens
+#: A member proposes these when they are due, so no client is there to repeat them.
+_OWN_COMMANDS: Final = frozenset({
+    Command.LEASE_EXPIRE, Command.V2_EXPIRE, Command.COMPACTION, Command.MACHINE_WRITES,
+    Command.APPLY_VERSION, Command.MEMBER_ADD, Command.MEMBER_PROMOTE, Command.MEMBER_REMOVE,
+})  # fmt: skip
 
 
 class _LoweredQuota:
@@ -105,6 +114,42 @@ async def _disarm_alarms(client: RpcClient) -> None:
         except TercetError:
             client.rotate()
             await client.world.clock.sleep(_RETRY_SECONDS)
+
+
+async def reject_own_work(operator: SimOperator, client: RpcClient, task: Task) -> None:
+    """Make the first attempt fail of the work that members start by themselves."""
+    with ExitStack() as healing:
+        while not task.ending:
+            for name, node in operator.cluster.nodes.items():
+                overrides = vars(node._proposals)
+                if "take" not in overrides:  # a restarted member has a new queue
+                    overrides["take"] = _rejecting_take(operator.cluster, name)
+                    healing.callback(overrides.pop, "take")
+            await client.world.clock.sleep(_RETRY_SECONDS)
+
+
+def _rejecting_take(cluster: Cluster, name: str) -> Callable[[], list[Event]]:
+    """Return a ``ProposalQueue.take`` that rejects every second proposal of each of ``_OWN_COMMANDS``."""
+    queue = cluster.nodes[name]._proposals
+    machines = cluster.services[name]._machines._leader
+    usual_take = queue.take
+    rejected_commands: set[int] = set()  # their next proposal is accepted
+
+    def take() -> list[Event]:
+        for data in [*queue.entries, *(change.context for change in queue.changes)]:
+            command = data[0]
+            # Without calls, the writes are those of timers, an activation or an operation.
+            has_client = command == Command.MACHINE_WRITES and machines.has_calls
+            if command in rejected_commands:
+                rejected_commands.remove(command)
+            elif command in _OWN_COMMANDS and not has_client:
+                rejected_commands.add(command)
+                cluster.registered[name].host.count("own work rejected")
+                queue.reject([data], rpc_errors.TOO_MANY_REQUESTS)
+                queue.drop_completed()
+        return usual_take()
+
+    return take
 
 
 async def expire_tokens(operator: SimOperator, client: RpcClient, task: Task) -> None:

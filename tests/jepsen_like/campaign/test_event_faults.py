@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from tercet.core.mvcc.store import Store
 from tercet.jepsen_like.campaign.event_faults import EVENTS, REACTIONS, faults_at
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.scenarios import knobs_for_faults
@@ -16,6 +17,7 @@ from tercet.jepsen_like.campaign.shrink import shrink_plan
 from tercet.jepsen_like.campaign.trust import require_trusted
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.pacing import Pacing
+from tercet.net.server.services.watcher import Watcher
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
 from tercet.sim.faults.triggers import OTHER, SELF
@@ -140,3 +142,18 @@ def test_dropped_watch_events_violate_a_watch_guarantee(scan: Callable[[range], 
     """This planted bug once had an outdated signature, so a run found only its ``TypeError``."""
     plan = replace(QUIET, workloads=("watch",), mutation="slow-watch-drops-events")
     assert any(run_plan(replace(plan, seed=seed))[0].checker == "watch" for seed in scan(range(10)))
+
+
+@pytest.mark.costly
+def test_snapshot_reveals_a_watch_that_overlooks_its_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    def skip_removed_events(watcher: Watcher, store: Store) -> bool:
+        if watcher.lagging and watcher.next_revision >= watcher._compacted:
+            watcher.next_revision = max(watcher.next_revision, store.intact_from)
+        return is_compacted(watcher, store)
+
+    is_compacted = Watcher.is_compacted
+    faults = tuple(faults_at(Random(1), "snapshot installed", 100))
+    plan = replace(QUIET, seconds=3.0, workloads=("watch",), schedule=faults, knobs=knobs_for_faults(faults))
+    assert run_plan(plan)[0].verdict == "valid"
+    monkeypatch.setattr(Watcher, "is_compacted", skip_removed_events)
+    assert any(run_plan(replace(plan, seed=seed))[0].checker == "watch" for seed in range(3))

@@ -11,8 +11,11 @@ from msgspec.structs import replace
 from tercet.core import rpc_errors
 from tercet.core.alarms import Alarms
 from tercet.core.auth.tokens import SimpleTokens
+from tercet.core.command import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.campaign.plan import Plan, Record, run_plan
+from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.net.node.proposal_queue import ProposalQueue
 from tercet.net.storage.quota import Quota
 from tercet.sim.schedules import read_faults
 
@@ -23,6 +26,7 @@ SHARES_MIN = {
     "database-full": 0.1,
     "compact": 0.1,
     "overload": 0.05,
+    "reject-own-work": 0.2,
     "expire-tokens": 0.1,
     "revoke-permission": 0.05,
 }
@@ -112,3 +116,41 @@ def test_alarm_that_outlasts_the_fault_is_a_violation(monkeypatch: pytest.Monkey
     monkeypatch.setattr(Alarms, "handle", ignore_disarming)
     outcome, _ = run_plan(replace(_FULL, workloads=("register", "transactions")))
     assert [violation.cause() for violation in outcome.violations] == [("errors", "justified rejection")]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("workloads", "faults", "command"), [
+    (("lease-expiry",), "", Command.LEASE_EXPIRE),
+    (("register", "auto-compaction"), "", Command.COMPACTION),
+    (("register", "machines"), "", Command.MACHINE_WRITES),
+    (("register",), ",grow@100+4000=1", Command.MEMBER_PROMOTE),
+])  # fmt: skip
+def test_cluster_recovers_from_the_rejection_of_its_own_work(
+    workloads: tuple[str, ...], faults: str, command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reject = ProposalQueue.reject
+    rejected: list[int] = []
+
+    def record_and_reject(self: ProposalQueue, entries: list[bytes], error: rpc_errors.RpcError) -> int:
+        rejected.extend(data[0] for data in entries)
+        return reject(self, entries, error)
+
+    monkeypatch.setattr(ProposalQueue, "reject", record_and_reject)
+    schedule = read_faults(f"reject-own-work@0+8000{faults}")
+    outcome, _ = run_plan(replace(_PLAN, seconds=8.0, pause_ms=1000, workloads=workloads, schedule=schedule))
+    assert outcome.verdict == "valid", outcome.reason
+    assert command in rejected
+
+
+@pytest.mark.costly
+def test_rejection_reveals_an_expiry_that_is_never_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    callback = LeaseExpirer._expiry_callback
+
+    def ignore_errors(self: LeaseExpirer, lease_id: int, term: int) -> Callable[[Any], None]:
+        done = callback(self, lease_id, term)
+        return lambda outcome: None if isinstance(outcome, rpc_errors.RpcError) else done(outcome)
+
+    monkeypatch.setattr(LeaseExpirer, "_expiry_callback", ignore_errors)
+    plan = replace(_PLAN, seconds=8.0, pause_ms=1000, workloads=("lease-expiry",), fail_fast=True)
+    assert run_plan(plan)[0].verdict == "valid"
+    assert run_plan(replace(plan, schedule=read_faults("reject-own-work@0+8000")))[0].verdict == "invalid"

@@ -18,7 +18,7 @@ FOR_CAMPAIGNS = {"client-retry", "harmful-calls", "expire-tokens", "revoke-permi
 ADMINISTRATIVE = {
     "auth", "compact", "cut-tail", "database-full", "defragment", "forgetful-disk", "grow", "misread",
     "old-sector", "overload", "replace", "rolling-restart", "rot", "slow-apply", "slow-reads",
-    "stalled-readers", "wipe",
+    "reject-own-work", "stalled-readers", "wipe",
 }  # fmt: skip
 FOR_MEMBERS = ADMINISTRATIVE | {"move-leader", "shutdown", "damage-snapshot", "reset-peers", "slow-backend"}
 
