@@ -27,7 +27,7 @@ from .dask_pool import DaskPool
 from .plan import Plan, Record, RunResult, run_plan, without_impossible_faults
 from .pool import NoWorkers, Pool
 from .shrink import SLACK_SECONDS, Reproduction, Shrunk, shrink_plan
-from .store import write_files
+from .store import save_plan, write_files
 from .worker import Job, JobResult
 
 _OTHER_HASH_SEED: Final = 20_011
@@ -147,12 +147,15 @@ def run_campaign(
         for outcome, second_outcome in _run_in_completion_order(plans, pool, second_pool, listener):
             if second_outcome is not None:
                 outcome = _checked_for_determinism(outcome, second_outcome)
+            run_folder = _run_folder(folder, outcome)
+            if outcome.verdict != "valid" and run_folder is not None:
+                save_plan(run_folder, outcome.plan)
             line_start = 0 if results_file is None else results_file.tell()
             if outcome.verdict != "valid" and outcome.checker not in _HARNESS_CHECKERS:
                 # Record it now, because the user may interrupt the following runs.
                 _write_last_line(results_file, line_start, outcome)
                 listener.on_failure(outcome)
-                outcome = confirm(outcome, pool, _run_folder(folder, outcome))
+                outcome = confirm(outcome, pool, run_folder)
             # A hypothetical failure needs an event, such as a power cut, that its run did not have. Once per
             # cause, search for a run that has it.
             if outcome.is_hypothetical and len(searched_causes) < _SEARCHES_MAX:

@@ -54,6 +54,16 @@ def save_run(
     write_files(directory, run_files(str(directory), outcome, record, trace, logs=logs))
 
 
+def save_plan(directory: Path, plan: Plan) -> None:
+    """Write only the plan of a run, which is enough to replay and shrink it."""
+    (directory / "outcome.json").unlink(missing_ok=True)  # that of an earlier campaign in this directory
+    write_files(directory, {"plan.json": _indented_json(plan)})
+
+
+def _indented_json(value: object) -> bytes:
+    return msgspec.json.format(_encoder.encode(value)) + b"\n"
+
+
 def write_files(directory: Path, files: Mapping[str, bytes]) -> None:
     """Write files into a directory, which need not exist. A symbolic link is replaced, not followed."""
     directory.mkdir(parents=True, exist_ok=True)
@@ -73,9 +83,9 @@ def run_files(
     """Return the files of a run's directory by name. ``directory`` is the path used in the replay command."""
     timeline = timeline_of(outcome, record.history, record.verdict)
     files = {
-        "plan.json": msgspec.json.format(_encoder.encode(outcome.plan)) + b"\n",
-        "outcome.json": msgspec.json.format(_encoder.encode(outcome)) + b"\n",
-        "verdict.json": msgspec.json.format(_encoder.encode(record.verdict)) + b"\n",
+        "plan.json": _indented_json(outcome.plan),
+        "outcome.json": _indented_json(outcome),
+        "verdict.json": _indented_json(record.verdict),
         "schedule.json": _encoder.encode_lines(outcome.plan.schedule),
         "timeline.jsonl": _encoder.encode_lines(timeline.events(record.result, record.recorded)),
         "logs.jsonl": _encoder.encode_lines(_merged_logs(record.result.logs)),

@@ -13,7 +13,7 @@ from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.constraints import parse_constraints
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
-from tercet.jepsen_like.campaign.runner import Summary, run_campaign
+from tercet.jepsen_like.campaign.runner import CampaignListener, Summary, run_campaign
 from tercet.jepsen_like.campaign.store import load_outcomes, load_plan
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.checkers.errors import KEY_ERRORS
@@ -214,3 +214,14 @@ def test_removed_member_stuck_at_startup_is_not_a_stalled_watch(seed: int) -> No
     assert outcome.faults_fired == {"replace": 1, "slow-disk": 1, "kill": 2}
     events = [event.text for event in record.result.timeline if event.host == "n1"]
     assert events[-1] == "is killed", "n1 has completed its restart"
+
+
+def test_campaign_that_is_interrupted_at_a_failure_has_saved_its_plan(tmp_path: Path) -> None:
+    class Interrupter(CampaignListener):
+        def on_failure(self, outcome: RunResult) -> None:
+            raise KeyboardInterrupt
+
+    plan = Plan(seed=1, seconds=1.0, mutation="ack-before-fsync", fail_fast=True)
+    with pytest.raises(KeyboardInterrupt):
+        next(run_campaign([plan], folder=tmp_path, listener=Interrupter()))
+    assert load_plan(tmp_path / "seed-1") == plan
