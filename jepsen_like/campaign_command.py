@@ -626,7 +626,7 @@ def report(folder: Path, as_json: bool) -> None:
     for outcome in outcomes:
         if outcome.verdict != "valid":
             show_failure(outcome, folder)
-            for line in describe_schedule(outcome.plan.schedule):
+            for line in describe_schedule(outcome.plan.faults):
                 click.echo(f"    {line}")
     for line in cause_lines(outcomes, folder):
         click.echo(line)

@@ -32,4 +32,4 @@ def group_by_cause(outcomes: Iterable[RunResult]) -> list[Cause]:
 
 def _complexity(outcome: RunResult) -> tuple[int, int]:
     """Return a sort key that puts the simplest run first."""
-    return len(outcome.plan.schedule), outcome.operations
+    return len(outcome.plan.faults), outcome.operations

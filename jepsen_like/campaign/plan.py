@@ -126,12 +126,18 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     def _repr_pretty_(self, printer: Any, _is_cycle: bool) -> None:
         """Keep Hypothesis from printing the whole plan, before shrinking, next to the shrunk one."""
-        printer.text(f"<plan with seed {self.seed} and {len(self.schedule)} faults>")
+        printer.text(f"<plan with seed {self.seed} and {len(self.faults)} faults>")
 
     @property
     def conditions(self) -> Conditions | None:
         """The lasting fault with its bounds, or None. Raises ``ValueError`` like ``conditions_of``."""
         return conditions_of(self.lasting, self.seed, self.nodes) if self.lasting else None
+
+    @property
+    def faults(self) -> Schedule:
+        """The faults that last, followed by those of the schedule."""
+        conditions = self.conditions
+        return self.schedule if conditions is None else (*conditions.faults, *self.schedule)
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -238,14 +244,12 @@ def _simulate(
     plan: Plan, workload: Clients, trace: Callable[[bytes], None] | None, recorder: ClusterRecorder | None
 ) -> Result:
     """Run a plan in the simulator, with its planted bug and its lasting fault if it has them."""
-    schedule = plan.schedule
     knobs = plan.knobs
     options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
     if plan.mixed_settings:
         options |= generate_layout(plan.seed)
     conditions = plan.conditions
     if conditions is not None:
-        schedule = (*conditions.faults, *schedule)
         knobs = {**knobs, **conditions.knobs}
         options |= conditions.options
     setup = Setup(
@@ -254,7 +258,7 @@ def _simulate(
         nodes=plan.nodes,
         seconds=plan.seconds,
         clients=plan.clients,
-        schedule=schedule,
+        schedule=plan.faults,
         trace=trace,
         options=options,
         upgrade=workload.upgrade,

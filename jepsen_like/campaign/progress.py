@@ -126,7 +126,7 @@ def describe_size(outcome: RunResult) -> str:
     """Return the dimensions of a run that shrinking reduces."""
     plan = outcome.plan
     counts = {
-        "fault": len(plan.schedule),
+        "fault": len(plan.faults),
         "workload": len(plan.workloads),
         "client": plan.clients,
         "operation": outcome.operations,

@@ -86,7 +86,7 @@ def run_files(
         "plan.json": _indented_json(outcome.plan),
         "outcome.json": _indented_json(outcome),
         "verdict.json": _indented_json(record.verdict),
-        "schedule.json": _encoder.encode_lines(outcome.plan.schedule),
+        "schedule.json": _encoder.encode_lines(outcome.plan.faults),
         "timeline.jsonl": _encoder.encode_lines(timeline.events(record.result, record.recorded)),
         "logs.jsonl": _encoder.encode_lines(_merged_logs(record.result.logs)),
         "history.cbor": encode(record.history),
@@ -136,11 +136,10 @@ def _describe_settings(plan: Plan) -> Iterator[str]:
 def _describe_faults(outcome: RunResult) -> Iterator[str]:
     """Yield the lines of ``describe_run`` for the faults. The story of an invalid run already lists them."""
     plan = outcome.plan
-    yield f"schedule  {counted(len(plan.schedule), 'fault')}"
-    conditions = plan.conditions
-    if conditions is not None:
+    faults = plan.faults
+    yield f"schedule  {counted(len(faults), 'fault')}"
+    if plan.lasting:
         yield f"lasting   {plan.lasting}, with its own timers and knobs"
-    faults = (*(conditions.faults if conditions else ()), *plan.schedule)
     if faults and outcome.verdict != "invalid":
         yield f"faults    timed from the start of the clients at {outcome.began_seconds:.3f} s"
         yield from (f"  {line}" for line in describe_schedule(faults))

@@ -1,5 +1,7 @@
 """Runs with a lasting fault pass on a correct cluster, and find the bugs that healing would hide."""
 
+from pathlib import Path
+
 import msgspec
 import pytest
 from click.testing import CliRunner
@@ -8,6 +10,8 @@ from tercet.jepsen_like.campaign.constraints import parse_constraints
 from tercet.jepsen_like.campaign.lasting import LASTING_FAULTS
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
+from tercet.jepsen_like.campaign.progress import describe_size
+from tercet.jepsen_like.campaign.store import describe_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.sim.faults.catalog import Fault
 
@@ -27,6 +31,8 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
     conditions = outcome.plan.conditions
     assert conditions is not None
     assert outcome.faults_fired.keys() >= {fault.kind for fault in conditions.faults}
+    assert not describe_size(outcome).startswith("0 faults")
+    assert "schedule  0 faults" not in describe_run(Path(), outcome, record)
     completed = {operation.f for operation in record.history.operations if operation.outcome == "ok"}
     assert completed >= {"progress.get", "progress.put", "progress.renew", "progress.event"}
 
