@@ -83,6 +83,8 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         last_end = max((operation.returned or operation.invoke for operation in involved), default=0)
         if verdict.watch is not None:
             host = self.client(verdict.watch.process)
+        elif verdict.process is not None:
+            host = self.client(verdict.process)
         elif verdict.core:
             host = self.client(verdict.core[-1].process)
         else:

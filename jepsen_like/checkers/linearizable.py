@@ -202,6 +202,7 @@ def _invalid(
         property="linearizability",
         reason=f"cannot linearize the {description} that returned at {culprit.returned}",
         key=culprit.key,
+        process=culprit.process,
         objects=(ObjectId.key(culprit.key),) if culprit.key else (),
         core=tuple(core),
         checked=_returned_before(all_operations, valid_until),

@@ -76,6 +76,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     property: str = ""  # the violated property, as in ``sim.violation.Violation``
     reason: str = ""
     key: str | None = None  # the partition that failed
+    process: int | None = None  # the one that ``reason`` blames; None for the last one in ``core``
     core: tuple[Operation, ...] = ()
     watch: Watch | None = None
     time: int = 0

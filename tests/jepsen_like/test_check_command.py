@@ -472,3 +472,11 @@ def test_only_the_compressed_history_of_a_jepsen_directory_is_checked(tmp_path: 
 ])  # fmt: skip
 def test_counter_is_decided_but_a_set_is_not(check: Check, events: list[str], expected: str) -> None:
     assert check(written(events))[0] == expected
+
+
+def test_violation_is_shown_on_the_process_that_it_blames(tmp_path: Path) -> None:
+    writes = ["11 invoke write 1", "1 invoke write 2", "11 ok write 1", "14 invoke read nil", "1 ok write 2"]
+    path = tmp_path / "history.edn"
+    path.write_text(written([*writes, *done("read", 1, process=1), "14 ok read 2"]))
+    output = CliRunner().invoke(check_command.check, [str(path)]).output
+    assert "on p14: cannot linearize the read -> 2 of process 14" in output
