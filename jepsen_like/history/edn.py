@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from edn_format import EDNDecodeError
+from edn_format import EDNDecodeError, Symbol
 from edn_format.edn_lex import lex
 
 from .format import Term
@@ -27,6 +27,10 @@ _CLOSING: Final = {
 _PREFIXES: Final = frozenset({"TAG", "MAP_NAMESPACE_TAG"})
 _PUNCTUATION: Final = frozenset({*_CLOSING, *_CLOSING.values(), *_PREFIXES, "DISCARD_TAG", "CARET"})
 _DELIMITERS: Final = frozenset(' \t\n,;"()[]{}')
+#: Clojure also prints these, although EDN lacks them: names such as ``:op'``, vars and regular expressions.
+_CLOJURE_TERM: Final = re.compile(
+    r"""#"(?:[^"\\]|\\.)*+"|(?:#'|[:a-zA-Z*+_<>=!?-](?!\d))[^\s,;"()\[\]{}]++"""
+)
 _DEPTH_MAX: Final = 100
 _KEYWORD: Final = r":[a-zA-Z][a-zA-Z0-9_-]*+\??+"
 _ATOM: Final = rf'(?:{_KEYWORD}|0|-?[1-9][0-9]{{0,30}}+|nil|"[^"\\\n]*+")'
@@ -78,7 +82,20 @@ def to_text(form: Form) -> str:
 
 @cache
 def _lexer() -> Any:
-    return lex()
+    lexer = lex()
+    lexer.lexerrorf = _read_clojure_term
+    return lexer
+
+
+def _read_clojure_term(token: Any) -> Any:
+    """Make a token that is not EDN a symbol with the text of a ``_CLOJURE_TERM``, or raise ``ValueError``."""
+    term = _CLOJURE_TERM.match(token.lexer.lexdata, token.lexpos)
+    if term is None:
+        raise ValueError
+    token.type = "SYMBOL"
+    token.value = Symbol(term[0])
+    token.lexer.lexpos = term.end()
+    return token
 
 
 def _tokens(text: str, line: int) -> Iterator[_Token]:
@@ -104,7 +121,7 @@ def _tokens(text: str, line: int) -> Iterator[_Token]:
                     continue
             is_delimited = not next_character or next_character in _DELIMITERS
             if token.type not in _PUNCTUATION and not is_delimited:
-                raise ValueError  # the lexer would split "007" or "1x" into several values
+                _read_clojure_term(token)  # the lexer would split ":op'", or the invalid "007" and "1x"
             yield _Token(token.type, token.value, line)
     except (EDNDecodeError, ValueError, ArithmeticError):
         line += text.count("\n", token_start, lexer.lexpos)

@@ -480,3 +480,14 @@ def test_violation_is_shown_on_the_process_that_it_blames(tmp_path: Path) -> Non
     path.write_text(written([*writes, *done("read", 1, process=1), "14 ok read 2"]))
     output = CliRunner().invoke(check_command.check, [str(path)]).output
     assert "on p14: cannot linearize the read -> 2 of process 14" in output
+
+
+@pytest.mark.parametrize("term", [":op'", ":a'/b''", ":a/b/c", "inc'", "+'", "nil'", "#'a.b/c", r'#"\d \"]"'])
+def test_terms_that_clojure_adds_to_edn_are_read_whole(term: str) -> None:
+    assert edn.to_text(edn.parse(f"{{{term} {term}}}")) == f"[{{{term} {term}}}]"
+
+
+@pytest.mark.parametrize("text", ["007", "-1x", "1'", "#'", '#"a', '"a"b'])
+def test_malformed_edn_token_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="invalid EDN"):
+        edn.parse(text)
