@@ -238,3 +238,22 @@ def test_renewal_clears_a_checkpoint_whose_proposal_timed_out() -> None:
         assert await leader.expirer.renew_batch([7]) == [3]
 
     on_leader(test, interval=1.0)
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [rpc_errors.TOO_MANY_REQUESTS, rpc_errors.TIMEOUT, ApplyResult(1, 1, 1, error=rpc_errors.CORRUPT)],
+    ids=["rejected", "timed out", "not applied"],
+)
+def test_expiry_that_fails_once_is_repeated(failure: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_once(_leader: Leader, _kind: int, _payload: bytes, done: Any) -> None:
+        monkeypatch.undo()
+        done(failure)
+
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(4)
+        assert list(leader.expired_at) == [7]
+        assert leader.expirer.expired == 1
+
+    monkeypatch.setattr(Leader, "propose", fail_once)
+    on_leader(test)

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import tercet
+from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.channel import GrpcChannel
@@ -446,6 +447,33 @@ def test_retried_fenced_put_is_no_conflict_if_its_first_attempt_was_applied(
                         await db.put("a", "mine", held=held, idempotent=True)
             assert await db.get("a") == "mine"
 
+    with_cluster(test)
+
+
+def test_transaction_is_not_retried_after_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = [error for error in vars(rpc_errors).values() if isinstance(error, rpc_errors.RpcUnknown)]
+    assert rpc_errors.TIMEOUT in errors
+    unary = GrpcChannel.unary
+    pending_errors: list[Exception] = []
+
+    async def fail_after_commit(channel: GrpcChannel, path: str, *arguments: Any) -> bytes:
+        response = await unary(channel, path, *arguments)
+        if path.endswith("/Txn") and pending_errors:
+            raise pending_errors.pop()
+        return response
+
+    async def increment(txn: tercet.Transaction) -> None:
+        txn.put("count", str(int(await txn.get("count") or "0") + 1))
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            for count, error in enumerate([ConnectionLost("reset"), *(error.fresh() for error in errors)], 1):
+                pending_errors.append(error)
+                with pytest.raises(tercet.OutcomeUnknown):
+                    await db.transaction(increment)
+                assert await db.get("count") == str(count)
+
+    monkeypatch.setattr(GrpcChannel, "unary", fail_after_commit)
     with_cluster(test)
 
 

@@ -870,6 +870,28 @@ def test_snapshot_install_during_catch_up_loses_no_event(turns: int, monkeypatch
     with_harness(test)
 
 
+@pytest.mark.parametrize("compacted", [2, 3])
+def test_snapshot_cancels_a_watch_only_if_it_lacks_a_missed_event(compacted: int) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        stream = harness.open(nursery, "Watch/Watch")
+        await started(stream, create())
+        leader = ServiceHarness(harness.world)
+        leader.put(b"k")
+        leader.put(b"k")
+        installed = ServiceHarness(harness.world).member.machine
+        installed.store.load(3, compacted, leader.member.machine.store.records())
+        harness.member.machine = installed
+        for listener in harness.member.on_installed:
+            listener(1)
+        response = await stream.response()
+        if compacted == 2:
+            assert events_of(response) == [(b"k", 2, True), (b"k", 3, True)]
+        else:
+            assert (response.canceled, response.compact_revision, events_of(response)) == (True, 3, [])
+
+    with_harness(test)
+
+
 @pytest.mark.parametrize("turns", range(30))
 def test_watch_that_reuses_a_cancelled_id_gets_only_its_own_events(
     turns: int, monkeypatch: pytest.MonkeyPatch
