@@ -11,9 +11,11 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
+from math import inf
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -26,6 +28,7 @@ from tercet.core.trace import Raised
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.common.address import read_url
 from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.tasks import in_background
 from tercet.net.config import MemberConfig, member_id
 from tercet.net.member import RunningMember, run_member
 from tercet.net.node.node import Node
@@ -68,7 +71,8 @@ IS_IN_MEMBER: Final[ContextVar[bool]] = ContextVar("is in a member", default=Fal
 _STRICT_RATE = 0.2
 _LEASE_READ_RATE = 0.5  # probability of lease-based reads, which tolerate all simulated clock faults
 _CLIENT_PORT = 2379
-_JOIN_SECONDS = 0.5  # delay between join attempts
+_JOIN_SECONDS = 0.5  # delay between attempts to join or to leave
+_POLL_SECONDS = 0.05
 _KEY_FILE = "/keys/tokens"
 #: A value for ``MemberConfig.auth_token`` that enables JWTs. The signing key is installed on every member.
 SIGNED_TOKENS = f"jwt,sign-method=HS256,priv-key={_KEY_FILE},ttl=2s"
@@ -137,8 +141,11 @@ class Cluster:
             **(options or {}),
         }
         self.upgrading = False
-        #: The hosts in ``--peers`` of each member that starts from now on. Empty: it has etcd's flags.
+        #: The hosts in ``--peers`` of each member that starts from now on. Other hosts have etcd's flags.
         self.peers: tuple[str, ...] = ()
+        #: By member ID: since when it may be removed, because it leaves or has lost its data.
+        self.removable: dict[int, float] = {}
+        self._leaving: set[str] = set()
         self._upgrade = upgrade or {}
         #: Per-member ``MemberConfig`` overrides that apply from the next start, as after an upgrade.
         self.options_of: dict[str, Mapping[str, Any]] = {}
@@ -191,10 +198,10 @@ class Cluster:
         return url.split("/")[2].split(":")[0]
 
     def member_ids(self) -> dict[int, str]:
-        """Return the members' names by ID. One that has not started yet has the ID of its configuration."""
+        """Return the members' names by ID. With etcd's flags, an ID is known before the first start."""
         initial = {}
         for name in self.names:
-            if name not in self.nodes:
+            if name not in self.nodes and name not in self.peers:
                 config = self.config(name)
                 initial[member_id(config.initial_advertise_peer_urls, config.initial_cluster_token)] = name
         return initial | {node.member_id: name for name, node in self.nodes.items()}
@@ -266,6 +273,40 @@ class Cluster:
         """Stop tracking a removed member. It is expected to exit by itself."""
         self.names = tuple(other for other in self.names if other != name)
         self._founders = tuple(other for other in self._founders if other != name)
+        self.peers = tuple(other for other in self.peers if other != name)
+        if name in self.registered:  # an operator's removal need not keep the quorum
+            self.removable[self.registered[name].member_id] = -inf
+
+    def allow_removal(self, name: str) -> None:
+        """Record that the member on a host is about to leave, or to lose its data."""
+        self.removable.setdefault(self.registered[name].member_id, self.sim.now)
+
+    def wipe(self, name: str) -> None:
+        """Cut a member's power, and erase its disk. With ``peers``, its next start replaces it."""
+        self.allow_removal(name)
+        self.sim.crash(name)
+        self.sim.host(name).disk.wipe()
+
+    async def depart(self, *names: str) -> None:
+        """Let members with ``peers`` leave, as with ``Client.leave``. They retry until they have left."""
+        for name in names:
+            self.allow_removal(name)
+        self._leaving.update(names)
+        while self._leaving.intersection(names):
+            await self.sim.sleep(_POLL_SECONDS)
+
+    def is_settled(self) -> bool:
+        """Return whether the hosts in ``peers`` are the voters, and each has saved that and become ready."""
+        starts = [self.registered.get(name) for name in self.peers]
+        voters = {start.member_id for start in starts if start is not None} - self.removable.keys()
+        return all(
+            start is not None
+            and start.is_ready
+            and start.member_id in voters
+            and set(start.state.configuration.voters) == voters
+            and self.parts[start.name].committer.meta.index >= self.nodes[start.name].members_index
+            for start in starts
+        )
 
     def stop_observing(self) -> None:
         """Call no listener from now on, also for the members that run."""
@@ -305,10 +346,22 @@ class Cluster:
 
         async def program(world: World) -> None:
             self.states.pop(name, None)  # that of the previous process is outdated
+            leave_on_request = partial(self._leave_on_request, name, world)
             with trio.CancelScope() as self._shutdowns[name]:
-                await self._run_member(name, world, self._with_random_settings(world, base_config))
+                async with in_background(leave_on_request) if name in self.peers else nullcontext():
+                    await self._run_member(name, world, self._with_random_settings(world, base_config))
+                    self._leaving.discard(name)  # the request of an earlier process has removed it
 
         return program
+
+    async def _leave_on_request(self, name: str, world: World) -> None:
+        while True:
+            await world.clock.sleep(_JOIN_SECONDS)
+            if name in self._leaving and self.registered[name].is_running and self.registered[name].is_ready:
+                with suppress(TercetError):
+                    await self.members[name].lifecycle.leave()
+                    self._leaving.discard(name)
+                    self.shut_down(name)
 
     async def _run_member(self, name: str, world: World, config: MemberConfig) -> None:
         """Run a member until it is removed. A joining member retries until it can fetch the membership."""
@@ -325,7 +378,8 @@ class Cluster:
                 return  # a real process exits with status 0
             except BootstrapError:
                 # The other members may be unreachable for a while, so a joining member retries.
-                if config.initial_cluster_state == "new":
+                # With ``peers``, so does one that has missed the update of its address in a rolling restart.
+                if config.initial_cluster_state == "new" and not (self.peers and self.upgrading):
                     raise
             await world.clock.sleep(_JOIN_SECONDS)
 
@@ -409,6 +463,11 @@ class SimMember:
     @property
     def is_running(self) -> bool:
         return self.process.alive and not self.has_stopped
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it has reached ``RunningMember.ready``. Valid only for the latest start on its host."""
+        return self.node is not None and self._cluster.members[self.name].ready.is_set()
 
     @property
     def is_leader(self) -> bool:

@@ -194,8 +194,7 @@ class _SimClientContext:
         has_returned = False
 
         def is_serving(member: SimMember) -> bool:
-            has_started = member.node is not None and cluster.members[member.name].ready.is_set()
-            return has_started and member.is_running and member.name in cluster.names
+            return member.is_ready and member.is_running and member.name in cluster.names
 
         async def run_in(member: SimMember) -> None:
             """Move this task to the member's process, and run the program once."""
@@ -278,6 +277,8 @@ class Setup(msgspec.Struct, frozen=True):
     Attributes:
         seed: Determines all random choices.
         seconds: Length of the fault phase in virtual time, excluding startup and healing.
+        has_peers: Start the members with ``--peers`` instead of etcd's flags.
+        founding_fault: See ``Simulation.boot``.
         listeners: Called after every step of every member.
         trace: Receives the encoded trace (``core.trace``) incrementally.
         options: ``MemberConfig`` fields for all members.
@@ -311,6 +312,8 @@ class Setup(msgspec.Struct, frozen=True):
     seconds: float = 15.0
     clients: int = 5
     schedule: Schedule = ()
+    has_peers: bool = False
+    founding_fault: str = ""
     listeners: tuple[StepListener, ...] = ()
     trace: Callable[[bytes], None] | None = None
     full_log: bool = False
@@ -339,6 +342,7 @@ def run_simulation(setup: Setup) -> Result:
     simulation: Simulation = Simulation(
         setup.seed,
         members=setup.nodes,
+        has_peers=setup.has_peers,
         options={**member_options(setup.knobs), **setup.options},
         upgrade=setup.upgrade,
         listeners=(changes, *setup.listeners),
@@ -429,7 +433,7 @@ class _Run:
         # When the fsyncs that began before healing have ended, in seconds. A slow disk lasts until then.
         self._disks_idle_at = 0.0
         self._recovered: int | None = None
-        self._auth_task = Task(Fault(0, "auth"), target="")  # see ``Setup.has_auth``
+        self._auth_task = Task(Fault(0, "auth"))  # see ``Setup.has_auth``
         self._has_stalled = False  # the watchdog repeats its report until the run ends
         self._logs_before_drill: dict[str, list[LogLine]] = {}
 
@@ -515,7 +519,7 @@ class _Run:
 
     async def _run_safety_phase(self) -> None:
         """Start the cluster and the clients, and play the fault schedule."""
-        await self.simulation.boot()
+        await self.simulation.boot(self.setup.founding_fault)
         if self.setup.has_auth:
             self.sim.start(_AUTH_HOST, self._keep_auth_enabled)
         for context in self._contexts:

@@ -21,10 +21,11 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role, SnapshotInstalled
 
 from .checkers.coverage_marks import Marks
+from .checkers.membership import MembershipChecker
 from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener
-from .engine.seeds import SchedulerHook
-from .faults.catalog import KINDS, Trait
+from .engine.seeds import SchedulerHook, stream
+from .faults.catalog import KINDS, Fault, Trait
 from .faults.fault_atlas import SimFaultAtlas
 from .faults.nemesis import OperatorInjector
 from .faults.operator import Operator
@@ -44,6 +45,7 @@ T = TypeVar("T")
 NemesisFactory: TypeAlias = Callable[[Cluster, OperatorInjector, Timeline], SimNemesis]
 
 _BOOT_SECONDS: Final = 10.0  # timeout for the first election
+_FOUNDING_OPERATIONS: Final = 40  # on the disk or the network; about those of one founder
 _POLL_SECONDS: Final = 0.05
 _MEMBER_ID: Final = re.compile(r"\b[0-9a-f]{12,}\b")  # longer than any index or term
 
@@ -65,6 +67,7 @@ class Simulation:
     Args:
         seed: Determines all random choices.
         members: The initial size of the cluster, 0 to 9.
+        has_peers: Start them with ``--peers`` instead of etcd's flags.
         options: ``MemberConfig`` fields for all members.
         upgrade: Fields that change in a rolling restart.
         listeners: Called after every step of every member, after the checkers.
@@ -84,6 +87,7 @@ class Simulation:
         seed: int,
         *,
         members: int,
+        has_peers: bool = False,
         options: Mapping[str, Any] | None = None,
         upgrade: Mapping[str, Any] | None = None,
         listeners: tuple[StepListener, ...] = (),
@@ -115,6 +119,9 @@ class Simulation:
             options={"bcrypt_cost": 4, **(options or {})},  # the lowest cost, to save CPU time
             upgrade=upgrade,
         )
+        if has_peers:
+            self.cluster.peers = self.cluster.names
+            self.cluster.on_registered.append(MembershipChecker(self.cluster, self.report).on_start)
         #: Writes the trace, or is None.
         self.recording = None if trace is None else Recording(self.cluster, trace)
         #: Observe every step of the members, and the calls of their clients.
@@ -148,11 +155,23 @@ class Simulation:
             self.checkers.finish()
         return result
 
-    async def boot(self) -> None:
-        """Start the members, and wait for their first leader. If there is none, report a violation."""
-        self.cluster.start()
+    async def boot(self, fault: str = "") -> None:
+        """Start the members, and wait for their first leader. If there is none, report a violation.
+
+        Args:
+            fault: A kind of fault for some members, which the seed chooses, as they start; "" for none.
+        """
+        cluster = self.cluster
+        cluster.start()
+        if fault:
+            rng = stream(self.sim.seed, "founding")
+            targets = rng.sample(cluster.names, rng.randint(1, len(cluster.names)))
+            faults = [Fault(0, fault, 0, (name,), rng.randint(1, _FOUNDING_OPERATIONS)) for name in targets]
+            for number in list(map(self.nemesis.begin, faults)):
+                await self.sim.sleep(rng.uniform(0, 2))
+                self.nemesis.end(number or 0)
         deadline = self.sim.now + _BOOT_SECONDS
-        while self.cluster.names and self.cluster.leader() is None:
+        while cluster.names and (cluster.leader() is None or not cluster.is_settled()):
             if self.sim.now > deadline or self.sim.failures:
                 detail = f"no leader within {_BOOT_SECONDS:g} s of starting"
                 election = ObjectId.component(Component.ELECTION)

@@ -212,6 +212,7 @@ def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:
         schedule=tuple(sorted(faults, key=lambda fault: fault.at)),
         knobs=knobs,
         mixed_settings=rng.random() < 0.5,
+        has_peers=original.has_peers,
         mutation=original.mutation,
         until=_SECONDS + 1.0,
         hypothetical_checks=False,

@@ -14,7 +14,7 @@ from tercet.sim.faults.catalog import KINDS, parse_kinds, require_campaign_kinds
 
 from ..workloads.registry import features_of, main_of, parse_workloads, require_workloads
 from .lasting import LASTING_FAULTS, LASTING_WORKLOADS, MEMBERS_MIN
-from .plan import NODES_MAX
+from .plan import FOUNDING_FAULTS, NODES_MAX
 from .scenarios import FAILPOINT_FAULTS, SCENARIOS
 
 _SECONDS_MIN: Final = 0.1
@@ -53,7 +53,7 @@ class Constraints(msgspec.Struct, frozen=True, kw_only=True):
 
     def outside_simulator(self) -> Constraints:
         """Return constraints without the rows that only the simulator supports."""
-        return replace(self, pause_ms=_REAL_PAUSE_MS).with_only(
+        return replace(self.with_only(start=()), pause_ms=_REAL_PAUSE_MS).with_only(
             pattern=("random",), machine=(), bridges=(), settings=(), runbook=(), noise=(), extra=(), knob=()
         )
 
@@ -124,6 +124,7 @@ def _parse_faults(text: str) -> Constraints:
     words = [",".join(KINDS) if word.strip() == "all" else word for word in text.split(",")]
     constraints = Constraints(kinds=frozenset(parse_kinds(",".join(words))))
     failpoints = tuple(filter(constraints.allows, FAILPOINT_FAULTS))
+    constraints = constraints.with_only(founding=("", *filter(constraints.allows, FOUNDING_FAULTS)))
     return constraints.with_only(kind=random_kinds, failpoint=failpoints, lasting=(), runbook=())
 
 

@@ -28,7 +28,7 @@ from tercet.sim.faults.catalog import (
 )
 from tercet.sim.faults.client_faults import client_names, hits_members
 from tercet.sim.faults.mixed_settings import generate_layout
-from tercet.sim.faults.runbooks import RUNBOOKS
+from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 from tercet.sim.run import Result, Setup, run_simulation
 from tercet.sim.schedules import fault_problem, format_fault, read_faults, require_valid_schedule
 from tercet.sim.timeline import TimelineEvent
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from tercet.sim.story.recorder import ClusterRecorder
 
 NODES_MAX = 9
+FOUNDING_FAULTS = ("crash-at-disk", "crash-at-network", "isolate")
 _CHECK_SECONDS = 30.0
 _GUIDED_STEPS = 100_000  # of the search that confirms a violation of a watch
 _UNGUIDED_STEPS = 3000  # of the search, before the members' changes guide it
@@ -92,6 +93,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     workloads: tuple[str, ...] = ("mix",)
     pause_ms: int = 500  # a client's maximum pause between two operations
     schedule: Schedule = ()
+    has_peers: bool = False  # the members start with ``--peers`` instead of etcd's flags
+    founding_fault: str = ""  # a kind of fault that hits members at their first start; "" for none
     lasting: str = ""  # the name of a fault that lasts, in addition to the schedule; "" for none
     runbook: str = ""  # the procedure that ends the run (``sim.faults.runbooks``); "" for none
     knobs: dict[str, int] = {}  # those that differ from their defaults (``sim.faults.knobs``)
@@ -259,6 +262,8 @@ def _simulate(
         seconds=plan.seconds,
         clients=plan.clients,
         schedule=plan.faults,
+        has_peers=plan.has_peers,
+        founding_fault=plan.founding_fault,
         trace=trace,
         options=options,
         upgrade=workload.upgrade,
@@ -446,6 +451,10 @@ def require_valid_plan(plan: Plan) -> None:
         raise ValueError(f"need clients >= 1 and pause_ms >= 1, got {plan.clients} and {plan.pause_ms}")
     if plan.runbook and plan.runbook not in RUNBOOKS:
         raise ValueError(unknown_name_message("runbook", plan.runbook, tuple(RUNBOOKS)))
+    if plan.runbook in PEERS_RUNBOOKS and not plan.has_peers:
+        raise ValueError(f"the runbook {plan.runbook} needs has_peers=True")
+    if plan.founding_fault not in ("", *FOUNDING_FAULTS):
+        raise ValueError(unknown_name_message("founding fault", plan.founding_fault, FOUNDING_FAULTS))
     for kind in plan.loads.kinds:
         if kind not in LOAD_KINDS:
             raise ValueError(unknown_name_message("load", kind, LOAD_KINDS))

@@ -32,8 +32,7 @@ from tercet.sim.faults.catalog import (
 )
 from tercet.sim.faults.client_faults import client_names, generate_client_faults, hits_members
 from tercet.sim.faults.knobs import KNOBS, generate_knobs
-from tercet.sim.faults.operator import WITH_PEERS
-from tercet.sim.faults.runbooks import RUNBOOKS, VOTERS_MIN
+from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS, VOTERS_MIN
 
 from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
 from ..workloads.fixed_rate.kinds import LOAD_KINDS
@@ -44,7 +43,7 @@ from .choices import Choices, CoveringChoices, block_start
 from .constraints import Constraints
 from .event_faults import EVENTS, faults_at, lost_response
 from .lasting import LASTING_FAULTS, LASTING_WORKLOADS, MEMBERS_MIN, conditions_of
-from .plan import Plan, without_impossible_faults
+from .plan import FOUNDING_FAULTS, Plan, without_impossible_faults
 from .scenarios import (
     FAILPOINT_FAULTS,
     LOCAL_SCENARIOS,
@@ -144,6 +143,8 @@ def draw_plan(choices: Choices, constraints: Constraints) -> Plan:
         draft.add_phase(pattern.phase(draft))
     if has_fixed_rate and constraints.seconds is None and "scenario" not in constraints.only:
         draft.add_phase(_outage_phase(draft))
+    if draft.pick("start") == "peers":
+        _use_peers(draft)
     for name, probability in draft.candidates("extra").items():
         if draft.rng.random() < probability:
             draft.add_faults(TABLE["extra"][name].faults(draft, 0))
@@ -274,6 +275,16 @@ class _Draft:
         ended = tuple(_shortened(fault, start_ms - fault.at) for fault in self.plan.schedule)
         self.update(schedule=ended, seconds=(start_ms + phase.duration_ms) / 1000)
         self.add_faults(replace(fault, at=start_ms + fault.at) for fault in faults)
+
+
+def _use_peers(draft: _Draft) -> None:
+    """Let the nodes found their cluster. Add the faults of its life cycle, if the run may have any."""
+    draft.update(has_peers=True)
+    if draft.weights["extra"]:
+        draft.update(founding_fault=draft.pick("founding"))
+        draft.add_faults(draft.pick_faults("membership", draft.rng.randrange(draft.total_ms // 3)))
+    if draft.weights["runbook"] and not draft.plan.runbook:
+        draft.update(runbook=draft.pick("peers runbook"))
 
 
 def _by_time(faults: Iterable[Fault]) -> tuple[Fault, ...]:
@@ -468,10 +479,18 @@ def _auth_limit(kind: str, draft: _Draft, at: int) -> list[Fault]:
     return _limit(kind, draft, auth.at + auth.duration // 4, min(auth.at + auth.duration, draft.total_ms))
 
 
-def _with_peers(kind: str, draft: _Draft, at: int) -> list[Fault]:
-    """Let the members change their membership by themselves, while the other faults go on."""
-    fault = generate_fault(draft.rng, kind, draft.members, draft.total_ms)
-    return [replace(fault, at=draft.rng.randint(at, draft.total_ms // 2), amount=WITH_PEERS)]
+def _membership_change(kind: str, count: int, draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, kind, targets=tuple(draft.rng.sample(draft.members, count)))]
+
+
+def _join(draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, "grow", draft.total_ms // 3, amount=1)]
+
+
+def _leave_in_outage(draft: _Draft, at: int) -> list[Fault]:
+    leaver, other = draft.rng.sample(draft.members, 2)
+    kind = draft.rng.choice(("kill", "power-cut", "pause"))
+    return [Fault(at, kind, min(_OUTAGE_MS, draft.total_ms - at), (other,)), Fault(at, "leave", 0, (leaver,))]
 
 
 # -- the table ------------------------------------------------------------------------------------
@@ -535,7 +554,22 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "cluster is killed": Row(faults=partial(_cluster_outage, "kill")),
     },
     "settings": {"mixed": Row(weight=4), "uniform": Row()},
-    "runbook": {name: Row(members=VOTERS_MIN, is_late=True) for name in RUNBOOKS},
+    "runbook": {
+        name: Row(members=VOTERS_MIN, is_late=True) for name in RUNBOOKS if name not in PEERS_RUNBOOKS
+    },
+    "start": {"peers": Row(), "flags": Row()},
+    # Only runs with peers have the next three factors.
+    "founding": dict.fromkeys(("", *FOUNDING_FAULTS), Row()),
+    "membership": {
+        "": Row(weight=2),
+        "node joins": Row(members=2, faults=_join),
+        "node leaves": Row(members=2, faults=partial(_membership_change, "leave", 1)),
+        "node leaves in an outage": Row(members=3, faults=_leave_in_outage),
+        "two nodes leave": Row(members=3, faults=partial(_membership_change, "leave", 2)),
+        "node is wiped": Row(members=3, faults=partial(_membership_change, "wipe", 1)),
+        "node moves": Row(members=3, faults=partial(_membership_change, "replace", 1)),
+    },
+    "peers runbook": dict.fromkeys(PEERS_RUNBOOKS, Row(members=VOTERS_MIN)),
     # Random faults may prevent the effect of the others, so some runs have none.
     "noise": {"noisy": Row(weight=3), "calm": Row()},
     "kind": {name: Row(members=1 if Trait.LOCAL in KINDS[name].traits else 3) for name in parse_kinds("all")},
@@ -571,9 +605,6 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "overload": Row(weight=0.15, is_late=True, faults=partial(_limit, "overload")),
         "expire-tokens": Row(weight=0.6, is_late=True, faults=partial(_auth_limit, "expire-tokens")),
         "revoke-permission": Row(weight=0.4, is_late=True, faults=partial(_auth_limit, "revoke-permission")),
-        "node joins": Row(weight=0.03, is_late=True, faults=partial(_with_peers, "grow")),
-        "node moves": Row(weight=0.03, members=3, is_late=True, faults=partial(_with_peers, "replace")),
-        "node is wiped": Row(weight=0.03, members=3, is_late=True, faults=partial(_with_peers, "wipe")),
     },
     "knob": dict.fromkeys(KNOBS, Row()),
 }

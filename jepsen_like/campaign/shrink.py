@@ -335,6 +335,8 @@ def _simpler_loads(plan: Plan) -> Iterator[Plan]:
 
 def _default_settings(plan: Plan) -> Iterator[Plan]:
     yield replace(plan, runbook="")
+    yield replace(plan, founding_fault="")
+    yield replace(plan, has_peers=False, founding_fault="", runbook="")
     yield replace(plan, mixed_settings=False)
     if plan.knobs:
         yield replace(plan, knobs={})

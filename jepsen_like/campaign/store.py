@@ -127,6 +127,8 @@ def _describe_settings(plan: Plan) -> Iterator[str]:
     )
     knobs = ", ".join(f"{name} {size}" for name, size in plan.knobs.items())
     yield f"knobs     {knobs or 'default'}"
+    if plan.has_peers:
+        yield f"founded   with --peers, under {plan.founding_fault or 'no fault'}"
     if plan.mixed_settings:
         yield "settings  differ between members and starts; see logs.jsonl"
     if plan.runbook:

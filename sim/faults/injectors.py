@@ -526,7 +526,7 @@ def _move_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[str,
 def _grow(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Add a voter, or add and promote a learner. Remove it at the end. With 2, it stays a learner.
 
-    With 3, in the simulator, a node joins by itself with ``--peers``, and stays.
+    With 1 and ``--peers``, the node joins and leaves by itself.
     """
     return context.operate(Job(Operator.grow, reconfigures=True), fault, targets)
 
@@ -535,9 +535,15 @@ def _grow(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
 def _replace(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Replace a member with a new one on a new host.
 
-    With 3, in the simulator, it keeps its data instead, and moves to a new address with ``--peers``.
+    With ``--peers``, an empty node with its name starts at a new address instead.
     """
     return context.operate(Job(Operator.replace, reconfigures=True), fault, targets)
+
+
+@fault_kind("leave", "leave", "some", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
+def _leave(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Let members with ``--peers`` leave their cluster, and join it again with empty disks."""
+    return context.operate(Job(Operator.leave, reconfigures=True), fault, targets)
 
 
 @fault_kind(
@@ -554,10 +560,7 @@ def _rolling_restart(context: FaultContext[Hosts], fault: Fault, targets: tuple[
 
 @fault_kind("wipe", "disk-corruption", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT)
 def _wipe(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    """Erase a member's disk, remove the member and add it again.
-
-    With 3, in the simulator, it replaces itself with ``--peers``.
-    """
+    """Erase a member's disk, remove the member and add it again. With ``--peers``, it replaces itself."""
     return context.operate(Job(Operator.wipe, corrupts=True), fault, targets)
 
 

@@ -36,8 +36,6 @@ class _Credentials(NamedTuple):
 #: Credentials of root, and of a user who may read and write ``k/``.
 LOGIN: Final = _Credentials("root", "root's")
 USER: Final = _Credentials("user", "user's")
-#: The amount with which grow, replace and wipe leave the change to the members.
-WITH_PEERS: Final = 3
 _COMPACTION_SECONDS: Final = 0.1  # between two compactions
 _POLL_SECONDS: Final = 0.1
 _RETRY_SECONDS: Final = 0.3
@@ -67,11 +65,12 @@ class Job(NamedTuple):
 
 
 class Task:
-    """One job: its fault, its target and whether it has been asked to finish."""
+    """One job: its fault, its targets and whether it has been asked to finish."""
 
-    def __init__(self, fault: Fault, target: str) -> None:
+    def __init__(self, fault: Fault, targets: tuple[str, ...] = ()) -> None:
         self.fault = fault
-        self.target = target
+        self.targets = targets
+        self.target = targets[0] if targets else ""
         self.ending = False  # the fault has been healed, so the job must restore the cluster and finish
 
 
@@ -134,6 +133,8 @@ class Operator(Generic[HostsT, ClusterT]):
         self._removed_ids: set[int] = set()
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
         self.atlas = atlas
+        #: The cluster if its nodes have ``peers``, so that they join and leave by themselves.
+        self._with_peers = cluster if isinstance(cluster, Cluster) and cluster.peers else None
 
     @property
     def busy(self) -> tuple[str, ...]:
@@ -147,19 +148,15 @@ class Operator(Generic[HostsT, ClusterT]):
 
     def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Start a fault's job and return a function that asks it to finish, or None if it does not apply."""
-        target = targets[0] if targets else ""
-        if target and target not in self.cluster.names:
+        if not set(targets) <= set(self.cluster.names) or (fault.kind == "leave" and not self._with_peers):
             return None
         host = f"op{len(self._job_hosts) + 1}"
         if job.reconfigures or job.corrupts:
             if self._would_lose_quorum(job, fault) or self._is_reconfiguring():
                 return None
             self._reconfiguring_host = host
-        has_peers = fault.kind in ("grow", "replace", "wipe") and fault.amount == WITH_PEERS
-        if has_peers and isinstance(self.cluster, Cluster):
-            job = job._replace(run=Operator.start_with_peers)
         self._job_hosts.append(host)
-        task = Task(fault, target)
+        task = Task(fault, targets)
         self.sim.start(host, partial(self._work, job, task))
 
         def heal() -> None:
@@ -169,7 +166,9 @@ class Operator(Generic[HostsT, ClusterT]):
 
     def _would_lose_quorum(self, job: Job, fault: Fault) -> bool:
         member_count = len(self.cluster.names)
-        return (job.corrupts and member_count < 3) or (fault.kind == "replace" and member_count == 1)
+        if job.corrupts or (fault.kind == "replace" and self._with_peers):
+            return member_count < 3
+        return fault.kind in ("replace", "leave") and member_count <= len(fault.targets)
 
     def _is_reconfiguring(self) -> bool:
         return self._reconfiguring_host is not None and self.sim.running(self._reconfiguring_host)
@@ -182,6 +181,12 @@ class Operator(Generic[HostsT, ClusterT]):
             urls = urls[first:] + urls[:first]
         async with open_client(world, urls, request_timeout=_REQUEST_SECONDS, login=LOGIN) as client:
             await job.run(self, client, task)
+        if self._with_peers and (job.reconfigures or job.corrupts):
+            await self._wait_until_settled(self._with_peers)  # only then may the next job erase a disk
+
+    async def _wait_until_settled(self, cluster: Cluster) -> None:
+        while not cluster.is_settled():
+            await self.sim.sleep(_POLL_SECONDS)
 
     # -- jobs -------------------------------------------------------------------------------------
 
@@ -257,6 +262,10 @@ class Operator(Generic[HostsT, ClusterT]):
         """
         name = self._new_name()
         earlier_members = self.cluster.names
+        # The list of a sole member would be no majority of two voters.
+        if self._with_peers and task.fault.amount == 1 and len(earlier_members) > 1:
+            await self._join_and_leave(self._with_peers, name, task)
+            return
         if not await self._add_member(client, name, learner=task.fault.amount > 0):
             return
         while not task.ending:
@@ -274,47 +283,34 @@ class Operator(Generic[HostsT, ClusterT]):
         if len(self.cluster.names) > 1:
             self.sim.kill(name)
 
+    async def _join_and_leave(self, cluster: Cluster, name: str, task: Task) -> None:
+        cluster.peers += (name,)
+        cluster.join(name, cluster.names)
+        await self._wait_until_settled(cluster)
+        while not task.ending:
+            await self.sim.sleep(_POLL_SECONDS)
+        await cluster.depart(name)
+        cluster.leave(name)
+
+    async def leave(self: SimOperator, client: RpcClient, task: Task) -> None:
+        """Let members with ``peers`` leave together, and join again with empty disks."""
+        await self.cluster.depart(*task.targets)
+        for name in task.targets:
+            self.cluster.wipe(name)
+            self.cluster.start_one(name)
+
     async def replace(self, client: RpcClient, task: Task) -> None:
-        """Remove a member and add a new one on a new host."""
+        """Remove a member and add a new one on a new host. With ``peers``, start it empty at a new URL."""
+        if self._with_peers:
+            self.cluster.move(task.target)
+            await self.wipe(client, task)
+            return
         if not await self._remove_member(client, task.target, give_up=True):
             return
         self.cluster.leave(task.target)
         added = False
         while not added:
             added = await self._add_member(client, self._new_name(), learner=False)
-
-    async def start_with_peers(self: SimOperator, client: RpcClient, task: Task) -> None:
-        """Restart the members with ``--peers``, and let a node join, replace the target, or move it.
-
-        Only a move needs a request. At their next start, the members have etcd's flags again.
-        """
-        cluster = self.cluster
-        name = task.target or self._new_name()
-        others = [other for other in cluster.names if other != name]
-        if task.fault.kind == "replace":
-            await self._move_peer_url(client, name)
-        cluster.peers = (*others, name)
-
-        async def start(host: str) -> None:
-            """Restart a host, and wait until it is a voter that has published its settings."""
-            previous = cluster.members.get(host)
-            self.sim.kill(host)
-            if host in cluster.names:
-                cluster.start_one(host)
-            else:
-                cluster.join(host, others)
-            while cluster.members.get(host) is previous or not cluster.members[host].ready.is_set():
-                await self.sim.sleep(_POLL_SECONDS)
-
-        for other in others:
-            await start(other)
-        if task.fault.kind == "wipe":
-            self.atlas.quarantine(name)
-            self.sim.host(name).disk.wipe()
-            cluster.leave(name)
-            self.atlas.release()
-        await start(name)
-        cluster.peers = ()
 
     async def restart(self, client: RpcClient, task: Task) -> None:
         """Perform a rolling restart with new flags and peer URLs, waiting for each member to serve."""
@@ -368,6 +364,11 @@ class Operator(Generic[HostsT, ClusterT]):
 
     async def _replace_with_empty_member(self, client: RpcClient, name: str) -> None:
         """Replace a member with one that has an empty disk, and wait for it to catch up."""
+        if self._with_peers:
+            self._with_peers.wipe(name)
+            self.atlas.release()
+            self.cluster.start_one(name)
+            return
         self.sim.crash(name)
         self.sim.host(name).disk.wipe()
         await self._remove_member(client, name, give_up=False)

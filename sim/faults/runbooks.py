@@ -1,4 +1,4 @@
-"""The operator's procedures that end a run: a forced recovery, a restore, and the replacement of a member.
+"""The operator's procedures that end a run: a recovery, a restore, a replacement, and the life cycle.
 
 Each follows its runbook under faults of its own, on the data and the settings that the run has left, and
 checks what the documentation promises. A recovery or a restore may lose writes and reuse revisions by design,
@@ -11,6 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 from typing import Final, TypeVar
@@ -25,6 +26,7 @@ from tercet.net.client.client import Client
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.config import MemberConfig
 from tercet.net.dial import Dialer
+from tercet.net.member import run_member
 from tercet.net.peers.pings import PING_SECONDS
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.startup.survivors import RecoveryRejected, open_survivors
@@ -53,6 +55,9 @@ _SYNC_SECONDS: Final = 1.0  # between a client's updates of its endpoints
 _LEARNER_TIMING: Final = {"heartbeat_interval_ms": 60, "election_timeout_ms": 300}
 #: As documented. The product's constant would follow a wrong change.
 _HEALTHY_SECONDS: Final = 10 * _LEARNER_TIMING["election_timeout_ms"] / 1000
+#: A node with ``peers`` needs only 2 election timeouts, so this gives it the same period.
+_JOINER_TIMING: Final = {"election_timeout_ms": round(_HEALTHY_SECONDS / 2 * 1000)}
+_DECISION_SECONDS: Final = 3.0  # for a node to query its peers, also silent ones, and to act
 _CLOCK_TOLERANCE: Final = 0.9  # the learner's clock may run fast
 _REVISION_BUMP: Final = 1_000_000
 _PENDING_CHANGE_PROBABILITY: Final = 0.5  # that a membership change is in progress when a quorum is lost
@@ -255,7 +260,9 @@ class _Procedure:
             self._inject("power-cut", name)
             self._sim.host(name).disk.wipe()
         for name in cluster.names:
-            await self._sim.start(name, partial(self._restore_command, name, backup, bump)).done.wait()
+            await self._sim.start(
+                name, partial(self._restore_command, cluster.names, backup, bump)
+            ).done.wait()
         await self._sim.sleep(_DISK_SECONDS)
         for name in cluster.names:
             self._inject("power-cut", name)
@@ -291,14 +298,15 @@ class _Procedure:
                 )
             )
 
-    async def _restore_command(self, name: str, backup: bytes, bump: int, world: World) -> None:
+    async def _restore_command(self, members: Sequence[str], backup: bytes, bump: int, world: World) -> None:
         """Take the steps of ``tercetutl snapshot restore`` on a member's empty disk."""
         cluster = self._cluster
+        name = world.name
         options = RestoreOptions(
             name=name,
             data_dir=cluster.config(name).data_dir,
             wal_dir=cluster.config(name).wal_dir,
-            initial_cluster={member: (cluster.peer_url(member),) for member in cluster.names},
+            initial_cluster={member: (cluster.peer_url(member),) for member in members},
             initial_cluster_token="restored",
             initial_advertise_peer_urls=(cluster.peer_url(name),),
             bump_revision=bump,
@@ -391,13 +399,118 @@ class _Procedure:
     def _is_promoted(self, learner: str) -> bool:
         """Return whether any member has applied the promotion. The learner may be the last to do so."""
         machines = map(self._machine_of, self._cluster.names)
-        return any(voter.name == learner for machine in machines for voter in machine.members.voters())
+        member_id = self._cluster.nodes[learner].member_id
+        return any(voter.id == member_id for machine in machines for voter in machine.members.voters())
 
     async def _wait_for_promotion(self, learner: str) -> None:
         nodes = self._cluster.nodes
         await self._wait_until(
             "a healthy learner is promoted", learner, lambda: not nodes[learner].is_learner
         )
+
+    # -- The life cycle of nodes with peers -------------------------------------------------------
+
+    async def start_strays(self) -> None:
+        """Start nodes that the cluster must not admit, during a short outage of the member they imitate."""
+        cluster = self._cluster
+        original, other = self._rng.sample(cluster.names, 2)
+        config = cluster.config(original)
+        strays = {
+            "clone": config,
+            "namesake": config,
+            "other-token": replace(config, name="other-token", initial_cluster_token="staging"),
+            "short-list": replace(config, name="short-list", peers={other: cluster.peer_url(other)}),
+        }
+        with self._injecting("kill", original):
+            self._sim.host(original).disk.copy_to(self._sim.host("clone").disk, ("/",))
+            for host, stray in strays.items():
+                url = cluster.peer_url(original).replace(original, host)
+                stray = replace(
+                    stray, peers={**stray.peers, stray.name: url}, initial_advertise_peer_urls=(url,)
+                )
+                self._sim.start(host, partial(run_member, config=stray))
+            await self._check_no_start("a stray node stays out", tuple(strays))
+        await self._wait_until_serving(cluster.names)
+
+    async def leave_and_join(self) -> None:
+        """Let a member leave while the others have no quorum without it, and disturb its next join."""
+        cluster = self._cluster
+        leaver, *others = self._rng.sample(cluster.names, len(cluster.names))
+        kind = self._rng.choice(("kill", "pause"))
+        async with trio.open_nursery() as nursery:
+            with ExitStack() as outage:
+                for name in [name for name in others if name != cluster.leader()][: len(others) // 2]:
+                    outage.enter_context(self._injecting(kind, name))
+                nursery.start_soon(cluster.depart, leaver)
+                await self._sim.sleep(_DECISION_SECONDS)
+            await self._wait_until("a member leaves", leaver, lambda: not nursery.child_tasks)
+        cluster.wipe(leaver)
+        cluster.reconfigure(leaver, **_JOINER_TIMING)
+        cluster.start_one(leaver)
+        await self._wait_until("a node joins as a learner", leaver, lambda: cluster.nodes[leaver].is_learner)
+        await self._rng.choice((self._cut_off_learner, self._starve_learner))(leaver, others[0])
+        await self._wait_until("a healthy learner is promoted", leaver, cluster.is_settled)
+
+    async def recover_and_meet_lost_members(self) -> None:
+        """Recover one member. The others return with their data, which is a quorum, and later without it."""
+        cluster = self._cluster
+        survivor, *lost = self._rng.sample(cluster.names, len(cluster.names))
+        for name in cluster.names:
+            self._inject("power-cut", name)
+        await self._recover_survivor(survivor, uses_flag=self._rng.random() < 0.5)
+        for name in lost:
+            cluster.start_one(name)
+
+        def has_second_leader() -> bool:
+            return any(cluster.registered[name].is_leader for name in lost)
+
+        promise = "a recovery leaves one cluster"
+        await self._wait_until(
+            promise, lost[0], lambda: has_second_leader() or not any(map(self._sim.running, lost))
+        )
+        if has_second_leader():
+            await self._fail_promise(promise, "the lost members have elected a leader", lost[0], _MEMBERSHIP)
+        with self._injecting("kill", survivor):
+            await self._check_no_start("a superseded member stays stopped", lost)
+        for name in lost:
+            cluster.wipe(name)
+            cluster.start_one(name)
+        await self._wait_until("empty nodes join", lost[0], cluster.is_settled)
+        await self._check_data("a new member has all writes", lost[0])
+
+    async def restore_alone_and_lose_all_disks(self) -> None:
+        """Restore one node beside its cluster. Then wipe all nodes but one, and that one too."""
+        cluster = self._cluster
+        last = self._rng.choice(sorted(cluster.names)[1:])  # only the first name can found
+        wiped = [name for name in cluster.names if name != last]
+        restored = self._rng.choice([name for name in wiped if name != cluster.leader()])
+        backups: list[bytes] = []
+        await self._save_snapshot(last, backups.append)
+        cluster.wipe(restored)
+        await self._sim.start(restored, partial(self._restore_command, [restored], backups[0], 0)).done.wait()
+        await self._check_no_start("a backup waits beside its cluster", [restored])
+        for name in cluster.names:
+            self._inject("kill", name)
+        await self._check_no_start("a backup waits beside its cluster", [restored])
+
+        for name in wiped:
+            cluster.wipe(name)
+        await self._check_no_start("no founding without a silent node", wiped)
+        cluster.start_one(last)
+        await self._check_no_start("no founding beside a node with data", wiped)
+        cluster.wipe(last)
+        await self._check_no_start("no founding by a node that has seen a cluster", cluster.names)
+
+    async def _check_no_start(self, promise: str, names: Sequence[str]) -> None:
+        """Start these nodes unless they run, and check that none of them takes part in Raft."""
+        earlier = dict(self._cluster.registered)
+        for name in names:
+            if not self._sim.running(name):
+                self._cluster.start_one(name)
+        await self._sim.sleep(_DECISION_SECONDS)
+        for name in names:
+            if self._cluster.registered.get(name) is not earlier.get(name):
+                await self._fail_promise(promise, "it has started as a member", name, _MEMBERSHIP)
 
     # -- membership -------------------------------------------------------------------------------
 
@@ -526,8 +639,16 @@ class _Procedure:
         await trio.sleep_forever()
 
 
-#: The procedures, by the names that plans use.
+#: The procedures that need nodes with ``peers``. They include the mistakes that those must withstand.
+PEERS_RUNBOOKS: Final = MappingProxyType({
+    "stray-nodes": _Procedure.start_strays,
+    "leave-and-join": _Procedure.leave_and_join,
+    "lost-members-return": _Procedure.recover_and_meet_lost_members,
+    "lost-disks": _Procedure.restore_alone_and_lose_all_disks,
+})  # fmt: skip
+#: All procedures, by the names that plans use.
 RUNBOOKS: Final[Mapping[str, Callable[[_Procedure], Awaitable[None]]]] = MappingProxyType({
+    **PEERS_RUNBOOKS,
     "recover": _Procedure.recover,
     "replace": _Procedure.replace,
     "restore": _Procedure.restore,

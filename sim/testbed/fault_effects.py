@@ -16,7 +16,7 @@ NEEDS_STANDALONE: Final = (
     "program, change its files or the membership, and start it again. "
     "wipe and replace also act on one that has started with peers="
 )
-_FOR_CAMPAIGNS: Final = ("client-retry", "harmful-calls", "expire-tokens", "revoke-permission")
+_FOR_CAMPAIGNS: Final = ("client-retry", "harmful-calls", "expire-tokens", "revoke-permission", "leave")
 #: The amount 0 selects a default of these kinds.
 _WITH_DEFAULT_AMOUNT: Final = ("kill-process", "terminate", "rolling-restart")
 #: The kinds and families that decode the messages between members.
@@ -31,7 +31,7 @@ def obstacle_to(fault: Fault, cluster: Cluster) -> str:
     """Return why a fault would have no effect although its injector may accept it, or ""."""
     kind = KINDS[fault.kind]
     if fault.kind in _FOR_CAMPAIGNS:
-        return "it acts only on the workloads of a campaign"
+        return "it acts only in a campaign"
     if kind.targets == "all" and fault.targets:
         return "it takes no target"
     if not fault.amount and kind.amounts[0] and fault.kind not in _WITH_DEFAULT_AMOUNT:

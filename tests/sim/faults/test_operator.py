@@ -9,7 +9,6 @@ from unittest.mock import patch
 
 import pytest
 
-from tercet.core import lifecycle
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.lifecycle import running
@@ -36,7 +35,7 @@ def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, 
     return result
 
 
-JOBS = set(OPERATIONS) - set(EFFECTS)
+JOBS = set(OPERATIONS) - set(EFFECTS) - {"leave"}  # which needs peers
 #: The tests below also run these jobs.
 JOBS_WITH_OWN_TESTS = {"auth", "compact", "grow", "move-leader", "replace"}
 
@@ -196,16 +195,19 @@ def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.Monk
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("kind", "commands"), [("grow", {"ADD"}), ("wipe", {"REMOVE", "ADD"})])
-def test_members_with_peers_make_the_change_by_themselves(kind: str, commands: set[str]) -> None:
+@pytest.mark.parametrize(
+    ("kind", "targets", "commands"),
+    [
+        ("grow", (), ["ADD", "REMOVE"]),
+        ("wipe", ("n1",), ["REMOVE", "ADD"]),
+        ("replace", ("n2",), ["REMOVE", "ADD"]),
+        ("leave", ("n1", "n2"), ["REMOVE", "ADD"]),
+    ],
+)
+def test_members_with_peers_make_the_change_by_themselves(
+    kind: str, targets: tuple[str, ...], commands: list[str]
+) -> None:
     with patch.object(running, "conditional_change", wraps=running.conditional_change) as change:
-        run_with(kind, amount=operator.WITH_PEERS)
-    assert {call.args[0].name for call in change.call_args_list} == commands
-
-
-@pytest.mark.costly
-def test_member_with_peers_moves_after_the_operator_has_updated_its_address() -> None:
-    with patch.object(lifecycle, "decide_restart", wraps=lifecycle.decide_restart) as decide:
-        run_with("replace", amount=operator.WITH_PEERS)
-    ports = {call.args[0].url.rpartition(":")[2] for call in decide.call_args_list}
-    assert len(ports) == 2
+        result, _ = run(3, has_peers=True, seconds=0.5, clients=1, schedule=(Fault(0, kind, 0, targets, 1),))
+    assert result.violations == []
+    assert list(dict.fromkeys(call.args[0].name for call in change.call_args_list)) == commands

@@ -17,7 +17,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.peers.transport import Peer, Peers, _Route
 from tercet.net.startup import auto_promote, force_flag, restore, survivors
 from tercet.net.startup.identity_file import StoredIdentity
-from tercet.sim.faults.runbooks import RUNBOOKS
+from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
@@ -35,13 +35,14 @@ def run(runbook: str, seed: int) -> RunResult:
         workloads=("register",),
         schedule=(),
         runbook=runbook,
+        has_peers=runbook in PEERS_RUNBOOKS,
     )
     return run_plan(plan)[0]
 
 
 def test_default_campaign_follows_every_runbook_after_its_opening() -> None:
     runbooks = [plan.runbook for plan in default_plans(range(1, 61))]
-    assert not any(runbooks[:OPENING_RUNS])
+    assert set(runbooks[:OPENING_RUNS]) <= {"", *PEERS_RUNBOOKS} <= set(runbooks[:20])
     assert set(runbooks) == {"", *RUNBOOKS}
 
 

@@ -14,7 +14,7 @@ from tercet.sim.faults.catalog import KINDS, Trait
 
 from tests.support.sim.embedded import HOSTS, elected, serve
 
-FOR_CAMPAIGNS = {"client-retry", "harmful-calls", "expire-tokens", "revoke-permission"}
+FOR_CAMPAIGNS = {"client-retry", "harmful-calls", "expire-tokens", "revoke-permission", "leave"}
 ADMINISTRATIVE = {
     "auth", "compact", "cut-tail", "database-full", "defragment", "forgetful-disk", "grow", "misread",
     "old-sector", "overload", "replace", "rolling-restart", "rot", "slow-apply", "slow-reads",

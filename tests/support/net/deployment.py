@@ -105,6 +105,8 @@ class Deployment:
         self.writes: list[Write] = []  # the acknowledged ones
         self.lost_ids: set[int] = set()  # whose disks are gone
         self.starts: list[SimMember] = []
+        #: Called with each of those starts.
+        self.on_start: Callable[[SimMember], None] = lambda member: None
         self._flags = {"data_dir": "state", "heartbeat_interval": 200, **flags}
         self._by_host: dict[str, Node] = {}
         self._numbers = count()
@@ -121,6 +123,7 @@ class Deployment:
             assert member.member_id not in self.lost_ids, "a node without data has got its old vote back"
             self._check_member(member)
             self.starts.append(member)
+            self.on_start(member)
 
     def detach_checkers(self) -> None:
         """Finish the simulator's checks, so that the members may contradict their history from now on."""
@@ -188,6 +191,8 @@ class Deployment:
             member_ids.add(node.member.member_id)
         if node not in self.strays:
             self.lost_ids |= member_ids
+            for member_id in member_ids:
+                self.world._cluster.removable.setdefault(member_id, self.world.now)
         directory = Directory(files, node.member, node.was_voter, member_ids)
         node.member = None
         node.was_voter = False
@@ -254,6 +259,7 @@ class Deployment:
                             self.writes.append(Write(key, await db.put(key, ""), incarnation))
                     with trio.move_on_after(3):
                         await node.leaves.wait()
+                self.world._cluster.allow_removal(node.host)
                 db.leave()
         except tercet.TercetError as error:
             node.error = error

@@ -1,7 +1,7 @@
 """The properties of a ``Deployment`` among copies, backups and other clusters.
 
 The checker samples the nodes. It knows what the operator has done and when faults were active, and calls none
-of the functions with which nodes compare their histories.
+of the functions with which nodes compare their histories. It includes the ``MembershipChecker`` of campaigns.
 """
 
 from __future__ import annotations
@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 
+from tercet.sim.checkers.membership import MembershipChecker
 from tercet.sim.cluster import Cluster, SimMember
+from tercet.sim.violation import Violation
 
 from tests.support.net.deployment import Deployment, Node
 
@@ -32,9 +34,12 @@ class LifecycleChecker:
         self._stopped_at: dict[int, float] = {}  # when no member of each incarnation was last running
         self._witnesses: dict[Node, float] = {}  # the start of each empty process that has seen a cluster
         self._superseded: set[tuple[int, int]] = set()  # member IDs, with their incarnations
+        self._violations: list[Violation] = []
+        site.on_start = MembershipChecker(site.world._cluster, self._violations.append).on_start
 
     def check(self) -> None:
         """Raise ``AssertionError`` if the present state violates a property."""
+        assert not self._violations, str(self._violations[0])
         site = self.site
         now = site.world.now
         serving = [node for node in site.nodes.values() if site.is_serving(node)]
@@ -143,7 +148,6 @@ class LifecycleChecker:
                     )
 
     def _check_membership(self, node: Node) -> None:
-        assert len(node.member.state.configuration.learners) <= 1, "two nodes are joining"
         if self.site.lost_ids or self.missed_ids:
             return  # a replacement lacks one of the listed nodes for a moment
         voters = [member for member in self.site.members(node) if not member.is_learner]
