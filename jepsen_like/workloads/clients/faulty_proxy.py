@@ -52,6 +52,9 @@ _REFRAMED_FRACTION: Final = 0.3  # of the connections
 #: The fraction of responses that ``losses_left`` applies to. The recipes make decisions in transactions.
 _LOSS_RATE: Final = 0.08
 _LOSS_RATES: Final = {"Txn": 0.25, "Call": 0.15, "CallMany": 0.3, "Subscription": 0.25, "Events": 0.15}
+#: The fraction of requests that ``losses_left`` applies to instead, as ``CallFault.LATE``.
+_LATE_RATES: Final = {"Txn": 0.15, "Put": 0.15, "DeleteRange": 0.3, "Call": 0.1, "CallMany": 0.15}
+_LATE_SECONDS: Final = (0.3, 0.6, 1.5)  # enough for a retry, and for other clients to react to it
 
 
 class CallFault(Enum):
@@ -65,16 +68,18 @@ class CallFault(Enum):
     DRAIN_AND_CLOSE = auto()  # the same, after a GOAWAY that includes the stream
     TRUNCATE = auto()  # the connection closes after the first message of the response
     FAIL = auto()  # a reset or a status that leaves the outcome open, instead of the response
+    TIME_OUT = auto()  # etcd's "request timed out", instead of the response
     GARBLE = auto()  # a violation of HTTP/2, instead of the response
     STALL = auto()  # the connection stays open, but carries neither the response nor anything else
     OUTAGE = auto()  # like CLOSE, and all endpoints refuse connections
+    LATE = auto()  # the connection closes, and the request reaches the member only after its retry
 
 
 #: The faults after which a client can send any request again.
 BEFORE_REQUEST: Final = (CallFault.REFUSE, CallFault.GO_AWAY)
 #: The faults that immediately end a call whose request the member has processed.
 AFTER_REQUEST: Final = (
-    CallFault.CLOSE, CallFault.DRAIN_AND_CLOSE, CallFault.TRUNCATE, CallFault.FAIL, CallFault.FAIL,
+    CallFault.CLOSE, CallFault.DRAIN_AND_CLOSE, CallFault.TRUNCATE, CallFault.FAIL, CallFault.TIME_OUT,
     CallFault.GARBLE,
 )  # fmt: skip
 
@@ -89,9 +94,11 @@ _CALL_FAULT_TEXTS: Final = {
     CallFault.DRAIN_AND_CLOSE: "drops the response to {}, sends GOAWAY, and closes the connection",
     CallFault.TRUNCATE: "truncates the response to {}, and closes the connection",
     CallFault.FAIL: "replaces the response to {} with a reset or an error",
+    CallFault.TIME_OUT: 'replaces the response to {} with "request timed out"',
     CallFault.GARBLE: "replaces the response to {} with invalid HTTP/2",
     CallFault.STALL: "drops the response to {}, and stalls the connection",
     CallFault.OUTAGE: "drops the response to {}, and rejects all connections",
+    CallFault.LATE: "closes the connection, and forwards {} later",
 }
 
 
@@ -150,7 +157,7 @@ class FaultyProxy:
         self.replaced = 0  # the frames that ``replacement`` has changed
         #: The fraction of new connections whose responses are split, padded and mixed with other frames.
         self.reframed_fraction = _REFRAMED_FRACTION
-        #: The number of random responses that may still be lost, each together with its connection.
+        #: The number of random responses that may still be lost with their connections. Some are ``LATE``.
         self.losses_left = 0
         #: The next response of this method is dropped, and its connection stays open; "": none. Its trailers
         #: are dropped too, so the member must not use HPACK's dynamic table. Tercet does not, but etcd does.
@@ -298,6 +305,9 @@ class FaultyProxy:
         self.on_call()
         if self._call_faults and method in self._methods:
             return self._call_faults.popleft()
+        if self.losses_left and self.rng.random() < _LATE_RATES.get(method, 0):
+            self.losses_left -= 1
+            return CallFault.LATE
         return None
 
 
@@ -357,10 +367,24 @@ class _Link(ReceiveLoop):
     def hang_up(self) -> None:
         """Close the connection from the proxy's side."""
         if not self._has_ended:
-            self._has_ended = True
-            self._proxy._links.remove(self)
             self._scope.cancel()
-            self._readable.set()
+            self._disconnect_client()
+
+    def _disconnect_client(self) -> None:
+        self._has_ended = True
+        self._proxy._links.remove(self)
+        self._readable.set()
+
+    async def _forward_late(self) -> None:
+        """Disconnect the client, and forward its delayed requests when it has had time to retry them."""
+        if self._has_ended:
+            return
+        self._disconnect_client()
+        clock = self._proxy.world.clock
+        await clock.sleep(self._proxy.rng.choice(_LATE_SECONDS))
+        self.resume()
+        await clock.sleep(max(_LATE_SECONDS))  # a member cancels the calls of a closed connection
+        self._scope.cancel()
 
     def resume(self) -> None:
         """Forward the delayed requests."""
@@ -372,7 +396,7 @@ class _Link(ReceiveLoop):
     def end_streams(self) -> None:
         """See ``FaultyProxy.end_streams``."""
         for stream in list(self._open_methods):
-            self._end_stream(stream)
+            self._end_stream(stream, ambiguous_ending(self._proxy.rng, stream))
 
     # -- the client's side ------------------------------------------------------------------------
 
@@ -483,7 +507,11 @@ class _Link(ReceiveLoop):
         else:
             self._open_methods[stream] = method
             proxy.forwarded_at[method] = proxy.world.clock.monotonic()
-            if fault is not None:
+            if fault is CallFault.LATE:
+                self._report(fault, method)
+                self._delayed_requests = self._delayed_requests or b""
+                proxy._nursery.start_soon(self._forward_late)
+            elif fault is not None:
                 self._stream_faults[stream] = fault
             if method == "Watch" and proxy._delays_watches and self._delayed_requests is None:
                 proxy._report_fault("delays Watch and the later requests of its connection")
@@ -573,7 +601,9 @@ class _Link(ReceiveLoop):
             last_stream = max(self._open_methods)
             self._deliver(goaway_frame(last_stream, ErrorCode.NO_ERROR))
         if fault is CallFault.FAIL:
-            self._end_stream(stream)
+            self._end_stream(stream, ambiguous_ending(self._proxy.rng, stream))
+        elif fault is CallFault.TIME_OUT:
+            self._end_stream(stream, status_frame(stream, rpc_errors.TIMEOUT))
         elif fault is CallFault.GARBLE:
             self._deliver(protocol_violation(self._proxy.rng, stream))
             self.is_stalled = True  # the client must close the connection
@@ -584,11 +614,11 @@ class _Link(ReceiveLoop):
         elif fault is not CallFault.DRAIN:  # CLOSE, DRAIN_AND_CLOSE or TRUNCATE
             self.hang_up()
 
-    def _end_stream(self, stream: int) -> None:
-        """Fail a call for the client in a way that leaves its outcome open, and cancel it on the member."""
+    def _end_stream(self, stream: int, ending: bytes) -> None:
+        """Fail a call for the client with these frames, and cancel it on the member."""
         del self._open_methods[stream]
         self._stream_faults.pop(stream, None)
-        self._deliver(ambiguous_ending(self._proxy.rng, stream))
+        self._deliver(ending)
         self._upstream.send(reset_frame(stream, ErrorCode.CANCEL))
 
 

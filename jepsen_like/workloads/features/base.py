@@ -198,6 +198,13 @@ class FeatureClient:
         self._involved: list[ObjectId] = []
         #: The errors that ``concurrently`` has held back in this iteration, each with the time it was raised.
         self._held_errors: list[tuple[Exception, int]] = []
+        self._turns: dict[str, list[int]] = {}  # see ``in_turn``: the positions that are left, by topic
+
+    def in_turn(self, topic: str, choices: Sequence[T]) -> T:
+        """Return a random choice. Repeat one only after all choices of this topic have had their turn."""
+        if not self._turns.get(topic):
+            self._turns[topic] = self.rng.sample(range(len(choices)), len(choices))
+        return choices[self._turns[topic].pop()]
 
     def name(self) -> str:
         """Return a unique key prefix."""

@@ -37,7 +37,8 @@ EXEMPT = {
 }
 #: The workloads that use the public client. A run has those of one row.
 WORKLOAD_ROWS = (
-    ("client-api", "client-leases", "watchers"),
+    ("client-api", "client-transactions", "client-leases", "watchers"),
+    ("election", "semaphore", "barriers", "registries"),
     ("lock", "queues", "spread", "machine-client", "members"),
 )
 

@@ -1,4 +1,4 @@
-"""The workload ``client-api``: the public client's keys, ranges, pages and transactions.
+"""The workload ``client-api``: the public client's keys, ranges, pages and txns.
 
 A model predicts every result. The proxy loses responses and refuses streams, so that each step also checks
 that the client retries exactly what is safe to retry, and that it classifies its errors correctly.
@@ -26,10 +26,8 @@ from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
 from .model import NAMES, Change, Keys, Rows, as_type_of, expected_entry, expected_listing, rows_after
 from .session import READS, WRITES, abandon_iteration, open_session
-from .transactions import check_transaction
 
-_STEPS_MIN: Final = 8  # of an iteration
-_STEPS_MAX: Final = 17
+_STEPS: Final = 12  # of an iteration
 _LATEST_REVISION: Final = 0  # as the ``revision`` argument of a read
 _NO_LIMIT: Final = 0  # as its ``limit`` argument
 _RELATIONS: Final = (operator.eq, operator.ne, operator.lt, operator.gt)
@@ -67,24 +65,20 @@ class _TxnStep(NamedTuple):
     "client-api",
     checks="client API semantics",
     pause_ms=300,
-    weight=3,
+    weight=2,
     knobs={"range.page_keys": (1, 3)},
     summary=(
-        "The Python client's keys, pages and transactions, and its retries, errors and failover when a proxy "
+        "The Python client's keys, pages and txns, and its retries, errors and failover when a proxy "
         "loses responses."
     ),
-    explanation=(
-        "The client must apply a write at most once, raise Rejected only if it had no effect, and keep "
-        "transactions serializable."
-    ),
+    explanation="The client must apply a write at most once, and raise Rejected only if it had no effect.",
 )
 async def run_client_api(feature: FeatureClient) -> None:
-    """Create keys under a new prefix, and take a random selection of steps on them."""
+    """Create keys under a new prefix, and take the next steps on them."""
     async with open_session(feature) as session:
         keys = Keys(session)
         iteration = _Iteration(keys)
-        transaction = partial(check_transaction, keys)
-        # A step that is listed several times can be taken that often.
+        # A step that is listed several times has that many turns.
         steps: list[Callable[[], Awaitable[None]]] = [
             iteration.put,
             *[iteration.write_concurrently] * 2,
@@ -95,14 +89,12 @@ async def run_client_api(feature: FeatureClient) -> None:
             iteration.get,
             *[iteration.range] * 2,
             *[iteration.pages] * 2,
-            *[transaction] * 4,
             iteration.describe_cluster,
             iteration.fail_over,
         ]
-        await iteration.put_most_keys()
-        step_count = feature.rng.randint(_STEPS_MIN, _STEPS_MAX)
-        for step in feature.rng.sample(steps, step_count):
-            await step()
+        await keys.put_most()
+        for _ in range(_STEPS):
+            await feature.in_turn("steps", steps)()
         feature.deferred_check = partial(keys.verify, "an iteration")
 
 
@@ -119,12 +111,6 @@ class _Iteration:
         self.db = keys.session.db  # the client under test
         self.feature = keys.feature  # checks the results
         self.rng = keys.rng  # draws the arguments
-
-    async def put_most_keys(self) -> None:
-        """Put a random two thirds of the keys as the witness, so that later steps find keys to work on."""
-        names = self.rng.sample(NAMES, len(NAMES) * 2 // 3)
-        puts = [Change(self.keys.prefix + name, self.keys.new_value()) for name in names]
-        await self.keys.write_as_witness(*puts)
 
     # -- writes -----------------------------------------------------------------------------------
 
@@ -178,7 +164,7 @@ class _Iteration:
             deleted_count = count_before - len(self.keys.rows)
             self.feature.check_equal(f"the count of {change}", returned_count, deleted_count)
         if len(self.keys.rows) < 2:
-            await self.put_most_keys()
+            await self.keys.put_most()
 
     async def write_concurrently(self) -> None:
         """Create several keys concurrently on one connection, with a fault for each call.
@@ -243,8 +229,8 @@ class _Iteration:
         else:
             await self.feature.expect_ok("witness", partial(self.feature.client.put, key, b"1"))
             call = partial(self.db.delete, key, idempotent=True)
-        lost_response = self.rng.choice((*AFTER_REQUEST, CallFault.CLOSE, CallFault.OUTAGE))
-        retry_faults = self.rng.choice(_FAULTS_FOR_RETRIES)
+        lost_response = self.feature.in_turn("losses", (*AFTER_REQUEST, CallFault.LATE, CallFault.OUTAGE))
+        retry_faults = self.feature.in_turn("retry faults", _FAULTS_FOR_RETRIES)
         with self.session.proxy.failing_calls(WRITES, (lost_response, *retry_faults)):
             outcome = await self.session.attempt("idempotent", call, is_idempotent=True)
         exists = await self.session.read_as_witness(key) is not None
@@ -511,7 +497,7 @@ class _Iteration:
             return
         endpoint = proxy.current_endpoint
         earlier_dial_count = len(proxy.dialed)
-        fault = self.rng.choice(list(EndpointFault))
+        fault = self.feature.in_turn("endpoint faults", list(EndpointFault))
         with proxy.failing_endpoint(fault, endpoint):
             for _ in range(_FAILOVER_CALLS):
                 get = partial(self.db.get, self.keys.random_key())

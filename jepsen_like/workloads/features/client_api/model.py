@@ -1,4 +1,4 @@
-"""The keys of one iteration of ``client-api``, and the check of a write against them.
+"""The keys of one iteration, and the check of a write against them.
 
 No other client writes these keys. After a write has failed, the witness reads them: ``Rejected`` requires the
 state before the write, and ``OutcomeUnknown`` allows that state or the one after a single application.
@@ -18,7 +18,7 @@ from tercet.sim.objects import ObjectId
 
 from ...clients.faulty_proxy import BEFORE_REQUEST, CallFault
 from ..base import Indeterminate
-from .session import WRITES, Session, abandon_iteration
+from .session import WRITE_FAULTS, WRITES, Session, abandon_iteration
 
 T = TypeVar("T")
 Rows: TypeAlias = Mapping[bytes, KeyValue[bytes]]
@@ -126,6 +126,11 @@ class Keys:
         self.apply_to_model(changes, response.header.revision)
         return response.header.revision
 
+    async def put_most(self) -> None:
+        """Put a random two thirds of the keys as the witness, so that later steps find keys to work on."""
+        names = self.rng.sample(NAMES, len(NAMES) * 2 // 3)
+        await self.write_as_witness(*(Change(self.prefix + name, self.new_value()) for name in names))
+
     async def verify(self, call_name: str, changes: Sequence[Change] = ()) -> None:
         """Check that a call has applied exactly these changes, and apply them to the model."""
         self._check_and_adopt(call_name, changes, await self._read_as_witness())
@@ -160,7 +165,8 @@ class Keys:
         # After a lost response, only a visible change proves that the write is no longer in flight. So a
         # write that changes nothing, such as the deletion of a missing key, gets no faults.
         changes_something = rows_after(self.rows, changes) != self.rows
-        faults = self.session.draw_write_faults() if changes_something else []
+        has_faults = changes_something and self.rng.random() < 0.6
+        faults = self.feature.in_turn("write faults", WRITE_FAULTS) if has_faults else ()
         with self.session.proxy.failing_calls(WRITES, faults):
             outcome = await self.session.attempt(call_name, call)
         if isinstance(outcome, TercetError):

@@ -23,7 +23,7 @@ from tercet.sim.faults.operator import LOGIN
 from tercet.sim.objects import ObjectId
 
 from ...accepted_errors import is_inconclusive
-from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, FaultyProxy, open_proxy
+from ...clients.faulty_proxy import BEFORE_REQUEST, CallFault, FaultyProxy, open_proxy
 from ..base import FeatureClient, Indeterminate, unjustified
 
 T = TypeVar("T")
@@ -37,6 +37,12 @@ _READ_FAULTS: Final = (
     CallFault.TRUNCATE, CallFault.TRUNCATE,
 )  # fmt: skip
 _READ_FAULT_FRACTION: Final = 0.3
+#: The faults for the first attempts of a write that is not idempotent. The client retries it only if no
+#: member has received it, so a fault of that kind comes first, and at most one other fault follows.
+WRITE_FAULTS: Final = (
+    *((fault,) for fault in CallFault if fault is not CallFault.LATE),
+    *((fault, CallFault.FAIL) for fault in BEFORE_REQUEST),
+)
 
 
 @asynccontextmanager
@@ -109,24 +115,7 @@ class Session:
         if rng.random() >= _READ_FAULT_FRACTION:
             return []
         failing_attempts = rng.choice((1, 1, 2))
-        return rng.choices(_READ_FAULTS, k=failing_attempts)
-
-    def draw_write_faults(self) -> list[CallFault]:
-        """Draw one fault for each of the first attempts of a write that is not idempotent, or no fault.
-
-        The client retries such a write only if no member has received it. So a fault of that kind comes
-        first, and at most one other fault follows.
-        """
-        rng = self.feature.rng
-        faults: list[CallFault] = []
-        if rng.random() < 0.25:
-            faults.append(rng.choice(BEFORE_REQUEST))
-        roll = rng.random()
-        if roll < 0.4:
-            faults.append(rng.choice(AFTER_REQUEST))
-        elif roll < 0.55:
-            faults.append(rng.choice((CallFault.DRAIN, CallFault.REJECT, CallFault.STALL, CallFault.OUTAGE)))
-        return faults
+        return [self.feature.in_turn("read faults", _READ_FAULTS) for _ in range(failing_attempts)]
 
     async def attempt(
         self, call_name: str, call: Callable[[], Awaitable[T]], *, is_idempotent: bool = False

@@ -6,6 +6,7 @@ must match one state of the keys. If the attempt commits writes, they must match
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -17,13 +18,13 @@ from tercet.net.client.transaction import Transaction
 from tercet.sim.objects import ObjectId
 
 from ...clients.faulty_proxy import CallFault
-from ..base import Indeterminate
+from ...workload import feature_workload
+from ..base import FeatureClient, Indeterminate
 from .model import NAMES, Change, Keys, Rows, as_type_of, rows_after
-from .session import READS, WRITES
+from .session import READS, WRITE_FAULTS, WRITES, open_session
 
-_STEPS_MIN: Final = 2  # of an attempt without a conflict
-_STEPS_MAX: Final = 6
-_CONFLICT_FRACTION: Final = 0.7  # of the transactions
+_STEPS_MIN: Final = 1  # of an attempt without a conflict
+_STEPS_MAX: Final = 4
 _COMPACTION_FRACTION: Final = 0.1  # of the conflicting puts
 _RACE_FRACTION: Final = 0.15  # of the transactions with a conflict start with two concurrent reads
 
@@ -56,12 +57,28 @@ class _Read(NamedTuple):
         return key.startswith(self.key) if self.is_prefix else key == self.key
 
 
-async def check_transaction(keys: Keys) -> None:
-    """Check a transaction that has either a conflict in its first attempt, or faults at its commit."""
+@feature_workload(
+    "client-transactions",
+    checks="client API semantics",
+    pause_ms=300,
+    weight=2,
+    summary="`Client.transaction` is serializable, and commits at most once whatever happens to its commit.",
+)
+async def run_client_transactions(feature: FeatureClient) -> None:
+    """Give each fault of a write to one commit. Before every other one, run a transaction with a conflict."""
+    async with open_session(feature) as session:
+        keys = Keys(session)
+        await keys.put_most()
+        for number in range(len(WRITE_FAULTS)):
+            if number % 2 == 0:
+                await _check_transaction(keys, faults=())
+            await _check_transaction(keys, feature.in_turn("write faults", WRITE_FAULTS))
+
+
+async def _check_transaction(keys: Keys, faults: Sequence[CallFault]) -> None:
+    """Check a transaction that has faults at its commit or, without any, a conflict in its first attempt."""
     session = keys.session
-    has_conflict = keys.rng.random() < _CONFLICT_FRACTION
-    faults = [] if has_conflict else session.draw_write_faults()
-    function = _TransactionFunction(keys, has_conflict=has_conflict, must_end_with_put=bool(faults))
+    function = _TransactionFunction(keys, has_conflict=not faults)
     with session.proxy.failing_calls(WRITES, faults):
         outcome = await session.attempt("transaction", partial(session.db.transaction, function))
     if function.is_witness_writing:
@@ -95,7 +112,7 @@ class _TransactionFunction:
     is a second client, whose writes cause conflicts.
     """
 
-    def __init__(self, keys: Keys, *, has_conflict: bool, must_end_with_put: bool) -> None:
+    def __init__(self, keys: Keys, *, has_conflict: bool) -> None:
         """Start before the first attempt."""
         self.attempts = 0  # started so far
         self.compacted_attempts = 0  # the attempts that found their snapshot compacted
@@ -105,8 +122,6 @@ class _TransactionFunction:
         self._keys = keys  # the model
         self._rng = keys.rng  # draws the program
         self._has_conflict = has_conflict  # the witness writes during the first attempt
-        # After a fault at the commit, only a new value can show whether the commit was applied.
-        self._must_end_with_put = must_end_with_put
 
     def check_attempt_count(self) -> None:
         """Check that the client has retried only after the conflict, or after a compacted snapshot."""
@@ -130,7 +145,7 @@ class _TransactionFunction:
             if error == rpc_errors.COMPACTED:
                 self.compacted_attempts += 1
             raise
-        if self._must_end_with_put:
+        if not self._has_conflict:  # after a fault, only a new value shows whether the commit was applied
             self._put(txn, self._keys.random_key())
         is_isolated = self._all_reads_match(rows_at_start) or self._all_reads_match(self._keys.rows)
         text = f"no snapshot explains the reads in one transaction: {self.reads}"

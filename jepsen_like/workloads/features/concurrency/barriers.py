@@ -16,6 +16,7 @@ import trio
 
 from tercet.net.client.lease import LeaseLost
 
+from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
 from ..client_group import ClientGroup, Participant, open_group
 from .holders import revoke
@@ -47,7 +48,14 @@ class _Party:
         return self.round != 0
 
 
-async def check_barrier(feature: FeatureClient) -> None:
+@feature_workload(
+    "barriers",
+    checks="barrier guarantee",
+    gateway=False,
+    pause_ms=800,
+    summary="The right number of parties enter a barrier together, and leave it together.",
+)
+async def run_barriers(feature: FeatureClient) -> None:
     """Check a barrier with a random number of parties and rounds."""
     size, rounds = feature.rng.choice(_SIZES_AND_ROUND_COUNTS)
     async with open_group(feature, size * rounds) as group, following_leadership(group):

@@ -47,9 +47,7 @@ _WAIT_SECONDS: Final = (0.1, 0.3, 4.0)  # for an acquisition; a waiter that give
 LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock within this time
 _HOLD_MS_MAX: Final = 600
 _SEMAPHORE_SIZE: Final = 2
-#: What the clients use in consecutive time slots. With "count", they increment a counter without a lock.
-_KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
-_SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this long
+_COUNT_FRACTION: Final = 0.25  # of the iterations of "lock" increment a counter without a lock
 _OBSERVER_FRACTION: Final = 0.3  # fraction of election iterations that only observe
 _EVICTION_FRACTION: Final = 0.25  # the fraction of iterations that begin with an eviction
 _COUNTING_TASKS: Final = 3
@@ -85,11 +83,11 @@ class _LockState(msgspec.Struct):
     "lock",
     checks="lock or election guarantee",
     pause_ms=400,
+    weight=2,
     summary=(
-        "Locks, semaphores and elections of the client and of etcd's services. Holders never overlap,"
-        " fencing tokens increase, and observers see leaders in order. An evicted holder gets "
-        "`LeaseLost`, an evicted waiter does not acquire, and a cancelled waiter neither delays nor "
-        "promotes another. Waiters and observers recover from lost connections and compactions."
+        "Locks of the client and of etcd's service. Holders never overlap, and fencing tokens increase. An "
+        "evicted holder gets `LeaseLost`, an evicted waiter does not acquire, and a cancelled waiter neither "
+        "delays nor promotes another. Waiters recover from lost connections and compactions."
     ),
     hosts=3,
     explanation=(
@@ -98,38 +96,53 @@ class _LockState(msgspec.Struct):
     ),
 )
 async def run_lock(feature: FeatureClient) -> None:
-    """Run one iteration, which usually contends with the other clients for a lock or a similar object."""
-    is_first_iteration_of_run = feature.context.number == 0 and feature.iterations == 0
-    if is_first_iteration_of_run:
-        semaphore_size = feature.rng.choice((2, 2, 3))
-        await _check_wait_queues(feature, unchecked_sizes=[1, semaphore_size])
-    elif feature.is_final:
-        await _run_final_iteration(feature)
-    else:
-        await _run_ordinary_iteration(feature)
-
-
-async def _run_final_iteration(feature: FeatureClient) -> None:
-    """After healing, check an evicted holder and canceled and evicted waiters, and then acquire the lock."""
-    await run_eviction(feature)
-    if not feature.clocks_jump:  # these checks need leases that do not expire early
+    """Run one iteration, which usually contends with the other clients for a lock."""
+    if _is_first_iteration_of_run(feature):
+        await _check_wait_queue(feature, size=1)
+        return
+    if feature.is_final or feature.rng.random() < _EVICTION_FRACTION:
+        await run_eviction(feature)
+    if feature.is_final and not feature.clocks_jump:  # these checks need leases that do not expire early
         await run_lock_cancel(feature)
         await run_waiter_eviction(feature)
-    await _use_shared_object(feature, "lock")
+    counts = not feature.is_final and feature.rng.random() < _COUNT_FRACTION
+    await _use_shared_object(feature, "count" if counts else "lock")
 
 
-async def _run_ordinary_iteration(feature: FeatureClient) -> None:
-    """Sometimes check an eviction. Then use the object that all clients use in the current time slot."""
-    rng = feature.rng
-    if rng.random() < _EVICTION_FRACTION:
-        await run_eviction(feature)
-    kind = _kind_of_current_time_slot(feature)
-    only_observes = kind == "election" and rng.random() < _OBSERVER_FRACTION
-    await _use_shared_object(feature, kind, only_observes=only_observes)
+@feature_workload(
+    "election",
+    checks="election guarantee",
+    pause_ms=800,
+    hosts=3,
+    summary="Leaders of the client and of etcd's service never overlap, and observers see them in order.",
+)
+async def run_election(feature: FeatureClient) -> None:
+    """Campaign against the other clients, or observe them."""
+    only_observes = not feature.is_final and feature.rng.random() < _OBSERVER_FRACTION
+    await _use_shared_object(feature, "election", only_observes=only_observes)
+
+
+@feature_workload(
+    "semaphore",
+    checks="semaphore guarantee",
+    pause_ms=800,
+    hosts=3,
+    summary="A semaphore never has more holders than slots, and a waiter acquires each free slot.",
+)
+async def run_semaphore(feature: FeatureClient) -> None:
+    """Run one iteration, which usually contends with the other clients for a slot."""
+    if _is_first_iteration_of_run(feature):
+        await _check_wait_queue(feature, size=feature.rng.choice((2, 2, 3)))
+    else:
+        await _use_shared_object(feature, "semaphore")
+
+
+def _is_first_iteration_of_run(feature: FeatureClient) -> bool:
+    return feature.context.number == 0 and feature.iterations == 0
 
 
 async def _use_shared_object(feature: FeatureClient, kind: str, *, only_observes: bool = False) -> None:
-    """Open a new client, and use the run's one object of this kind, which is one of ``_KINDS``.
+    """Open a new client, and use the run's one "lock", "election", "semaphore" or "count".
 
     Args:
         only_observes: Observe the election instead of campaigning in it.
@@ -178,27 +191,11 @@ async def _contend(feature: FeatureClient, db: Client, client: RpcClient, name: 
         raise Indeterminate("another client held the lock")
 
 
-async def _check_wait_queues(feature: FeatureClient, unchecked_sizes: list[int]) -> None:
-    """Concurrently check the waiters of an object of each size, which is its maximum number of holders.
-
-    If a fault ends this iteration early, the next one begins by repeating the checks that have not passed.
-    """
-
-    async def check(size: int) -> None:
-        await check_waiters(feature, size)
-        unchecked_sizes.remove(size)
-
-    feature.deferred_check = partial(_check_wait_queues, feature, unchecked_sizes)
-    await feature.concurrently(*(partial(check, size) for size in unchecked_sizes))
+async def _check_wait_queue(feature: FeatureClient, size: int) -> None:
+    """Check the waiters for ``size`` slots. If a fault ends that early, the next iteration repeats it."""
+    feature.deferred_check = partial(_check_wait_queue, feature, size)
+    await check_waiters(feature, size)
     feature.deferred_check = None
-
-
-def _kind_of_current_time_slot(feature: FeatureClient) -> str:
-    """Return the item of ``_KINDS`` that all clients use now. They cycle through it from a random start."""
-    # Only the draw of the first caller is stored, and all clients then share it.
-    start: int = feature.recorder.shared.setdefault("g/lock/first", feature.rng.randrange(len(_KINDS)))
-    elapsed_slots = int(feature.now / _SLOT_SECONDS)
-    return _KINDS[(start + elapsed_slots) % len(_KINDS)]
 
 
 def _shared_state(feature: FeatureClient, name: str, kind: str) -> _LockState:

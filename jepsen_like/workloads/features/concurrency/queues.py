@@ -1,6 +1,6 @@
-"""Queues, barriers and registries of the public client. Each iteration checks one of them.
+"""The work queue of the public client.
 
-In a queue, workers finish jobs, fail, or are evicted, while they lose responses and connections. Every job
+Workers finish jobs, fail, or are evicted, while they lose responses and connections. Every job
 must be finished in the end, by one worker at a time, and must never be delivered after that.
 """
 
@@ -17,10 +17,8 @@ from tercet.net.client.recipes.queue import Job
 from ...workload import feature_workload
 from ..base import FeatureClient
 from ..client_group import ClientGroup, Participant, open_group
-from .barriers import check_barrier
 from .holders import Hold, Holder, check_exclusion
 from .leadership import following_leadership
-from .registries import check_registry
 
 _TTL: Final = 4
 _WORKERS: Final = 2
@@ -33,27 +31,13 @@ class _JobFailedError(Exception):
 
 @feature_workload(
     "queues",
-    checks="queue, barrier or registry guarantee",
+    checks="queue guarantee",
     gateway=False,
     pause_ms=800,
-    summary=(
-        "Each job is finished, by one worker at a time. Barrier parties enter and leave together. A registry "
-        "and its observers follow the instances and their health checks, and a lost entry is written again."
-    ),
-    hosts=3,
-    explanation=(
-        "Every job must be delivered, a barrier must release the right number of parties, and a "
-        "registry must list exactly its live instances."
-    ),
+    summary="Each job is finished, by one worker at a time.",
 )
 async def run_queues(feature: FeatureClient) -> None:
-    """Check one recipe. The hosts begin with different ones, so that a short run covers most."""
-    checks = (_check_queue, check_barrier, check_registry)
-    check = checks[(feature.context.number + feature.iterations) % len(checks)]
-    await check(feature)
-
-
-async def _check_queue(feature: FeatureClient) -> None:
+    """Check a new queue."""
     async with open_group(feature, _WORKERS + 1) as group, following_leadership(group):
         await _QueueModel(group).run()
 

@@ -11,6 +11,7 @@ from tercet.core.errors import TercetError
 from tercet.net.client.observe import is_transient
 from tercet.net.client.recipes.registry import Registration
 
+from ...workload import feature_workload
 from ..base import FeatureClient
 from ..client_group import ClientGroup, Follower, Participant, open_group
 from .holders import revoke
@@ -34,7 +35,14 @@ class _Instance:
         return self.is_healthy
 
 
-async def check_registry(feature: FeatureClient) -> None:
+@feature_workload(
+    "registries",
+    checks="registry guarantee",
+    gateway=False,
+    pause_ms=800,
+    summary="A registry and its observers follow the instances and their health. A lost entry returns.",
+)
+async def run_registries(feature: FeatureClient) -> None:
     """Check a new registry with an observer and two instances."""
     async with open_group(feature, size=3) as group:
         await _RegistryModel(group).run()

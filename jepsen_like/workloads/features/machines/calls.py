@@ -1,7 +1,8 @@
-"""The ``machine-calls`` workload: each iteration draws one check of calls, events or timers."""
+"""The workloads that check the calls, events and timers of state machines at their limits."""
 
 from __future__ import annotations
 
+from functools import partial
 from pkgutil import resolve_name
 from typing import Final
 
@@ -12,18 +13,9 @@ from ...workload import feature_workload
 from ..base import FeatureClient
 from .events import Feed, check_subscriptions
 from .rejections import check_permissions
-from .requests import weighted_choice
 from .retries import Gate, check_fencing, check_idempotency_keys, check_session
 from .timers import Bell, check_timers
 
-#: The checks, each with its relative probability.
-_CHECK_WEIGHTS: Final = {
-    check_session: 3,
-    check_idempotency_keys: 3,
-    check_fencing: 3,
-    check_subscriptions: 5,
-    check_timers: 3,
-}
 #: A key of ``Recorder.shared``, which exists once the check of permissions has begun.
 _PERMISSIONS_CHECKED_KEY: Final = "g/machine-calls/permissions"
 
@@ -40,25 +32,36 @@ def _values_for_knob(knob: str) -> tuple[int, ...]:
     return (*low_values, default, default)
 
 
-@feature_workload(
+#: Each run draws one of the listed values for each of these limits. A repeated value is more likely.
+_KNOBS: Final = {
+    **{knob: _values_for_knob(knob) for knob in VISIBLE_KNOBS},
+    "evaluator.entry_bytes": (20, 20, 300, 256 << 10),
+    "idempotency.step_keys": (1, 1, 2, 500),
+}
+_machine_workload = partial(
+    feature_workload, checks="state machine calls", gateway=False, pause_ms=900, knobs=_KNOBS
+)
+
+_machine_workload(
+    "machine-events",
+    summary="Named subscriptions and the retention of events follow their model, also at their limits.",
+    options={"machines": (definition_of(Feed),)},
+)(check_subscriptions)
+_machine_workload(
+    "machine-timers",
+    summary="Failing timers are retried, suspended and cancelled as their model predicts.",
+    options={"machines": (definition_of(Bell),)},
+)(check_timers)
+
+
+@_machine_workload(
     "machine-calls",
-    checks="state machine calls",
-    gateway=False,
-    pause_ms=900,
-    summary=(
-        "Sessions, idempotency keys, fenced calls, named subscriptions, event retention, failing timers and "
-        "permissions of state machines follow their models, also at their limits."
-    ),
-    options={"machines": tuple(map(definition_of, (Gate, Feed, Bell)))},
-    # Each run draws one of the listed values for each of these limits. A repeated value is more likely.
-    knobs={
-        **{knob: _values_for_knob(knob) for knob in VISIBLE_KNOBS},
-        "evaluator.entry_bytes": (20, 20, 300, 256 << 10),
-        "idempotency.step_keys": (1, 1, 2, 500),
-    },
+    weight=2,
+    summary="Sessions, idempotency keys, fenced calls and permissions follow their models and limits.",
+    options={"machines": (definition_of(Gate),)},
 )
 async def run_calls(feature: FeatureClient) -> None:
-    """Run one iteration of the workload, which is usually one randomly chosen check."""
+    """Run one iteration of the workload, which is usually the next of its checks."""
     has_auth_token = bool(feature.client.metadata)  # another workload has enabled authentication
     # Check permissions only once per run, because each change of a role disturbs the other workloads.
     if has_auth_token and _PERMISSIONS_CHECKED_KEY not in feature.recorder.shared:
@@ -66,8 +69,8 @@ async def run_calls(feature: FeatureClient) -> None:
         await check_permissions(feature)
         return
     if feature.iterations == 0:
-        # A run has too few iterations to draw every check. This one is cheap, so every run begins with it.
+        # A run has too few iterations for every check. This one is cheap, so every run begins with it.
         # It races a call with the deletion of its lock. A late deletion gives the call a chance to win.
         await check_fencing(feature, late_deletion_probability=1.0)
-    check = weighted_choice(feature.rng, _CHECK_WEIGHTS)
+    check = feature.in_turn("checks", (check_session, check_idempotency_keys, check_fencing))
     await check(feature)

@@ -27,7 +27,7 @@ from .requests import (
     unique_number,
 )
 
-_LOCK_PREFIX: Final = b"g/machine-calls/feed/"
+_LOCK_PREFIX: Final = b"g/machine-events/feed/"
 _SHARED_MODEL_KEY: Final = _LOCK_PREFIX.decode()  # in ``Recorder.shared``
 _STEPS_PER_CHECK: Final = 8
 _ACTIONS: Final = (
@@ -115,7 +115,7 @@ class _FeedModel:
         self.opened_with_own_lock: set[str] = set()
         # The subscriptions whose removal has an unknown outcome. The next model repeats those removals.
         self.unconfirmed_removals: list[str] = feature.recorder.shared.setdefault(
-            "g/machine-calls/removing", []
+            "g/machine-events/removing", []
         )
 
     async def load(self) -> None:

@@ -43,6 +43,10 @@ from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client import lease
+from tercet.net.client.recipes import barrier
+from tercet.net.client.recipes.election import LeaderHandle
+from tercet.net.client.recipes.registry import Registration
+from tercet.net.statemachine.timers import TimerQueue
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
 from tercet.net.client.recipes.queue_workers import WaitingWorker
 from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
@@ -169,6 +173,20 @@ def _deletes_nothing(*_: object) -> Steps[list[object]]:
     return []
 
 
+def _retry_commit_after_timeout(patch: pytest.MonkeyPatch) -> None:
+    commit = Transaction.commit
+
+    async def commit_or_retry(self: Transaction) -> bool:
+        try:
+            return await commit(self)
+        except rpc_errors.RpcError as error:
+            if error != rpc_errors.TIMEOUT:
+                raise
+            return False
+
+    patch.setattr(Transaction, "commit", commit_or_retry)
+
+
 #: For each feature workload, a bug that it must find.
 BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
@@ -177,6 +195,13 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
     "concurrent-calls": _sort_renewals,
     "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
+    "client-transactions": _retry_commit_after_timeout,
+    "barriers": lambda patch: patch.setattr(barrier._Barrier, "leave", do_nothing),
+    "registries": lambda patch: patch.setattr(Registration, "_follow_health", do_nothing),
+    "election": lambda patch: patch.setattr(LeaderHandle, "proclaim", do_nothing),
+    "semaphore": lambda patch: patch.setattr(WaitQueue, "_predecessors", do_nothing),
+    "machine-events": _forget_acknowledgments,
+    "machine-timers": lambda patch: patch.setattr(TimerQueue, "_adjust_count", lambda *_: None),
     "client-leases": lambda patch: patch.setattr(LockHandle, "conditions", lambda _: []),
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
@@ -480,7 +505,7 @@ def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatc
     ("mutation", "feature", "violated"),
     [
         ("rejected-retry-is-definite", "client-api", "definite errors"),
-        ("transaction-ignores-phantoms", "client-api", "serializability"),
+        ("transaction-ignores-phantoms", "client-transactions", "serializability"),
         ("view-watches-from-now", "watchers", "progress"),
     ],
 )
@@ -504,10 +529,10 @@ def test_client_api_finds_transaction_reads_at_mixed_revisions(
         return await read(transaction, start, end)
 
     monkeypatch.setattr(Transaction, "_read", read_the_newest)
-    outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
+    outcomes = (run_workload("client-transactions", seed=seed)[0] for seed in scan(range(3, 13)))
     # With some seeds, the first symptom is a needless retry.
     causes = (outcome.violations[0].cause() for outcome in outcomes if outcome.violations)
-    assert ("client-api", "serializability") in causes
+    assert ("client-transactions", "serializability") in causes
 
 
 @pytest.mark.nightly
@@ -520,7 +545,7 @@ def test_client_api_finds_missed_deletion_in_a_transaction_range(
         "_unchanged",
         lambda own, span, _: [Compare.mod_revision(span[0], "<", own._revision + 1, span[1])],
     )
-    outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
+    outcomes = (run_workload("client-transactions", seed=seed)[0] for seed in scan(range(3, 13)))
     assert any("what it had read has changed" in one.reason for one in outcomes)
 
 

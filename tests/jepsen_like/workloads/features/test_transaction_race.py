@@ -35,7 +35,7 @@ def test_write_that_a_failed_read_interrupts_is_no_anomaly(monkeypatch: pytest.M
         nodes=1,
         seconds=1.0,
         clients=3,
-        workloads=("register", "client-api"),
+        workloads=("register", "client-transactions"),
         schedule=(),
         knobs={},
     )
