@@ -180,6 +180,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     points: dict[str, int] = {}  # hit count for each of ``sim.checkers.coverage_marks.COVERAGE_MARKS``
     operations: int
     unknown_operations: int
+    features: tuple[str, ...] = ()  # the feature workloads that have completed an iteration
     violations: list[Violation] = []  # the first one determines the headline
     plan: Plan
     version: str = ""  # the version that real members report
@@ -354,6 +355,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         points=result.points,
         operations=result.operations,
         unknown_operations=sum(call.outcome == "info" and not call.is_note for call in history.operations),
+        features=tuple(sorted(workload.recorder.completed_features)),
         violations=violations,
         plan=plan,
     )

@@ -70,7 +70,7 @@ class Summary(msgspec.Struct, kw_only=True):
     virtual_seconds: float = 0.0
     cpu_seconds: float = 0.0
     faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
-    features: dict[str, int] = msgspec.field(default_factory=dict)  # number of runs per feature
+    features: dict[str, int] = msgspec.field(default_factory=dict)  # runs with a complete iteration
     #: (runs, total hits) for each coverage mark that was hit (``sim.checkers.coverage_marks``).
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
@@ -90,7 +90,7 @@ class Summary(msgspec.Struct, kw_only=True):
         for kind, count in outcome.faults_fired.items():
             self.faults_fired[kind] = self.faults_fired.get(kind, 0) + count
         for name in outcome.plan.features:
-            self.features[name] = self.features.get(name, 0) + 1
+            self.features[name] = self.features.get(name, 0) + outcome.features.count(name)
         for name, count in outcome.points.items():
             runs, times = self.reached.get(name, (0, 0))
             self.reached[name] = (runs + 1, times + count)

@@ -71,6 +71,7 @@ class Recorder:
         self.idle: Sequence[Idle] = ()  # what shrinking has removed
         self.pacing = Pacing()
         self.has_anomaly = False  # a feature workload has reported one
+        self.completed_features: set[str] = set()  # those that have completed an iteration
         self.activity: list[Activity] = []  # what shrinking may still remove
         #: Formats an operation, by invocation time. Only a failed run pays for calling these.
         self.descriptions: dict[int, Callable[[], str]] = {}

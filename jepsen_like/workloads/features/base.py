@@ -577,6 +577,8 @@ class FeatureClient:
             self._names.clear()
             self._involved.clear()
             await iteration(self)
+            if iteration is not FeatureClient._run_deferred_check:
+                self.recorder.completed_features.add(self.kind)
             if self.is_final:  # no later iteration would run it
                 await self._run_deferred_check()
         except (Indeterminate, OutcomeUnknown) as unknown:
