@@ -18,10 +18,10 @@ from tercet.sim.engine.seeds import stream
 
 #: Blocks begin at the seeds 1, 201, 401 and so on. Each one uses every row of the planner's table.
 BLOCK_SEEDS: Final = 200
-#: The first runs of a block are short, and together use every feature workload.
-OPENING_RUNS: Final = 7
+#: The first runs of a block are short, and together use every feature workload that is not late.
+OPENING_RUNS: Final = 8
 #: The values that the first run prefers: the subsystems that have had the most bugs.
-_SMOKE_TEST: Final = ("watch", "machines", "auto-compaction", "lock", "tokens", "uniform")
+_SMOKE_TEST: Final = ("watch", "machines", "spread", "auto-compaction", "lock", "tokens", "uniform")
 #: In these factors, a tie goes to the earlier row.
 _ORDERED_FACTORS: Final = ("pattern", "lasting")
 
@@ -63,7 +63,7 @@ class CoveringChoices:
         """Return the value that the block has used least for its weight."""
         if self.seed == self.first_seed:
             weights = {value: 1 for value in weights if value in _SMOKE_TEST} or weights
-        if self.is_opening and factor == "feature":
+        if self.is_opening and factor in ("machine", "feature"):
             weights = dict.fromkeys(weights, 1)
         usage = {value: (self._uses[factor, group, value] + 1) / weight for value, weight in weights.items()}
         least_usage = min(usage.values())

@@ -29,7 +29,7 @@ class Constraints(msgspec.Struct, frozen=True, kw_only=True):
             value to raise its weight. No values turn the factor off.
         kinds: The kinds of fault that a schedule may have.
         features: The feature workloads that every run has, at full speed.
-        feature_count: How many the planner adds, apart from one for state machines.
+        feature_count: How many the planner adds, apart from those for state machines and ``spread``.
         seconds: The duration of the faults, in a single phase. None fits it to the faults.
         clients: Their number. None leaves it to the planner.
         pause_ms: As in ``Plan``. None leaves it to the planner.
@@ -53,9 +53,9 @@ class Constraints(msgspec.Struct, frozen=True, kw_only=True):
 
     def outside_simulator(self) -> Constraints:
         """Return constraints without the rows that only the simulator supports."""
-        return replace(self.with_only(start=()), pause_ms=_REAL_PAUSE_MS).with_only(
-            pattern=("random",), machine=(), bridges=(), settings=(), runbook=(), noise=(), extra=(), knob=()
-        )
+        factors = ("start", "machine", "spread", "bridges", "settings", "runbook", "noise", "extra", "knob")
+        constraints = replace(self, pause_ms=_REAL_PAUSE_MS)
+        return constraints.with_only(pattern=("random",), **dict.fromkeys(factors, ()))
 
     def allows(self, kind: str) -> bool:
         """Return whether a schedule may have this kind. "crash-at-point" allows "crash-at-point:NAME"."""
@@ -82,7 +82,7 @@ def parse_constraints(
     if sizes:
         constraints = constraints.with_only(size=[str(size) for size in sizes])
     if names:
-        constraints = constraints.with_only(machine=(), feature=(), bridges=())
+        constraints = constraints.with_only(machine=(), spread=(), feature=(), bridges=())
     if main:
         constraints = constraints.with_only(main=(main,))
     if main.endswith(".py"):

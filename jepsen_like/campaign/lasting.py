@@ -281,4 +281,6 @@ def conditions_of(name: str, seed: int, nodes: int) -> Conditions:
         raise ValueError(f"a lasting fault needs at least {MEMBERS_MIN} members, got {nodes}")
     conditions = LASTING_FAULTS[name](stream(seed, "lasting/conditions"), member_names(nodes))
     faults = tuple(msgspec.structs.replace(fault, duration=_UNTIL_HEALING_MS) for fault in conditions.faults)
-    return msgspec.structs.replace(conditions, faults=faults)
+    # No run fills a segment of this size either, and each trial recovery reads a whole one.
+    knobs = {"wal_segment_bytes": 4 << 20, **conditions.knobs}
+    return msgspec.structs.replace(conditions, faults=faults, knobs=knobs)

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import ne
 from typing import Final, NamedTuple
 
 import msgspec
@@ -54,18 +55,20 @@ from .scenarios import (
     reach_failpoint,
 )
 
-PHASES: Final = 4
+PHASES: Final = 2
 _EVENT_PHASE_MS: Final = 4500
 _SCENARIO_PHASE_MS: Final = (3500, 9500)  # bounds
 _RANDOM_PHASE_MS: Final = 8000
+_FAILOVER_PHASE_MS: Final = 5000
 _OUTAGE_MS: Final = 3500
 _NOISE_MS_MAX: Final = 1200  # the duration of a random fault between faults at events
 _KNOBS_PER_RUN: Final = 4  # in addition to those that the seed draws
 _PAUSES_MS: Final = (500, 1500, 2500)  # of the main workload
-_FINAL_FRACTION: Final = 0.25  # of the feature workloads make a final iteration
-_RUNBOOK_FRACTION: Final = 0.3  # of the runs that can have one
+_FINAL_FRACTION: Final = 0.1  # of the feature workloads make a final iteration
+_RUNBOOK_FRACTION: Final = 0.2  # of the runs that can have one
 _LIMIT_FRACTION_MAX: Final = 0.4  # of a run, so that the workloads also make progress under other faults
 _LOADS_PER_RUN: Final = 3
+_FEATURE_FACTORS: Final = ("machine", "spread", "feature", "bridges")
 _ATTEMPTS: Final = 3  # to pick a row all of whose faults the constraints allow
 
 
@@ -101,15 +104,17 @@ class Pattern(Row, frozen=True, kw_only=True):
         phase: Draws one phase.
         phases: Their number, except in an opening run or one of a given duration.
         excludes: The factors that the run does not have.
+        avoids: By factor, a value that the run has only if the constraints leave no other.
         clients: The choices for their number.
-        calls: Of each workload on each of its hosts, in the whole run. None does not limit them.
+        calls: In the whole run, counted as for ``Pacing``. None does not limit them.
     """
 
     phase: Callable[[_Draft], _Phase]
     phases: int = 1
     excludes: Collection[str] = ()
+    avoids: Mapping[str, str] = {}
     clients: Sequence[int] = (3,)
-    calls: int | None = 50
+    calls: int | None = 30
 
 
 def campaign_plans(seeds: Iterable[int], constraints: Constraints) -> Iterator[Plan]:
@@ -226,6 +231,9 @@ class _Draft:
         self._narrow("size", lambda size: int(size) >= pattern.members)
         self._narrow("main", lambda name: name.startswith(pattern.workloads))
         self.weights |= {factor: {} for factor in pattern.excludes}
+        for factor, value in pattern.avoids.items():
+            if len(self.weights[factor]) > 1:
+                self._narrow(factor, partial(ne, value))
         return pattern
 
     def _narrow(self, factor: str, keeps: Callable[[str], bool]) -> None:
@@ -236,7 +244,7 @@ class _Draft:
         main = self.pick("main")
         if main == FIXED_RATE:
             self._pick_loads()
-        factors = ("machine", *["feature"] * self._constraints.feature_count, "bridges")
+        factors = ("machine", "spread", *["feature"] * self._constraints.feature_count, "bridges")
         workloads = (main, *map(self.pick, factors), *self._constraints.features)
         self._size = int(size)
         self._workloads = tuple(dict.fromkeys(filter(None, workloads)))
@@ -248,7 +256,7 @@ class _Draft:
         has_auth = self.pick("load access") == "authenticated"
         self.update(loads=Loads(kinds, is_embedded, has_auth))
         # These have time limits that assume nearby members, and some lower the limits of state machines.
-        self.weights |= {factor: {} for factor in ("machine", "feature", "bridges", "runbook")}
+        self.weights |= {factor: {} for factor in (*_FEATURE_FACTORS, "runbook")}
 
     def pick_faults(self, factor: str, at: int) -> Sequence[Fault]:
         """Pick a row, and return its faults. Prefer one that loses none of them to the constraints."""
@@ -367,6 +375,12 @@ def _lasting_phase(draft: _Draft) -> _Phase:
 def _outage_phase(draft: _Draft) -> _Phase:
     """One outage that lasts until healing, so that a load at a fixed rate has a backlog by then."""
     return _Phase(draft.pick_faults("outage", 0), _OUTAGE_MS)
+
+
+def _failover_phase(draft: _Draft) -> _Phase:
+    """The leader is killed, isolated or paused for longer than a short TTL, and then returns."""
+    total_ms = draft.phase_ms(_FAILOVER_PHASE_MS)
+    return _Phase(draft.pick_faults("failover", draft.rng.randrange(total_ms // 10, total_ms // 4)), total_ms)
 
 
 def _overlapping_phase(draft: _Draft) -> _Phase:
@@ -496,11 +510,12 @@ def _leave_in_outage(draft: _Draft, at: int) -> list[Fault]:
 # -- the table ------------------------------------------------------------------------------------
 
 _DRAWN: Final = {
-    name: Row(weight=workload.weight, is_late=name == FIXED_RATE)
+    name: Row(weight=workload.weight, is_late=workload.weight < 1)
     for name, workload in WORKLOADS.items()
     if workload.drawn
 }
-_FEATURES: Final = [name for name in _DRAWN if WORKLOADS[name].is_feature]
+_SPREAD: Final = [name for name in _DRAWN if name.startswith("spread")]
+_FEATURES: Final = [name for name in _DRAWN if WORKLOADS[name].is_feature and name not in _SPREAD]
 #: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
 _BACKEND_ERRORS: Final = (
     "disk-errors:committer.commit.before",
@@ -509,8 +524,15 @@ _BACKEND_ERRORS: Final = (
 )
 
 _PATTERNS: Final[Mapping[str, Pattern]] = {
-    "events": Pattern(weight=50, phase=_event_phase, phases=PHASES),
-    "scenario": Pattern(weight=25, phase=_scenario_phase, phases=PHASES),
+    "events": Pattern(weight=46, phase=_event_phase, phases=PHASES),
+    "scenario": Pattern(weight=20, phase=_scenario_phase, phases=PHASES),
+    # What the README recommends, under the faults that every service meets.
+    "failover": Pattern(
+        weight=18,
+        phase=_failover_phase,
+        members=3,
+        avoids={"start": "flags", "spread": "", "main": FIXED_RATE},
+    ),
     "lasting": Pattern(
         weight=20,
         phase=_lasting_phase,
@@ -518,32 +540,35 @@ _PATTERNS: Final[Mapping[str, Pattern]] = {
         workloads=LASTING_WORKLOADS,
         is_late=True,
         # Its bounds hold only without other faults, and for its own load, timers and knobs.
-        excludes=("machine", "feature", "bridges", "settings", "runbook", "noise", "extra", "knob"),
+        excludes=(*_FEATURE_FACTORS, "settings", "runbook", "noise", "extra", "knob"),
         clients=(2,),
-        calls=20,
     ),
     "own scenario": Pattern(
-        weight=4,
+        weight=2,
         phase=_own_scenario_phase,
         members=3,
         workloads=tuple(name for name, workload in WORKLOADS.items() if workload.scenarios),
         is_late=True,
-        excludes=("machine", "feature", "bridges", "noise"),
+        excludes=(*_FEATURE_FACTORS, "noise"),
     ),
-    "random": Pattern(weight=2, phase=_random_phase, is_late=True, clients=range(3, 8), calls=None),
-    "overlapping": Pattern(weight=1, phase=_overlapping_phase, is_late=True, clients=range(3, 8), calls=None),
+    # These are costly, because their calls have no limit. A block has one run of each.
+    "random": Pattern(weight=0.6, phase=_random_phase, is_late=True, clients=range(3, 8), calls=None),
+    "overlapping": Pattern(
+        weight=0.6, phase=_overlapping_phase, is_late=True, clients=range(3, 8), calls=None
+    ),
 }
 
 #: The rows by factor and name.
 TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
     "pattern": _PATTERNS,
     "size": {"3": Row(weight=10), "1": Row(weight=2), "5": Row(), "2": Row()},
-    "main": {name: row for name, row in _DRAWN.items() if name not in _FEATURES},
+    "main": {name: row for name, row in _DRAWN.items() if not WORKLOADS[name].is_feature},
     "machine": {name: _DRAWN[name] for name in _FEATURES if "machines" in WORKLOADS[name].options},
+    "spread": {"": Row(weight=len(_SPREAD)), **dict.fromkeys(_SPREAD, Row())},
     "feature": {name: _DRAWN[name] for name in _FEATURES if "machines" not in WORKLOADS[name].options},
     # This workload needs simulated threads, which about double the CPU time of a run.
     "bridges": {"": Row(weight=30), "client-bridges": Row()},
-    "load": dict.fromkeys(LOAD_KINDS, Row()),
+    "load": {name: Row(weight=2 if name in ("commands", "timers", "events") else 1) for name in LOAD_KINDS},
     "load client": {"remote": Row(weight=2), "embedded": Row()},
     "load access": {"anonymous": Row(), "authenticated": Row()},
     "outage": {
@@ -553,6 +578,7 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "cluster freezes": Row(faults=partial(_cluster_outage, "pause")),
         "cluster is killed": Row(faults=partial(_cluster_outage, "kill")),
     },
+    "failover": {kind: Row(faults=partial(_leader_outage, kind)) for kind in ("kill", "isolate", "pause")},
     "settings": {"mixed": Row(weight=4), "uniform": Row()},
     "runbook": {
         name: Row(members=VOTERS_MIN, is_late=True) for name in RUNBOOKS if name not in PEERS_RUNBOOKS

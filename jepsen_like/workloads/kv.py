@@ -139,7 +139,7 @@ class Requests(msgspec.Struct, frozen=True):
 
         async def call() -> None:
             """Make one random request. After a failure, back off; after NOSPACE, free space first."""
-            pacer.count_call()
+            pacer.count_call(weight=2)  # see ``Pacing.calls_per_second``
             kind = rng.choices(kinds, weights)[0]
             operation = view.operation(context.number, kind, view.key())
             action = partial(with_login, client, partial(perform, client, operation))
@@ -162,7 +162,7 @@ class Requests(msgspec.Struct, frozen=True):
                 if not self.plain and not view.lease:
                     operation = Operation(context.number, "grant", 0, value=_LEASE_TTL)
                     nursery.start_soon(recorder.call, operation, grant, context.now)
-                for _ in range(rng.choice(self.bursts)):
+                for _ in range(pacer.burst_size(rng, self.bursts)):
                     nursery.start_soon(call)
             if rng.random() < _PAUSE_FRACTION:
                 await pacer.between_iterations(rng.randrange(1, pause_ms + 1) / 1000)

@@ -7,7 +7,9 @@ that writes some state and the step that checks it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
+from random import Random
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -23,7 +25,8 @@ class Pacing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The limits on the workloads of a run. The defaults limit nothing.
 
     Attributes:
-        calls_per_second: The average rate of each workload on each of its hosts; None for any.
+        calls_per_second: The average rate of each feature workload on each of its hosts; None for any.
+            The main workload runs on all hosts, and has half of it.
         seconds: After this time, a client starts nothing new until the cluster has healed; None for never.
         brief: The feature workloads that skip their final iteration, if they have checked something.
     """
@@ -46,9 +49,16 @@ class Pacer:
     def _now(self) -> float:
         return self._context.now() / 1e9
 
-    def count_call(self) -> None:
-        """Count a call toward the rate."""
-        self._next_call_at += self._seconds_per_call
+    def count_call(self, weight: int = 1) -> None:
+        """Count a call toward the rate, ``weight`` times."""
+        self._next_call_at += weight * self._seconds_per_call
+
+    def burst_size(self, rng: Random, sizes: Sequence[int]) -> int:
+        """Draw a number of concurrent calls. With a limit, each size gets the same share of the calls."""
+        if not self._seconds_per_call:
+            return rng.choice(sizes)
+        # Otherwise a few large bursts would use up the calls of a run before its first fault.
+        return rng.choices(sizes, [1 / size for size in sizes])[0]
 
     async def before_step(self) -> None:
         """Pause within an iteration, if the client is ahead of its rate."""

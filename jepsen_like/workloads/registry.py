@@ -81,6 +81,7 @@ _MAIN: Final = (
         options={"enable_lease_checkpoint": True, "lease_checkpoint_interval": 0.5},
         scenarios=("leader-transfers",),
         seconds=24,
+        weight=0.6,
         summary="The same with lease checkpoints, which replicate the remaining TTL.",
     ),
     Workload(
@@ -112,7 +113,7 @@ _MAIN: Final = (
         KvClient(run_registers, watchers=0),
         checker="cas-register",
         options={"machines": (definition_of(Registers),)},
-        drawn=False,
+        weight=2,
         summary="Calls to registers in a replicated state machine.",
     ),
     Workload(
@@ -121,6 +122,7 @@ _MAIN: Final = (
         checker="v2",
         options={"enable_v2": True},
         wall_clock=True,
+        weight=0.5,
         summary="Key operations through the v2 API.",
     ),
     Workload(
@@ -135,6 +137,7 @@ _MAIN: Final = (
         checker="load",
         # A client's token expires on the other members, as it does in a service that has run for minutes.
         options={"machines": (definition_of(Orders),), "auth_token_ttl": 2},
+        weight=0.7,
         summary="Calls of every kind at a [fixed arrival rate](#load-at-a-fixed-rate), also after healing.",
     ),
 )

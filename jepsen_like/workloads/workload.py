@@ -43,6 +43,7 @@ class Workload(msgspec.Struct, frozen=True):
         wall_clock: Whether it also depends on the members' wall clocks.
         drawn: Whether campaigns select it by default.
         weight: How often they select it, relative to the other main workloads or feature workloads.
+            Below 1, the opening runs of a block omit it.
         needs_final: Whether a feature workload makes most of its checks in its final iteration.
         needs_threads: Whether it runs threads or asyncio, and so needs the simulated operating system.
         summary: What it does or checks, in Markdown, for docs/faults.md.
@@ -65,7 +66,7 @@ class Workload(msgspec.Struct, frozen=True):
     seconds: int = 8
     wall_clock: bool = False
     drawn: bool = True
-    weight: int = 1
+    weight: float = 1
     needs_final: bool = False
     needs_threads: bool = False
     summary: str = ""

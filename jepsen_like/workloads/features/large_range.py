@@ -48,7 +48,6 @@ _Rows = tuple[KeyValue[bytes], ...]
     "large-range",
     checks="range consistency",
     pause_ms=2500,
-    weight=2,
     summary=(
         "Slowly consumed range responses, saved snapshots and watches stay correct during writes and "
         "compactions."

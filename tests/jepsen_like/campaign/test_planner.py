@@ -24,6 +24,7 @@ pytestmark = pytest.mark.costly
 
 FEATURES = {one.name for one in WORKLOADS.values() if one.is_feature and one.drawn}
 MAIN = {one.name for one in WORKLOADS.values() if not one.is_feature and one.drawn}
+FROZEN = {"v2", "v2-keys", "ttls"}
 FIRST_SEEDS = pytest.mark.parametrize("first", [1, nightly(1001), nightly(123_456_001)])
 
 
@@ -43,7 +44,25 @@ def kinds_of(plan: Plan) -> set[str]:
 @FIRST_SEEDS
 def test_opening_runs_use_every_feature_workload(first: int) -> None:
     opening = plans_from(first)[:OPENING_RUNS]
-    assert {name for plan in opening for name in plan.features} == FEATURES
+    assert {name for plan in opening for name in plan.features} == FEATURES - FROZEN
+
+
+@FIRST_SEEDS
+def test_first_20_runs_have_the_recommended_stack_under_a_crash_a_partition_and_a_pause(first: int) -> None:
+    kinds = {
+        fault.kind
+        for plan in block_from(first)[:20]
+        if plan.has_peers and all(TABLE[factor].keys() & plan.features for factor in ("machine", "spread"))
+        for fault in plan.schedule
+        if fault.targets == ("leader",) and fault.duration > 3000 and not fault.event
+    }
+    assert kinds >= {"kill", "isolate", "pause"}
+
+
+@FIRST_SEEDS
+def test_at_most_a_tenth_of_the_runs_has_a_workload_of_the_v2_api(first: int) -> None:
+    assert {name for plan in block_from(first) for name in plan.workloads} >= FROZEN
+    assert sum(not FROZEN.isdisjoint(plan.workloads) for plan in block_from(first)) <= BLOCK_SEEDS / 10
 
 
 @FIRST_SEEDS
@@ -79,7 +98,7 @@ def test_later_runs_chain_phases_that_each_have_faults_at_events() -> None:
     plans = plans_from(1)
     phase_ms = round(plans[0].seconds * 1000)
     chained = [plan for plan in plans if plan.seconds * 1000 == PHASES * phase_ms]
-    assert len(chained) > len(plans) / 2
+    assert len(chained) > len(plans) / 3
     for plan in chained:
         phases = {fault.at // phase_ms for fault in plan.schedule if fault.event in EVENTS}
         assert phases == set(range(PHASES))
@@ -93,7 +112,7 @@ def test_most_pairs_of_feature_workloads_meet() -> None:
 def test_state_machines_permissions_and_learners_are_common() -> None:
     plans = plans_from(1)[:100]
     assert sum(any("machines" in WORKLOADS[name].options for name in one.features) for one in plans) > 85
-    assert sum("permissions" in one.features for one in plans) > 25
+    assert sum("permissions" in one.features for one in plans) > 15
     assert sum(any((f.kind, f.amount) == ("grow", 1) for f in one.schedule) for one in plans) > 15
 
 

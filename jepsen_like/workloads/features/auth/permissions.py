@@ -56,7 +56,7 @@ class _Outcome(NamedTuple):
     "permissions",
     checks="authorization",
     pause_ms=2000,
-    weight=3,
+    weight=2,
     summary=(
         "Changes to users, roles, grants and passwords take effect on every member, including for "
         "watches, leases and tokens."

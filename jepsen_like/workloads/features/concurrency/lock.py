@@ -83,7 +83,7 @@ class _LockState(msgspec.Struct):
     "lock",
     checks="lock or election guarantee",
     pause_ms=400,
-    weight=2,
+    needs_final=True,
     summary=(
         "Locks of the client and of etcd's service. Holders never overlap, and fencing tokens increase. An "
         "evicted holder gets `LeaseLost`, an evicted waiter does not acquire, and a cancelled waiter neither "
@@ -100,9 +100,10 @@ async def run_lock(feature: FeatureClient) -> None:
     if _is_first_iteration_of_run(feature):
         await _check_wait_queue(feature, size=1)
         return
-    if feature.is_final or feature.rng.random() < _EVICTION_FRACTION:
+    checks_all = feature.is_final and feature.context.number % feature.context.count == 0
+    if checks_all or feature.rng.random() < _EVICTION_FRACTION:
         await run_eviction(feature)
-    if feature.is_final and not feature.clocks_jump:  # these checks need leases that do not expire early
+    if checks_all and not feature.clocks_jump:  # these checks need leases that do not expire early
         await run_lock_cancel(feature)
         await run_waiter_eviction(feature)
     counts = not feature.is_final and feature.rng.random() < _COUNT_FRACTION

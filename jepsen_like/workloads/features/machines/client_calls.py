@@ -81,6 +81,7 @@ _REJECTED_VARIANTS: Final = ("refuse", "removed", "missing", "fenced")
         "exactly the unacknowledged events."
     ),
     hosts=2,
+    weight=2,
     options={"machines": (definition_of(Journal),)},
     # Each run draws one of the listed values for each of these limits. A repeated value is more likely.
     knobs={

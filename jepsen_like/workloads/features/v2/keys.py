@@ -54,6 +54,7 @@ class _Node(msgspec.Struct, frozen=True):
     pause_ms=2000,
     summary="v2 API keys, directories, hidden and in-order keys, comparisons, watches, users and roles.",
     gateway=False,
+    weight=0.35,
     options={"enable_v2": True},
 )
 async def run_v2_keys(feature: FeatureClient) -> None:

@@ -61,6 +61,7 @@ class _Lifetime(msgspec.Struct):
         "early nor, after healing, late."
     ),
     gateway=False,
+    weight=0.35,
     options={"enable_v2": True},
     wall_clock=True,
     explanation="A v2 key must live as long as its most recent TTL, and must expire soon after that.",

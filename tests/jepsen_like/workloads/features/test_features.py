@@ -45,10 +45,9 @@ from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client import lease
 from tercet.net.client.recipes import barrier
 from tercet.net.client.recipes.election import LeaderHandle
-from tercet.net.client.recipes.registry import Registration
-from tercet.net.statemachine.timers import TimerQueue
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
 from tercet.net.client.recipes.queue_workers import WaitingWorker
+from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
@@ -57,10 +56,11 @@ from tercet.net.node.read_index import Done, ReadIndexQueue
 from tercet.net.node.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
-from tercet.net.statemachine import crash_guard, transaction
+from tercet.net.statemachine import crash_guard, subscriptions, transaction
 from tercet.net.statemachine.activation import Activation
 from tercet.net.statemachine.conversion import StampedCodec
 from tercet.net.statemachine.idempotency import IdempotencyKeys
+from tercet.net.statemachine.timers import TimerQueue
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.objects import ObjectKind
 
@@ -200,7 +200,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "registries": lambda patch: patch.setattr(Registration, "_follow_health", do_nothing),
     "election": lambda patch: patch.setattr(LeaderHandle, "proclaim", do_nothing),
     "semaphore": lambda patch: patch.setattr(WaitQueue, "_predecessors", do_nothing),
-    "machine-events": _forget_acknowledgments,
+    "machine-events": lambda patch: patch.setattr(subscriptions, "_why_not_acknowledged", lambda *_: None),
     "machine-timers": lambda patch: patch.setattr(TimerQueue, "_adjust_count", lambda *_: None),
     "client-leases": lambda patch: patch.setattr(LockHandle, "conditions", lambda _: []),
     "machines": _keep_deleted_rows,
