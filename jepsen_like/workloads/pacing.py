@@ -28,7 +28,7 @@ class Pacing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         calls_per_second: The average rate of each feature workload on each of its hosts; None for any.
             The main workload runs on all hosts, and has half of it.
         seconds: After this time, a client starts nothing new until the cluster has healed; None for never.
-        brief: The feature workloads that skip their final iteration, if they have checked something.
+        brief: The feature workloads that skip their final iteration, if they have completed one.
     """
 
     calls_per_second: Annotated[float, msgspec.Meta(ge=0)] | None = None

@@ -5,7 +5,7 @@ response with that model. No other client touches its keys, so no search is need
 ends the iteration, and the next one uses new keys. The state that an iteration leaves is verified at the
 start of the next one (``deferred_check``), when members may have crashed or installed a snapshot. After
 healing, one more iteration must complete, so every workload checks something. That iteration meets no
-fault, so a campaign lets most workloads skip it once they have checked something (``Pacing.brief``).
+fault, so a campaign lets most workloads skip it once they have completed one (``Pacing.brief``).
 
 Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` of the note ``kind.wrong``,
 which has the time at which the check failed. A report marks only the calls that the check has named.
@@ -491,8 +491,8 @@ class FeatureClient:
                 if self.recorder.admit(self.kind, self.context.number, self.context.now()):
                     await self._run_iteration(iteration)
                 await self._pacer.between_iterations(self.rng.randrange(1, pause_ms + 1) / 1000)
-            skips_final_iteration = self.checked > 0 and self.kind in self.recorder.pacing.brief
-            if skips_final_iteration:
+            has_completed = self.checked > 0 and self.kind in self.recorder.completed_features
+            if has_completed and self.kind in self.recorder.pacing.brief:
                 await self._run_iteration(FeatureClient._run_deferred_check)
             else:
                 await self._run_final_iteration(iteration)

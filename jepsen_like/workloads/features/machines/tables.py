@@ -46,6 +46,7 @@ _CALL_DELAYS_SECONDS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
     checks="state machine semantics",
     pause_ms=800,
     weight=3,
+    needs_final=True,
     summary=(
         "Concurrent commands on tables with every key type return the same results as on plain dicts, and "
         "`Inspect` shows the same items. Includes `exactly-once`."
