@@ -201,7 +201,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "election": lambda patch: patch.setattr(LeaderHandle, "proclaim", do_nothing),
     "semaphore": lambda patch: patch.setattr(WaitQueue, "_predecessors", do_nothing),
     "machine-events": lambda patch: patch.setattr(subscriptions, "_why_not_acknowledged", lambda *_: None),
-    "machine-timers": lambda patch: patch.setattr(TimerQueue, "_adjust_count", lambda *_: None),
+    "machine-timers": lambda patch: patch.setattr(TimerQueue, "retry", lambda *_: None),
     "client-leases": lambda patch: patch.setattr(LockHandle, "conditions", lambda _: []),
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
