@@ -364,7 +364,7 @@ class _Procedure:
 
         The learner has enough of the log for ``member promote``, so the automatic promotion must be stricter.
         """
-        await self._sim.sleep(_HEALTHY_SECONDS / 4)
+        await self._sim.sleep(_HEALTHY_SECONDS / 8)
         with self._injecting("no-appends", learner):
             await self._wait_until_serving([voter])  # writes the entry
             index = self._machine_of(voter).applied_index
@@ -448,7 +448,10 @@ class _Procedure:
         cluster.reconfigure(leaver, **_JOINER_TIMING)
         cluster.start_one(leaver)
         await self._wait_until("a node joins as a learner", leaver, lambda: cluster.nodes[leaver].is_learner)
-        await self._rng.choice((self._cut_off_learner, self._starve_learner))(leaver, others[0])
+        await self._starve_learner(leaver, others[0])
+        # A snapshot may have supplied the entry. Otherwise the learner's healthy period begins only now.
+        if self._machine_of(leaver).applied_index < self._machine_of(others[0]).applied_index:
+            await self._cut_off_learner(leaver, others[0])
         await self._wait_until("a healthy learner is promoted", leaver, cluster.is_settled)
 
     async def recover_and_meet_lost_members(self) -> None:

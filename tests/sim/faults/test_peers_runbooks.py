@@ -1,0 +1,72 @@
+"""A run with ``peers`` finds planted bugs in the life cycle."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from tercet.core import lifecycle
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.net.common.safeguards import Safeguard
+from tercet.net.node.incarnation_guard import IncarnationGuard
+from tercet.net.startup.auto_promote import AutoPromoter
+
+
+def found_with_empty_majority(original: Any, own: Any, reports: Any) -> Any:
+    peers = {name: url for name, url in own.peers.items() if not isinstance(reports[url], str)}
+    if len(peers) != 2:
+        return original(own, reports)
+    reports = {url: replace(reports[url], peers=peers) for url in peers.values()}
+    return original(replace(own, peers=peers), reports)
+
+
+def leave_in_any_health(original: Any, members: Any, member: Any, _problems: Any) -> Any:
+    return original(members, member, {})
+
+
+def take_all_for_absent(original: Any, members: Any, node: Any, _absent: Any) -> Any:
+    return original(members, node, [member.id for member in members])
+
+
+def without(disabled: str) -> tuple[Any, str, Callable[..., bool]]:
+    return Safeguard, "is_enabled", lambda original, safeguard, environment: safeguard != disabled
+
+
+#: The runbook, the violated property, the owner of a function, its name, and a replacement that also
+#: receives the original.
+BUGS = [
+    ("lost-disks", "one founding", lifecycle, "decide_empty", found_with_empty_majority),
+    ("lost-disks", "no founding by a node that has seen a cluster", *without("seen-cluster")),
+    ("lost-disks", "a backup waits beside its cluster", *without("other-history")),
+    ("leave-and-join", "a departure keeps the quorum", lifecycle, "decide_leave", leave_in_any_health),
+    ("leave-and-join", "only a healthy learner is promoted", AutoPromoter, "_check_lag", lambda *_: None),
+    ("stray-nodes", "no voter is evicted", lifecycle, "decide_join", take_all_for_absent),
+    ("stray-nodes", "a stray node stays out", lifecycle, "check_lists", lambda *_: None),
+    ("stray-nodes", "a stray node stays out", *without("cluster-token")),
+    ("stray-nodes", "a stray node stays out", *without("stored-address")),
+    ("lost-members-return", "a recovery leaves one cluster", IncarnationGuard, "_abstains", lambda *_: False),
+    ("lost-members-return", "a superseded member stays stopped", *without("stored-successor")),
+]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("runbook", "rule", "owner", "name", "bug"), BUGS)
+def test_runbook_finds_a_planted_bug(
+    runbook: str, rule: str, owner: Any, name: str, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: bug(original, *arguments))
+    plan = Plan(
+        seed=1,
+        seconds=0.5,
+        clients=1,
+        workloads=("register",),
+        has_peers=True,
+        runbook=runbook,
+        fail_fast=True,
+    )
+    outcomes = (run_plan(replace(plan, seed=seed))[0] for seed in range(1, 5))
+    assert rule in (violation.property for outcome in outcomes for violation in outcome.violations)
