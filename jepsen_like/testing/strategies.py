@@ -6,8 +6,10 @@ changes the whole run. So ``check`` turns that phase off, and shrinks the failur
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
 
 from hypothesis import currently_in_test_context, note
@@ -20,21 +22,18 @@ from tercet.sim.violation import PropertyViolation
 
 from ..campaign.constraints import parse_constraints
 from ..campaign.plan import Plan, RunResult, run_plan, timeline_of
-from ..campaign.planner import TABLE, draw_plan
+from ..campaign.planner import draw_plan
 from ..campaign.runner import shrink_run
 from ..history.format import Operation
-from ..workloads.registry import WORKLOADS
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-#: The feature workloads that check keys, leases and watches of the v3 API.
-_KEY_VALUE_FEATURES: Final = (
-    "auto-compaction", "client-api", "concurrent-calls", "large-range", "leases", "lock", "monotonic-reads",
-    "stale-read", "transactions", "unusual-requests", "watchers",
-)  # fmt: skip
-#: The sizes of examples: whether a plan is like an opening run, and its number of feature workloads.
-#: Hypothesis prefers the first one in its first examples.
-_SIZES: Final = ((True, 0), (True, 2), (True, 2), (False, 1), (False, 2))
+#: Multiplies the weights of a campaign, by factor and row. Independent draws need more runs than a covering
+#: design to combine ``peers``, a state machine and ``spread`` with each fault, so more plans have all three.
+_EMPHASIS: Final = {("start", "peers"): 3, ("spread", ""): 0.3}
+#: Most plans are like the opening runs of a campaign, which cost the least to run and to shrink.
+_OPENING_FRACTION: Final = 0.75
+_FRACTION_STEPS: Final = 2**16
 _SHRINK_RUNS: Final = 200
 _SHRINK_SECONDS: Final = 60.0
 
@@ -46,7 +45,7 @@ def plans(
 
     Args:
         faults: As ``--faults``: "all", "none", "scenarios[:NAME]", "lasting[:NAME]", or kinds and families.
-        workloads: As ``--workload``. "" chooses among those for keys, leases and watches of the v3 API.
+        workloads: As ``--workload``. "" chooses among all, usually with a state machine and ``spread``.
         members: The cluster sizes to choose from, each 1 to 9. Empty selects 1, 2, 3 and 5.
         seconds: The duration of the faults in virtual time, >= 0.1. None fits it to the faults.
 
@@ -55,39 +54,33 @@ def plans(
     """
     if not (isinstance(faults, str) and isinstance(workloads, str) and isinstance(members, Sequence)):
         raise TypeError('plans takes strings and a list: faults="kill,pause", workloads="txn", members=[3]')
-    main = _repeated(
-        {name: row.weight for name, row in TABLE["main"].items() if WORKLOADS[name].checker == "etcd"}
-    )
     constraints = parse_constraints(faults, workloads, members, seconds)
-    constraints = constraints.with_defaults(main=main, feature=_KEY_VALUE_FEATURES, machine=(), bridges=())
-
-    def plan() -> Plan:
-        entropy = draw_integer(0, 2**64 - 1)
-        size = draw_integer(0, len(_SIZES) - 1)
-        is_opening, feature_count = _SIZES[size]
-        # Hypothesis tries a first draw with the smallest size, and then again with another one.
-        seed = stream(entropy, f"size/{size}").getrandbits(32)
-        return draw_plan(_DrawnChoices(seed, is_opening), replace(constraints, feature_count=feature_count))
-
-    return st.builds(plan)
+    return st.builds(lambda: draw_plan(_DrawnChoices(), constraints))
 
 
 class _DrawnChoices:
     """``Choices`` that Hypothesis makes."""
 
-    def __init__(self, seed: int, is_opening: bool) -> None:
-        self.seed = seed
-        self.is_opening = is_opening
-        self._rng = stream(seed, "drawn choices")
+    def __init__(self) -> None:
+        # Hypothesis tries a first draw with zeros after it, and then again with other values.
+        first_draw = draw_integer(0, 2**64 - 1)
+        second_draw = draw_integer(0, 2**64 - 1)
+        self._rng = stream(first_draw, f"drawn choices/{second_draw}")
+        self.seed = self._rng.getrandbits(32)
+        self.is_opening = second_draw == 0 or self._draw_fraction() < _OPENING_FRACTION
+        self._is_first_example = first_draw == second_draw == 0
 
     def pick(self, factor: str, weights: Mapping[str, float], group: Hashable) -> str:
-        values = _repeated(weights)
-        self._rng.shuffle(values)  # Hypothesis prefers small integers, which must not favor any row
-        return values[draw_integer(0, len(values) - 1)]
+        weights = {value: weight * _EMPHASIS.get((factor, value), 1) for value, weight in weights.items()}
+        if self._is_first_example:  # every test repeats it, so it has the most important rows
+            weights = {value: 1 for value in weights if weights[value] == max(weights.values())}
+        ends = list(accumulate(weights.values()))
+        return list(weights)[bisect(ends, self._draw_fraction() * ends[-1])]
 
-
-def _repeated(weights: Mapping[str, float]) -> list[str]:
-    return [value for value, weight in weights.items() for _ in range(round(weight))]
+    def _draw_fraction(self) -> float:
+        """Draw from [0, 1). The offset makes it uniform, although Hypothesis prefers small values."""
+        offset = self._rng.random()
+        return (offset + draw_integer(0, _FRACTION_STEPS - 1) / _FRACTION_STEPS) % 1
 
 
 @dataclass(frozen=True)

@@ -157,7 +157,12 @@ def test_run_without_a_verdict_does_not_pass(tmp_path: Path) -> None:
         check(Plan.of(seed=1, nodes=1, seconds=0.1, workloads=[str(workload)]))
 
 
-def test_examples_begin_small_differ_and_have_the_faults_of_a_campaign() -> None:
+def has_readme_stack(plan: Plan) -> bool:
+    has_machine = any(name.startswith("machine") for name in plan.workloads)
+    return plan.has_peers and has_machine and any(name.startswith("spread") for name in plan.workloads)
+
+
+def test_examples_differ_and_have_the_readme_stack_and_the_faults_of_a_campaign() -> None:
     drawn: list[Plan] = []
 
     @seed(1)
@@ -166,11 +171,14 @@ def test_examples_begin_small_differ_and_have_the_faults_of_a_campaign() -> None
         drawn.append(plan)
 
     draw()
-    assert not drawn[0].features and drawn[0].seconds < 10
-    assert len({repr(plan) for plan in drawn}) == len(drawn) == 100
+    assert drawn[0].seconds < 10 and has_readme_stack(drawn[0])
+    assert sum(map(has_readme_stack, drawn)) > 35
+    assert sum(plan.main_workload == "machine-register" for plan in drawn) > 7
+    assert any(not plan.has_peers for plan in drawn)
+    assert len({plan.seed for plan in drawn}) == len(drawn) == 100
     assert all(plan.schedule or plan.lasting for plan in drawn)
     assert sum(any(fault.event for fault in plan.schedule) for plan in drawn) > 60
-    assert sum(len(plan.schedule) > 40 for plan in drawn) > 10
+    assert sum(len(plan.schedule) > 25 for plan in drawn) > 5
     kinds = {fault.kind.partition(":")[0] for plan in drawn for fault in plan.schedule}
     assert len(kinds.intersection(parse_kinds("all"))) > 0.85 * len(parse_kinds("all"))
 
