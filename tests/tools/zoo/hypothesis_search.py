@@ -10,8 +10,8 @@ import msgspec
 from hypothesis import given, seed
 
 from tercet import PropertyViolation
+from tercet.jepsen_like.campaign.plan import mutation_named
 from tercet.jepsen_like.campaign.progress import echo_json
-from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.strategies import Plan, check, plans
 
 from .commands import resolve_names
@@ -37,6 +37,7 @@ def search_hypothesis(
 ) -> Search:
     """Run the test with a planted bug until it fails, ends, or has used up the CPU time."""
     search = Search(mutation, hypothesis_seed)
+    plant_bug = mutation_named(mutation)
     started = time.process_time()
 
     @seed(hypothesis_seed)  # this also turns the example database off
@@ -57,7 +58,7 @@ def search_hypothesis(
             search.cpu_seconds = round(time.process_time() - started, 2)
 
     try:
-        with suppress(_Stop), MUTATIONS[mutation].apply():
+        with suppress(_Stop), plant_bug():
             test_linearizable()
     except (PropertyViolation, RuntimeError) as error:  # a run without a verdict ends the test, as a miss
         search.report = str(error)
@@ -65,7 +66,7 @@ def search_hypothesis(
 
 
 @click.command()
-@click.argument("bugs", nargs=-1, required=True, callback=resolve_names, metavar="BUG...")
+@click.argument("bugs", nargs=-1, callback=resolve_names, metavar="[BUG]...")
 @click.option("--seed", "seeds", type=int, multiple=True, default=(1,), help="Hypothesis seed; repeatable.")
 @click.option("--cpu-seconds", type=click.FloatRange(min=0, min_open=True), default=120.0, show_default=True,
               help="A test starts no further run after this CPU time.")  # fmt: skip
@@ -77,8 +78,9 @@ def main(
     """Plant each bug, and report the runs and CPU seconds until the documented test first fails.
 
     The test has Hypothesis's default of 100 examples. A missed bug does not change the exit code.
+    Without BUG, it tests the source as it is, for a bug that you have planted by hand.
     """
-    for name in bugs:
+    for name in bugs or ("",):
         for hypothesis_seed in seeds:
             search = search_hypothesis(name, hypothesis_seed, cpu_seconds, reports=reports)
             if as_json:
