@@ -136,6 +136,7 @@ def _rejecting_take(cluster: Cluster, name: str) -> Callable[[], list[Event]]:
     rejected_commands: set[int] = set()  # their next proposal is accepted
 
     def take() -> list[Event]:
+        """Reject in the task of the node, as the limit on uncommitted entries does."""
         for data in [*queue.entries, *(change.context for change in queue.changes)]:
             command = data[0]
             # Without calls, the writes are those of timers, an activation or an operation.
