@@ -136,6 +136,8 @@ def describe_size(outcome: RunResult) -> str:
     text = f"{', '.join(sizes)}, {outcome.virtual_seconds:.1f} s"
     if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):  # "0 faults" alone would be false
         text += f", and {counted(proxy_faults, 'proxy fault')}"
+    if plan.founding_fault:
+        text += f", founded under {plan.founding_fault}"
     return text
 
 

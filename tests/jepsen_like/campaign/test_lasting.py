@@ -33,6 +33,8 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
     assert outcome.faults_fired.keys() >= {fault.kind for fault in conditions.faults}
     assert not describe_size(outcome).startswith("0 faults")
     assert "schedule  0 faults" not in describe_run(Path(), outcome, record)
+    outcome.plan = msgspec.structs.replace(outcome.plan, founding_fault="kill")
+    assert describe_size(outcome).endswith("founded under kill")
     completed = {operation.f for operation in record.history.operations if operation.outcome == "ok"}
     assert completed >= {"progress.get", "progress.put", "progress.renew", "progress.event"}
 
