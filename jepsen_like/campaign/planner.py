@@ -252,9 +252,8 @@ class _Draft:
 
     def _pick_loads(self) -> None:
         kinds = tuple(self.pick("load") for _ in range(_LOADS_PER_RUN))
-        is_embedded = self.pick("load client") == "embedded"
-        has_auth = self.pick("load access") == "authenticated"
-        self.update(loads=Loads(kinds, is_embedded, has_auth))
+        client = self.pick("load client")
+        self.update(loads=Loads(kinds, is_embedded="embedded" in client, has_auth="auth" in client))
         # These have time limits that assume nearby members, and some lower the limits of state machines.
         self.weights |= {factor: {} for factor in (*_FEATURE_FACTORS, "runbook")}
 
@@ -569,8 +568,7 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
     # This workload needs simulated threads, which about double the CPU time of a run.
     "bridges": {"": Row(weight=30), "client-bridges": Row()},
     "load": {name: Row(weight=2 if name in ("commands", "timers", "events") else 1) for name in LOAD_KINDS},
-    "load client": {"remote": Row(weight=2), "embedded": Row()},
-    "load access": {"anonymous": Row(), "authenticated": Row()},
+    "load client": dict.fromkeys(("remote", "remote with auth", "embedded", "embedded with auth"), Row()),
     "outage": {
         "leader loses power": Row(faults=partial(_leader_outage, "power-cut")),
         "leader freezes": Row(faults=partial(_leader_outage, "pause")),
