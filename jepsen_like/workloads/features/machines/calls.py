@@ -49,6 +49,7 @@ _machine_workload(
 )(check_subscriptions)
 _machine_workload(
     "machine-timers",
+    needs_final=True,
     summary="Failing timers are retried, suspended and cancelled as their model predicts.",
     options={"machines": (definition_of(Bell),)},
 )(check_timers)

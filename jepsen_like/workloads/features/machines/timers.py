@@ -253,6 +253,8 @@ class _ArmedTimers:
             remaining: The kinds of the timers that must stay set.
             succeeded: The kinds of the timers that must each have succeeded exactly once.
         """
+        # After a timeout, continue here. The next group of timers would replace one that never fires.
+        self.feature.deferred_check = partial(self._check_final_state, remaining, succeeded)
         async for _ in poll_until_timeout(self.feature, waiting_for="a retried timer"):
             await self._refresh_inspected_timers()
             self._check_inspected_timers(required=remaining)
@@ -260,6 +262,7 @@ class _ArmedTimers:
                 break
         recorded = await call(self.feature, Bell.read)
         self.feature.check_equal("the timers that have fired", recorded, sorted(succeeded))
+        self.feature.deferred_check = None
 
     async def _check_time_reset(self) -> None:
         """Call ``ResetTime``, and check that it does not lengthen the wait for the timer "last"."""
