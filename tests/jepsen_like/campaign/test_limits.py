@@ -49,13 +49,13 @@ def test_every_limit_meets_every_workload() -> None:
             continue
         for name in plan.workloads:
             kinds_by_workload.setdefault(name, []).append({fault.kind for fault in plan.schedule})
-    del kinds_by_workload["client-bridges"]  # it has too few runs for a share
 
     too_rare = [
         (name, kind)
         for name, runs in kinds_by_workload.items()
         for kind, share_min in SHARES_MIN.items()
-        if sum(kind in kinds for kinds in runs) < share_min * len(runs)
+        # A rare workload has too few runs for a share.
+        if len(runs) >= 50 and sum(kind in kinds for kinds in runs) < share_min * len(runs)
     ]
     assert too_rare == []
 
