@@ -18,6 +18,7 @@ It writes with the os module, which a campaign does not simulate: >
 A campaign can reach it, but the recorded runs did not: >
   --downgrade-check-time --reported-version SyncClient.sleep SyncTransaction.get SyncTransaction.put
   /tercetpb.ClusterHealth/Incarnation --peers Client.spread Spread.changes Spread.placement
+  /tercetpb.Machines/TableKeys Job.fenced_call LeaderHandle.fenced_call LockHandle.fenced_call
 
 A campaign embeds no member; the state machine in tests/net/lifecycle calls it under faults: >
   Client.leave
