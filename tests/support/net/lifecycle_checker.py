@@ -33,6 +33,7 @@ class LifecycleChecker:
         self._serving_since: dict[Node, float] = {}
         self._stopped_at: dict[int, float] = {}  # when no member of each incarnation was last running
         self._witnesses: dict[Node, float] = {}  # the start of each empty process that has seen a cluster
+        self._witnesses_by_cluster: dict[int, list[Node]] = {}  # those that were running at its founding
         self._superseded: set[tuple[int, int]] = set()  # member IDs, with their incarnations
         self._violations: list[Violation] = []
         site.on_start = MembershipChecker(site.world._cluster, self._violations.append).on_start
@@ -50,6 +51,10 @@ class LifecycleChecker:
         for incarnation in set(self._incarnations) - running:
             self._stopped_at[incarnation] = now
         self._check_strays_stay_apart()
+        # A cluster may first serve long after its founding, if its directories were missing meanwhile.
+        witnesses = [node for node, started_at in self._witnesses.items() if node.started_at == started_at]
+        for start in site.starts:
+            self._witnesses_by_cluster.setdefault(start.cluster_id, witnesses)
         for node in site.nodes.values():
             self._record_witness(node)
             self._check_exit(node)
@@ -125,9 +130,8 @@ class LifecycleChecker:
         was_alone = any(latest.get(lost_id) == (lost_id,) for lost_id in lost_ids)
         has_lost_majority = was_alone or (len(lost_ids) > 1 and self.has_lost_quorum(lost_ids))
         assert has_lost_majority, "two clusters have accepted writes"
-        for witness, started_at in self._witnesses.items():
-            is_founder = node.lists(witness) and witness.started_at == started_at
-            assert not is_founder, f"{witness.host} has seen a cluster, and has founded another one"
+        for witness in self._witnesses_by_cluster[node.member.cluster_id]:
+            assert not node.lists(witness), f"{witness.host} has seen a cluster, and has founded another one"
 
     def _check_split(self, node: Node) -> None:
         """Allow a node to serve alongside another incarnation only if its side could not see that one."""
