@@ -361,7 +361,7 @@ def check_lists(voters: Sequence[MemberView]) -> Wait | None:
         return None
     return Wait(
         f"each voter must list a majority of {', '.join(names)}: "
-        f"extend peers on {', '.join(short)}, and restart"
+        f"extend peers on {', '.join(short)}, and restart; replace or remove a voter that cannot return"
     )
 
 

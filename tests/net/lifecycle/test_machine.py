@@ -42,7 +42,7 @@ SAMPLE_SECONDS = 0.25
 RESTART_SECONDS = 2  # between two starts by the service manager
 FORCE = {"force_new_cluster": True}
 OUTCOMES: Counter[str] = Counter()
-REMEDY = "stop one|stop all nodes|aside|member remove|correct the lists"
+REMEDY = "stop one|stop all nodes|aside|member remove|replace or remove|correct the lists"
 
 #: The founder and the newest node are the most interesting ones.
 indexes = st.sampled_from((0, -1, 1, 2, 3, 0, -1))
@@ -462,6 +462,27 @@ def test_replacement_does_not_wait_for_a_node_that_the_list_of_the_lost_member_b
     machine.add(count=2, extend_lists=False, fault=None, pause=3)
     machine.stop(index=0, pause=1)
     machine.leave(group=[2, 0], fault=None, pause=1)
+    machine.teardown()
+
+
+@pytest.mark.costly
+def test_cluster_that_serves_long_after_its_founding_is_not_blamed_on_a_later_node() -> None:
+    machine = LifecycleMachine()
+    crash = ("crash-at-network", 1, 3000, 68)
+    machine.found(world_seed=234, size=2, has_service_manager=True, fault=crash, pause=0.01)
+    machine.miss_directories(group=[1, 0], returns=False, pause=1)
+    machine.add(count=2, extend_lists=True, fault=("crash-at-network", 1, 500, 37), pause=0.3)
+    machine.leave(group=[3], fault=("crash-at-disk", None, 500, 85), pause=0.3)
+    machine.leave(group=[0], fault=("pause", 1, 500, 4), pause=7)
+    machine.teardown()
+
+
+@pytest.mark.costly
+def test_node_that_the_list_of_a_lost_member_blocks_names_a_remedy() -> None:
+    machine = LifecycleMachine()
+    machine.found(world_seed=8, size=2, has_service_manager=False, fault=None, pause=0.01)
+    machine.add(count=2, extend_lists=False, fault=None, pause=3)
+    machine.restore(index=1, others="running", pause=1)
     machine.teardown()
 
 
