@@ -482,7 +482,7 @@ class _Procedure:
         await self._check_data("a new member has all writes", lost[0])
 
     async def restore_alone_and_lose_all_disks(self) -> None:
-        """Restore one node beside its cluster. Then wipe all nodes but one, and that one too."""
+        """Restore one node alongside its cluster. Then wipe all nodes but one, and that one too."""
         cluster = self._cluster
         last = self._rng.choice(sorted(cluster.names)[1:])  # only the first name can found
         wiped = [name for name in cluster.names if name != last]
@@ -491,16 +491,16 @@ class _Procedure:
         await self._save_snapshot(last, backups.append)
         cluster.wipe(restored)
         await self._sim.start(restored, partial(self._restore_command, [restored], backups[0], 0)).done.wait()
-        await self._check_no_start("a backup waits beside its cluster", [restored])
+        await self._check_no_start("a backup waits alongside its cluster", [restored])
         for name in cluster.names:
             self._inject("kill", name)
-        await self._check_no_start("a backup waits beside its cluster", [restored])
+        await self._check_no_start("a backup waits alongside its cluster", [restored])
 
         for name in wiped:
             cluster.wipe(name)
         await self._check_no_start("no founding without a silent node", wiped)
         cluster.start_one(last)
-        await self._check_no_start("no founding beside a node with data", wiped)
+        await self._check_no_start("no founding alongside a node with data", wiped)
         cluster.wipe(last)
         await self._check_no_start("no founding by a node that has seen a cluster", cluster.names)
 

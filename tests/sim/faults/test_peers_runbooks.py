@@ -40,7 +40,7 @@ def without(disabled: str) -> tuple[Any, str, Callable[..., bool]]:
 BUGS = [
     ("lost-disks", "one founding", lifecycle, "decide_empty", found_with_empty_majority),
     ("lost-disks", "no founding by a node that has seen a cluster", *without("seen-cluster")),
-    ("lost-disks", "a backup waits beside its cluster", *without("other-history")),
+    ("lost-disks", "a backup waits alongside its cluster", *without("other-history")),
     ("leave-and-join", "a departure keeps the quorum", lifecycle, "decide_leave", leave_in_any_health),
     ("leave-and-join", "only a healthy learner is promoted", AutoPromoter, "_check_lag", lambda *_: None),
     ("stray-nodes", "no voter is evicted", lifecycle, "decide_join", take_all_for_absent),

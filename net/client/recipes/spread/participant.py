@@ -313,7 +313,7 @@ class Participant:
                 self._claims[key].cancel(Reason.REBALANCED)
 
     def _missing_writes(self, lease: Lease) -> Iterator[Put | Delete]:
-        """Yield the writes that this node owes. A decline must not follow the release of its key."""
+        """Yield the pending writes of this node. A decline must not follow the release of its key."""
         view = self._view
         if self._withdrawal is not None and lease.id in view.listings:
             yield Delete(view.listing_key(lease.id))
