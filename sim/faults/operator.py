@@ -134,7 +134,9 @@ class Operator(Generic[HostsT, ClusterT]):
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
         self.atlas = atlas
         #: The cluster if its nodes have ``peers``, so that they join and leave by themselves.
-        self._with_peers = cluster if isinstance(cluster, Cluster) and cluster.peers else None
+        self._with_peers: Cluster | None = None
+        if isinstance(cluster, Cluster) and cluster.peers:
+            self._with_peers = cluster
 
     @property
     def busy(self) -> tuple[str, ...]:
