@@ -230,6 +230,12 @@ _GENERATORS: Final[Mapping[str, _Generator]] = {
     "/tercetpb.Machines/Events": lambda target, rng: machines_pb2.EventsRequest(
         machine=_machine_call(target, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
     ),
+    "/tercetpb.Machines/TableKeys": lambda target, rng: machines_pb2.TableKeysRequest(
+        machine=_machine_call(target, rng).machine,
+        field="items",
+        cursor=machines_pb2.TableCursor(position=rng.randrange(3), next_key=target.key),
+        wait_ms=rng.randrange(2),
+    ),
     "/tercetpb.Machines/Subscription": lambda target, rng: machines_pb2.SubscriptionRequest(
         machine=_machine_call(target, rng).machine,
         name="fuzz",
