@@ -342,9 +342,15 @@ class _BridgeThread(TrioThread):
                 task.result()  # an error of the cleanup is reported, as on Trio
             raise
         assert task is not None
-        if claim is not None and task.cancelled():
-            return None  # other code has cancelled it, which must not end the block
-        return task.result()
+        try:
+            return task.result()
+        except asyncio.CancelledError as error:
+            if claim is None:
+                raise
+            if task.cancelling():
+                return None  # other code has cancelled it, which must not end the block
+            # It has awaited a cancelled future. Counted as a return, that would repeat without a traceback.
+            raise RuntimeError("the task has raised CancelledError, but was not cancelled") from error
 
     async def ping(self) -> None:
         """On Trio: return once the caller's loop has run a callback; never, while it is blocked or closed."""

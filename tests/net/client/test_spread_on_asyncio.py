@@ -131,3 +131,19 @@ def test_thread_of_anyio_ends_before_its_successor_starts() -> None:
                 assert sorted(steps.values()) == [["x starts"], ["x starts", "x ends", "y starts"]]
 
     run(scenario)
+
+
+def test_task_that_awaits_a_cancelled_future_fails_unlike_one_that_is_cancelled() -> None:
+    async def scenario(cancel_task: bool, db: tercet.Client) -> None:
+        async def task(key: str, held: tercet.LockHandle) -> None:
+            future: asyncio.Future[None] = asyncio.Future()
+            target: Any = asyncio.current_task() if cancel_task else future
+            target.cancel()
+            await future
+
+        async with db.spread("work", ["a"], task):
+            await asyncio.sleep(1)
+
+    run(partial(scenario, True))
+    with pytest.raises(Exception, match="but was not cancelled"):
+        run(partial(scenario, False))
