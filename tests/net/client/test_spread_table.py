@@ -151,7 +151,7 @@ def test_return_pauses_and_failure_backs_off_for_one_row(log: list[str]) -> None
     assert log and not any("task of 1" in message for message in log)
 
 
-def test_write_of_unknown_outcome_gives_only_its_bucket_a_new_token() -> None:
+def test_write_of_unknown_outcome_gives_only_its_bucket_a_new_token(log: list[str]) -> None:
     async def test(env: ClusterEnv, db: tercet.Client, tasks: Any) -> None:
         abandoned: list[tercet.LockHandle] = []
 
@@ -170,6 +170,8 @@ def test_write_of_unknown_outcome_gives_only_its_bucket_a_new_token() -> None:
                 assert (held.revision > old.revision) == (held.key == old.key)
 
     run(test, rows=20)
+    [warning] = log
+    assert "task of 0 " in warning and "unknown outcome" in warning
 
 
 def test_task_that_always_abandons_a_write_does_not_claim_its_bucket_in_a_busy_loop() -> None:
@@ -200,6 +202,40 @@ def test_row_that_is_inserted_again_waits_for_its_own_cleanup_only() -> None:
             await until(lambda: tasks.started[-1].key == 0, 3.1)
 
     run(test, rows=1)
+
+
+@pytest.mark.parametrize("reason", ["row-deleted", "left"])
+def test_warning_names_the_row_whose_task_is_slow_to_end(log: list[str], reason: str) -> None:
+    async def task(key: int, held: tercet.LockHandle) -> None:
+        with trio.CancelScope(shield=key == 7):
+            await trio.sleep(3)
+
+    async def test(env: ClusterEnv, db: tercet.Client, tasks: Any) -> None:
+        async with db.spread("work", Jobs.rows, task):
+            await trio.sleep(1)
+            if reason == "row-deleted":
+                await db.call(Jobs.clear)
+                await trio.sleep(3)
+
+    run(test, rows=12)
+    [warning] = log
+    assert f"the task of 7 in spread 'work' was cancelled ({reason}), but has not ended" in warning
+
+
+@pytest.mark.parametrize("level", ["INFO", "DEBUG"])
+def test_rows_that_do_not_fail_are_logged_only_at_debug(log: list[str], caplog: Any, level: str) -> None:
+    async def task(key: int, held: tercet.LockHandle) -> None:
+        if key == 0:
+            raise tercet.Rejected("no")
+
+    async def test(env: ClusterEnv, db: tercet.Client, tasks: Any) -> None:
+        async with db.spread("work", Jobs.rows, task, node="x"):
+            await trio.sleep(1)
+
+    caplog.set_level(level, "tercet.spread")
+    run(test, rows=2)
+    assert any("failed" in message for message in log)
+    assert any("returned" in message for message in log) == (level == "DEBUG")
 
 
 def test_tasks_follow_the_rows_of_a_restored_cluster() -> None:

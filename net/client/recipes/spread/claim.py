@@ -37,10 +37,13 @@ class _Cancellable(LockHandle):
 class Claim(_Cancellable):
     """One acquisition of a key. Its node releases it once it is cancelled and its runs have ended."""
 
-    is_deleted = False
-    is_slow_to_end = False
-    #: The class name of the error for which the node declines the key. None: it does not.
-    failure: str | None = None
+    def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
+        super().__init__(key, revision, lease)
+        self.is_deleted = False
+        self.is_slow_to_end = False
+        #: The class name of the error for which the node declines the key. None: it does not.
+        self.failure: str | None = None
+        self.running: dict[Run, object] = {}  # each with the key that its task was given
 
 
 class Run(_Cancellable):

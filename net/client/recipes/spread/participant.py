@@ -217,6 +217,7 @@ class Participant:
                 for key, claim in self._serving.items():
                     if claim.reason is not None:
                         self._report_if_slow(key, claim)
+                self._runner.report_slow_cleanups()
                 self._runner.limiter.end_due_intervals()
                 self._notify()
 
@@ -401,8 +402,8 @@ class Participant:
         cancelled_at = self._cancelled_at.setdefault(key, now)
         if now >= cancelled_at + SLOW_CLEANUP_SECONDS and not claim.is_slow_to_end:
             claim.is_slow_to_end = True
-            template = "{task} was cancelled ({reason}), but has not ended; its next start may have to wait"
-            self._runner.warn(template, task=self._runner.describe(key), reason=str(claim.reason))
+            for run in claim.running:
+                self._runner.expect_end(run, seconds=0)
 
     def _report_outage(self, error: TercetError) -> None:
         if not self._is_leaving:

@@ -15,6 +15,7 @@ from tercet.net.statemachine.errors import StateMachineError
 from tercet.net.world import World
 
 from ...bridges.bridge import TaskNotAsync, is_client_error
+from ...encoding import decode
 from .claim import Claim, Run
 
 _DEFAULT_LOGGER: Final = logging.getLogger("tercet.spread")
@@ -46,9 +47,11 @@ class Runner:
         self.name = name
         self.node = node
         self.limiter = WarningLimiter(world.clock.monotonic, self._log_summary)
+        self.run_log_level = logging.INFO  # of starts, and of ends other than failures
         self._world = world
         self._task = task
         self._running = 0
+        self._end_due_at: dict[Run, float] = {}  # on the monotonic clock
 
     async def repeat(self, key: str, claim: Claim) -> None:
         """Run the task of a listed key again and again, until it fails or the claim is lost."""
@@ -71,6 +74,7 @@ class Runner:
     async def run(self, key: object, run: Run) -> Reason:
         """Run the task once, and return why it has ended. Raise only ``TypeError``, if it is not async."""
         self._running += 1
+        run.claim.running[run] = key
         self.report(TaskEvent("start", self.name, self.node, key, run.revision))
         try:
             with run.cancel_scope:
@@ -89,7 +93,12 @@ class Runner:
                 reason = run.reason or run.claim.reason or Reason.LEASE_ENDED
             else:
                 reason = Reason.RETURNED if run.error is None else Reason.FAILED
+            was_claimed = not run.claim.lost
             run.end()
+            if was_claimed and run.claim.reason is Reason.UNKNOWN_WRITE:
+                template = "{task} has ended after a write of unknown outcome, so its node releases {claim}"
+                self.warn(template, task=self.describe(key), claim=decode(run.key))
+            del run.claim.running[run]
             self._running -= 1
             self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason))
         return reason
@@ -100,7 +109,8 @@ class Runner:
 
     def report(self, event: TaskEvent) -> None:
         """Log and count an event."""
-        LOGGER.get().info("%s", str(event), extra={"spread": event})
+        level = logging.INFO if event.kind == "move" or event.reason is Reason.FAILED else self.run_log_level
+        LOGGER.get().log(level, "%s", str(event), extra={"spread": event})
         labels = {} if event.reason is None else {"reason": event.reason.value}
         self._world.probe.count(_COUNTERS[event.kind], block=self.name, **labels)
         self._world.probe.gauge("tercet_spread_tasks", self._running, block=self.name)
@@ -110,6 +120,21 @@ class Runner:
         """Log a warning, at a limited rate for each ``template``."""
         if self.limiter.try_admit("warn", template, fields):
             LOGGER.get().warning("%s", template.format_map(fields))
+
+    def expect_end(self, run: Run, seconds: float) -> None:
+        """Count the cleanup of a cancelled ``run`` as slow unless it ends within ``seconds``."""
+        self._end_due_at[run] = self._world.clock.monotonic() + seconds
+
+    def report_slow_cleanups(self) -> None:
+        """Warn of each run that has not ended when expected. Call this periodically."""
+        template = "{task} was cancelled ({reason}), but has not ended; its next start may have to wait"
+        for run, due_at in list(self._end_due_at.items()):
+            if self._world.clock.monotonic() < due_at:
+                continue
+            del self._end_due_at[run]
+            if run in run.claim.running:
+                task = self.describe(run.claim.running[run])
+                self.warn(template, task=task, reason=str(run.reason or run.claim.reason))
 
     def _report_bug(self, key: object, error: BaseException) -> None:
         if self.limiter.try_admit("error", "a task has failed", {"key": key, "error": type(error)}):

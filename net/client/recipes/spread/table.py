@@ -9,6 +9,7 @@ and after the row's previous run had ended. So a row that a run has deleted gets
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ from tercet.net.statemachine.definition import definition_of
 
 from ...rpc.client import RpcClient
 from .claim import Claim, Run
-from .participant import Participant
+from .participant import SLOW_CLEANUP_SECONDS, Participant
 from .runner import BACKOFF_SECONDS_MAX, Runner, pause_after
 from .table_view import TableView, bucket_names
 from .view import Spread
@@ -48,6 +49,7 @@ class TableTasks:
         self._codec = definition.tables[table.name].key
         self._clock = client.world.clock
         self._runner = runner
+        runner.run_log_level = logging.DEBUG  # rows can come and go a hundred times per second
         self._release_reasons: dict[str, Reason | None] = {}  # of the previous claim of each bucket
         self._participant = Participant(
             client, runner, bucket_names(), self._serve, ttl, has_access=lambda: not self._view.is_rejected
@@ -95,7 +97,7 @@ class TableTasks:
                         elif row_key in present:
                             row.inserted_again.set()
                         elif row.run is not None:
-                            tasks.start_soon(row.run.cancel_after_calls, Reason.ROW_DELETED)
+                            tasks.start_soon(self._cancel_deleted, row.run)
                         await trio.lowlevel.checkpoint()  # an embedded member shares this loop
         except BaseExceptionGroup as group:
             # With ``except*``, the error would stay in a group with the cancellations of other rows.
@@ -105,6 +107,11 @@ class TableTasks:
         finally:
             del self._view.listeners[bucket]
             self._release_reasons[bucket] = claim.reason
+
+    async def _cancel_deleted(self, run: Run) -> None:
+        """Cancel the run of a deleted row, and warn if it is slow to end."""
+        await run.cancel_after_calls(Reason.ROW_DELETED)
+        self._runner.expect_end(run, SLOW_CLEANUP_SECONDS)
 
     async def _repeat(self, row_key: bytes, row: _Row, present: set[bytes], claim: Claim) -> None:
         """Run the task of a row again and again, while the row is ``present`` and the claim is held."""
