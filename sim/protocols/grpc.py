@@ -28,11 +28,11 @@ _PRIORITY_BYTES: Final = 5
 _TABLE_BYTES_MAX: Final = 1 << 20  # the peers may have agreed on a larger table than HPACK's default
 _SUBJECT_CHARS: Final = 60
 #: The methods of a cluster that change nothing.
-_READ: Final = re.compile(
-    r"Range.*|Watch|Observe|Leader|Events|Inspect|TableKeys|Lease(TimeToLive|Leases)|.*(List|Get)"
-)
-#: The methods that a client calls to log in and to choose a member.
-_ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check")
+_READ: Final = re.compile(r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)")
+#: The reads that a client makes to log in, to choose a member, and to follow a table for ``spread``.
+_ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check|TableKeys")
+#: The keys with which ``spread`` places its tasks. A task's write with ``held`` also names another key.
+_SPREAD_PREFIX: Final = b"tercet/spread/"
 #: The fields that name the subject of a request.
 _SUBJECT_FIELDS: Final = ("key", "name", "machine", "method")
 #: The responses that show whether their request has found or changed anything, with the field that does.
@@ -216,7 +216,8 @@ def _describe_request(path: str, message: _Message) -> Exchange:
     request = parse(path, message, is_request=True)
     subjects = [] if request is None else list(dict.fromkeys(_subjects(request)))
     subject = describe_bytes(b" ".join(subjects), _SUBJECT_CHARS)
-    is_routine = _ROUTINE.fullmatch(name) is not None
+    is_of_spread = bool(subjects) and all(key.startswith(_SPREAD_PREFIX) for key in subjects)
+    is_routine = is_of_spread or name == "OpenSession" or _ROUTINE.fullmatch(name) is not None
     exchange = Exchange(
         call=f"{name} {subject}".strip(),
         request=(message.start, message.end),
