@@ -206,12 +206,16 @@ class RequestFaults:
         """Yield the attempts at the points of one distinct request, which earlier baselines may have too."""
         # Equal requests may differ in their effects. The lowest value is the most important one.
         effect = min(point.request.effect for point in group if point.request is not None)
-        rank_at_change = _RANK_AT_LOCAL_CHANGE if group[0].io.event == "call" else _RANK_AT_CHANGE
+        is_local = group[0].io.event == "call"
+        rank_at_change = _RANK_AT_LOCAL_CHANGE if is_local else _RANK_AT_CHANGE
         rank_by_fault = rank_at_change if effect is Effect.CHANGE else _RANK_ELSEWHERE
         fault_count = len(self.kinds_before(group[0]))
         group_rank = _RANK_BY_EFFECT[effect] + fault_count + earlier_baselines
+        on_second_host = next((point for point in group if point.io.host != group[0].io.host), None)
         for occurrence, attempt in _attempts_in_group(self, group, effect):
-            rank = group_rank + rank_by_fault[attempt.name] + occurrence.rank
+            # The first host is often the leader, which forwards nothing, so its request cannot arrive late.
+            ranks_as_first = is_local and attempt.name == _LATE and occurrence.point is on_second_host
+            rank = group_rank + rank_by_fault[attempt.name] + (0 if ranks_as_first else occurrence.rank)
             is_optional = fault_count > 0 and rank >= _OPTIONAL_RANK
             is_frequent = len(group) > _RARE_OCCURRENCES_MAX
             priority = Priority(is_optional, rank, is_frequent, negated_time=-occurrence.point.io.at)

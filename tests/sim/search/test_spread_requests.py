@@ -1,0 +1,61 @@
+"""A search aims at the writes of a program's tasks before the requests with which ``spread`` places them."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+import tercet
+from tercet.sim.faults.knobs import override_knobs
+from tercet.sim.search.baselines import BaselinePool
+from tercet.sim.search.budget import Shard
+from tercet.sim.search.fault_lengths import choose_fault_lengths
+from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.point_coverage import PointCoverage
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
+from tercet.sim.testbed.sent_requests import Effect
+
+from tests.support.net.client.spread_table import Jobs
+from tests.support.sim.embedded import embed
+
+pytestmark = pytest.mark.costly
+
+HOSTS = ("c1", "c2")
+FENCED_WRITE = "local Txn put tercet/spread/work/owners/bucket-# result"
+
+
+async def work(db: tercet.Client, _row: int, held: tercet.LockHandle) -> None:
+    await db.put("result", "x", held=held)
+
+
+async def serve(name: str) -> None:
+    async with embed(name, HOSTS, machines=[Jobs]) as db, db.spread("work", Jobs.rows, work, db):
+        await db.call(Jobs.change, list(range(6)), [])
+        await trio.sleep_forever()
+
+
+@pytest.fixture(scope="module")
+def baseline() -> SimulationResult:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        for name in HOSTS:
+            world.host(name, serve, name)
+        await trio.sleep(3)
+
+    with override_knobs({"spread.buckets": 5}):
+        result = run_test(test, WorldConfig(members=0, clients=0, limit=60), TestPlan())
+    assert result.error is None
+    return result
+
+
+def test_requests_of_spread_are_routine_but_a_write_with_held_is_not(baseline: SimulationResult) -> None:
+    texts = {request.text for request in baseline.sent.requests if request.effect is not Effect.ROUTINE}
+    assert {text for text in texts if "tercet/spread/" in text or "TableKeys" in text} == {FENCED_WRITE}
+
+
+def test_late_write_has_the_first_rank_on_the_leader_and_on_a_follower(baseline: SimulationResult) -> None:
+    pool = BaselinePool(["slow-sender"], choose_fault_lengths(baseline, None), PointCoverage())
+    pool.add(baseline, Shard())
+    first_rank = pool.at_requests[0].priority.rank
+    points = [attempt.points[0] for attempt in pool.at_requests if attempt.priority.rank == first_rank]
+    hosts = {point.io.host for point in points if point.request and point.request.text == FENCED_WRITE}
+    assert hosts == set(HOSTS)
