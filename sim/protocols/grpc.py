@@ -28,7 +28,9 @@ _PRIORITY_BYTES: Final = 5
 _TABLE_BYTES_MAX: Final = 1 << 20  # the peers may have agreed on a larger table than HPACK's default
 _SUBJECT_CHARS: Final = 60
 #: The methods of a cluster that change nothing.
-_READ: Final = re.compile(r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)")
+_READ: Final = re.compile(
+    r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)"
+)
 #: The reads that a client makes to log in, to choose a member, and to follow a table for ``spread``.
 _ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check|TableKeys")
 #: The keys with which ``spread`` places its tasks. A task's write with ``held`` also names another key.
