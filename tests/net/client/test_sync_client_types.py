@@ -32,8 +32,9 @@ def signatures(name: str, ignored: set[str]) -> list[str]:
     kinds = ast.FunctionDef, ast.AsyncFunctionDef
     blocks = [node.orelse if isinstance(node, ast.If) else [node] for node in CLASSES[name].body]
     methods = [node for block in blocks for node in block if isinstance(node, kinds)]
+    methods = [node for node in methods if node.name not in ignored]
     overloads = [node for node in methods if "overload" in map(ast.unparse, node.decorator_list)]
-    hidden = ignored | {node.name for node in overloads}
+    hidden = {node.name for node in overloads}
     return sorted(
         f"{node.name}({ast.unparse(node.args)}) -> {node.returns and ast.unparse(node.returns)}"
         for node in methods
