@@ -83,7 +83,11 @@ function remarkLines(remarks) {
 
 function ownerRow(owner, keys, remarks = []) {
   const badges = keys.map((key) => h("span", { class: "badge" }, abbreviate(key, LABEL_BYTES)));
-  const cells = [owner, plural(keys.length, "key"), [h("div", { class: "row" }, badges), remarkLines(remarks)]];
+  const cells = [
+    owner,
+    plural(keys.length, "key"),
+    [h("div", { class: "row" }, badges), remarkLines(remarks)],
+  ];
   return h("tr", {}, ...cells.map((cell) => h("td", {}, cell)));
 }
 
