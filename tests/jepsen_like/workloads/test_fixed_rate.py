@@ -71,7 +71,7 @@ def test_embedded_load_stops_with_its_member_and_starts_again(fault: str) -> Non
 @pytest.mark.costly
 def test_load_continues_during_a_join_that_outlasts_the_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.sim.run._PAUSE_CLIENTS_SECONDS", 0.0)
-    samples = valid_samples(plan_of("hot-key", seconds=1, schedule="grow@500+400=3"))
+    samples = valid_samples(plan_of("hot-key", seconds=1, has_peers=True, schedule="wipe@500+400:n3"))
     assert sum(sample.seconds for sample in samples if not sample.is_healed) > 3
     assert max(sample.seconds for sample in samples) < 1
 
