@@ -522,7 +522,7 @@ PLANTED_BUGS = {
     "empty node forgets the cluster that it has seen":
         (Safeguard, "is_enabled", all_but("seen-cluster"), "has seen a cluster", "miss_directories"),
     "join ignores the token":
-        (Safeguard, "is_enabled", all_but("cluster-token"), "stray node", "start_namesakes"),
+        (Safeguard, "is_enabled", all_but("cluster-token"), "stray node|is evicted", "start_namesakes"),
     "superseded member stores nothing":
         (Safeguard, "is_enabled", all_but("stored-successor"), "runs again", "restore"),
 }  # fmt: skip
