@@ -9,6 +9,7 @@ import pytest
 import trio
 
 import tercet
+from tercet.net.client.recipes.spread.view import View
 from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.sim.timeline import SpreadEvent
 
@@ -144,6 +145,41 @@ def test_slow_cleanup_delays_only_its_own_key(reason: str, caplog: pytest.LogCap
     tercet.SimulatedWorld(0, members=1).run(test)
     assert slow.overlaps == []
     assert f"'a' in spread 'work' was cancelled ({reason})" in caplog.text
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_departure_is_not_reported_as_the_end_of_a_lease(seed: int) -> None:
+    """The seed decides whether the tasks end before their node deletes its listing."""
+
+    async def task(key: str, held: tercet.LockHandle) -> None:
+        await trio.sleep_forever()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db, db.spread("work", KEYS, task, node="y") as work:
+            async with db.spread("work", KEYS, task, node="x"):
+                await until(lambda: len(events(world, "move")) == 3)
+            await until(lambda: len(events(world, "move")) == 6)
+            assert set((await work.placement()).moves.values()) == {("x", "left")}
+
+    tercet.SimulatedWorld(seed, members=1).run(test)
+
+
+def test_departure_between_two_reads_is_told_by_the_remaining_claims() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db, db.lease(60) as lease:
+            view = View(db._client, "work")
+            rows = [view.listing_key(lease.id), view.claim_key("quick"), view.claim_key("slow")]
+            for row in rows:
+                await db.put(row, "x", lease=lease)
+            async with db.lease(60) as other:
+                await db.put(view.listing_key(other.id), '{"node": "y", "keys": ["quick"]}', lease=other)
+                await view.read()
+                for row in rows[:2]:
+                    await db.delete(row)
+                await view.read()
+            assert view.next_owner("quick", "y").move == ("x", "left")
+
+    tercet.SimulatedWorld(0, members=1).run(test)
 
 
 def test_paused_member_gives_up_its_keys_until_it_recovers() -> None:

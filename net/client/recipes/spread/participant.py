@@ -318,6 +318,7 @@ class Participant:
         view = self._view
         if self._withdrawal is not None and lease.id in view.listings:
             yield Delete(view.listing_key(lease.id))
+            return  # a claim that is deleted at the same revision would look like the end of the lease
         status = self._status(lease)
         for row_key, value in status.items():
             row = view.rows.get(row_key)

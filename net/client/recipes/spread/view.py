@@ -218,8 +218,10 @@ class View:
             reason = Reason.FAILED
         elif unlisted_at is None or unlisted_at > released_at:
             reason = Reason.REBALANCED
-        else:  # the end of a lease deletes all of its rows at one revision
-            reason = Reason.LEASE_ENDED if unlisted_at == released_at else Reason.LEFT
+        elif unlisted_at == released_at and not self.claims.get(claim.lease):
+            reason = Reason.LEASE_ENDED  # it deletes all of the node's rows at one revision
+        else:
+            reason = Reason.LEFT
         previous = owner_of(claim).node
         return Owner(name) if previous == name else Owner(name, (previous, reason))
 
