@@ -347,14 +347,16 @@ class Engine(trio.abc.Clock):
             return trio.run(self._main, async_fn, args, clock=self)
 
     def exit_stack(self) -> ExitStack:
-        """Return a stack for changes to the real process, which ``clean_up_for_stuck_loop`` also unwinds."""
+        """Return a stack for changes to the real process, which ``clean_up_after_loop`` also unwinds."""
         self._exit_stacks.append(ExitStack())
         return self._exit_stacks[-1]
 
-    def clean_up_for_stuck_loop(self) -> None:
-        """Restore the real process from another thread, because the loop's thread will never continue."""
-        escape_guard.hand_over(threading.get_ident())
-        with borrowed_run_loop(self._run_loop), ExitStack() as outer:
+    def clean_up_after_loop(self) -> None:
+        """From another thread, undo the changes to the real process that a frozen or crashed loop leaves."""
+        with ExitStack() as outer:
+            if self._run_loop is not None:  # the main task has not ended
+                escape_guard.hand_over(threading.get_ident())
+                outer.enter_context(borrowed_run_loop(self._run_loop))
             for stack in self._exit_stacks:
                 outer.push(stack)
 

@@ -200,6 +200,9 @@ class Runner:
         Raises:
             RunStopped: The run has not ended by ``stop_at``.
         """
+        # A time limit may have killed the fork server, and with it the result of the set-up.
+        if self.fork_server is not None and (failed_set_up := self.run_set_up()) is not None:
+            raise ForkServerFailed("the set-up has failed when it was repeated") from failed_set_up.error
         self.plan_in_progress = plan
         result = self._run_here_or_forked(plan, trace, records_calls)
         self.plan_in_progress = None
@@ -219,6 +222,7 @@ class Runner:
         if server is not None and server.is_set_up:
             return None
         _require_no_generated_parameters(self._set_up_function, self._generated_names)
+        phase = self.progress.phase
         self.progress.enter_phase("set-up")
         result = self._run_here_or_forked(_SET_UP_PLAN, trace=None, records_calls=False)
         if result.is_rejected:
@@ -227,6 +231,7 @@ class Runner:
             return self._repeat_failed_set_up(result)
         if server is not None:
             server.is_set_up = True
+        self.progress.enter_phase(phase)
         return None
 
     def _repeat_failed_set_up(self, failure: SimulationResult) -> SimulationResult:

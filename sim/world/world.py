@@ -216,13 +216,21 @@ class SimWorld:
                 error = raised
             finally:
                 self._nursery = None
-                for host in self.hosts.values():
-                    for process in host.processes:
-                        process.die()
+                self._end_all_processes()
                 nursery.cancel_scope.cancel()
         if error is not None:
             raise error
         return outcome[0]
+
+    def abort(self, error: BaseException) -> None:
+        """End the run with ``error``. All processes die, so that no shielded task can delay the end."""
+        self.engine.fail(error)
+        self._end_all_processes()
+
+    def _end_all_processes(self) -> None:
+        for host in self.hosts.values():
+            for process in host.processes:
+                process.die()
 
     def start(self, name: str, program: Program) -> Process:
         """Start ``program`` on a host that has no running program. ``restart`` starts the same program."""

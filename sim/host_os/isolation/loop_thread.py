@@ -20,8 +20,6 @@ from typing import Any, Final, TypeVar
 
 import outcome
 
-from tercet.net.real.user_code import raise_in_thread
-
 from ..host_thread import freeze_thread
 from ..kernel import Kernel
 from .barrier import Barrier
@@ -31,14 +29,12 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 T = TypeVar("T")
 
 _POLL_SECONDS: Final = 0.02
-#: After an exception in the waiting thread, the real seconds in which the run may end without force.
-_ORDERLY_END_SECONDS: Final = 1.0
-#: The real seconds for which an interrupted run may unwind.
-_UNWIND_SECONDS: Final = 5.0
+#: The real seconds in which a run may still end after a second Ctrl-C.
+_UNWIND_SECONDS: Final = 3.0
 
 
 class _Interrupted(BaseException):
-    """Ends a run whose caller has received an exception."""
+    """The watchdog has abandoned the run."""
 
 
 def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
@@ -87,9 +83,11 @@ class LoopThread:
         self._kernel = kernel
         #: Confines the thread, and those that it starts.
         self.barrier = Barrier(kernel)
-        #: The watchdog's checks for a hang. Each ``next`` performs one, and yields the real seconds until the
-        #: following one. The thread that waits for the run advances it. It is empty without a watchdog.
-        self.hang_checks: Iterator[float] = iter(())
+        #: Starts the watchdog's checks for a hang. Each ``next`` performs one, and yields the real seconds
+        #: until the following one. The thread that waits for the run advances it.
+        self.hang_checks: Callable[[], Iterator[float]] = lambda: iter(())
+        #: A time limit or a signal has asked the run to end. Nothing that it does from then on is a verdict.
+        self.is_stopping = False
         #: Released when the thread has its result.
         self._finished_lock = allocate_lock()
         #: The outcome of the function; None while it runs.
@@ -106,16 +104,21 @@ class LoopThread:
         self._kernel.hypothesis_context = context_for_thread()
         thread = self._create_thread(function)
         self._finished_lock.acquire()  # the new thread releases it when it has finished
+        escapes = self._kernel.sim.engine.escapes
+        escapes_before_stop = 0
         try:
             thread.start()
             self._wait_for_thread(seconds=inf)
         except BaseException as error:
-            self._fail_run(thread, error)
+            escapes_before_stop = len(escapes)
+            self._stop(error)
             raise
         finally:
             self._join_or_freeze(thread)
             # The barrier blocks the run's real system calls. Let it report the last ones now.
             self.barrier.finish()
+            if self.is_stopping:
+                del escapes[escapes_before_stop:]
 
         result = self._result
         self._result = None
@@ -134,15 +137,16 @@ class LoopThread:
         return threading.Thread(target=target, name=caller.name, daemon=True)
 
     def _join_or_freeze(self, thread: threading.Thread) -> None:
-        """Join the run's thread if it has finished. If it is stuck, clean up in its place."""
+        """Join the run's thread, or freeze it if it is stuck. Then undo the replacements that it has left."""
         has_finished = self._result is not None
         if has_finished:
             thread.join()
         elif thread.ident is not None:  # it has started
-            # Python cannot kill a thread. Stop it forever in case it wakes up, and undo the run's
-            # replacements from here, because it will never do so itself.
+            # Python cannot kill a thread, so stop it forever.
             freeze_thread(thread.ident)
-            self._kernel.sim.engine.clean_up_for_stuck_loop()
+            if (simulated_thread := self._kernel.running_thread) is not None:
+                freeze_thread(simulated_thread.real_thread.ident or 0)
+        self._kernel.sim.engine.clean_up_after_loop()
 
     def abandon(self) -> None:
         """Make ``run`` raise without waiting for the thread."""
@@ -168,42 +172,29 @@ class LoopThread:
         self._result = outcome.capture(call_behind_barrier)
         self._finished_lock.release()
 
-    def _wait_for_thread(self, seconds: float) -> bool:
-        """Wait at most ``seconds`` of real time for the thread, and return whether it has finished.
+    def _wait_for_thread(self, seconds: float) -> None:
+        """Wait at most ``seconds`` of real time for the thread.
 
         Meanwhile, run the watchdog's checks, record the calls that the barrier blocks, and show progress.
         """
         deadline = monotonic() + seconds
+        hang_checks = self.hang_checks()
         next_check_at = 0.0
         while self._result is None and not self._is_abandoned and monotonic() < deadline:
             if monotonic() >= next_check_at:
-                next_check_at = monotonic() + self._check_for_hang()
+                next_check_at = monotonic() + next(hang_checks, inf)
             # This is a short sleep, which ends early when the thread finishes.
             self._finished_lock.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
             self._kernel.on_real_wait()
-        return self._result is not None
 
-    def _check_for_hang(self) -> float:
-        """Let the watchdog, if there is one, check the run. Return the real seconds until its next check."""
-        return next(self.hang_checks, inf)
+    def _stop(self, error: BaseException) -> None:
+        """End the run between two events, because the waiting thread has received ``error``.
 
-    def _fail_run(self, thread: threading.Thread, error: BaseException) -> None:
-        """Make the run fail with ``error``, by force if it does not end by itself within a second.
-
-        Args:
-            thread: The thread of Trio's loop.
-            error: The exception that the waiting thread has received, such as ``KeyboardInterrupt``.
+        An asynchronous exception would be quicker, but could hit Trio's loop or the simulator's cleanup. On a
+        busy host, that cleanup can take any real time, so it is the watchdog that bounds the wait.
         """
-        engine = self._kernel.sim.engine
-        engine.at(0, engine.fail, error)  # virtual time 0 is in the past, so this is the next event
-        has_finished = self._wait_for_thread(_ORDERLY_END_SECONDS)
-        if has_finished:
-            return
-        # The engine has not reached that event, so some code is running without ever yielding to it.
-        simulated_thread = self._kernel.running_thread
-        if simulated_thread is None:  # that code is a Trio task
-            raise_in_thread(thread.ident or 0, _Interrupted)
-        else:
-            simulated_thread.freeze()  # blocks it forever, and lets Trio's loop continue
-        self._wait_for_thread(_UNWIND_SECONDS)
+        self.is_stopping = True
+        sim = self._kernel.sim
+        sim.engine.at(0, sim.abort, error)  # virtual time 0 is in the past, so this is the next event
+        self._wait_for_thread(_UNWIND_SECONDS if isinstance(error, KeyboardInterrupt) else inf)

@@ -84,11 +84,11 @@ def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     watchdog = _Watchdog(kernel, loop)
     # The test's thread, which waits for the run to end, calls ``next`` on this generator at intervals. Each
     # call checks once whether the run hangs.
-    loop.hang_checks = watchdog.check_periodically()
+    loop.hang_checks = watchdog.check_periodically
     try:
         yield
     finally:
-        loop.hang_checks = iter(())
+        loop.hang_checks = lambda: iter(())
         # If there is a report, the watchdog has ended the run by force, and any exception from the body is
         # only a consequence of that. Raise the first report instead, which describes the original hang.
         if watchdog.reports:
@@ -186,12 +186,13 @@ class _Watchdog:
             yield self._check_interval_seconds / speedup
 
             # Once a hang has been found, the run must end with that report, and not count as merely stopped.
-            if monotonic() > self._kernel.stop_at and not self.reports:
+            if monotonic() > self._kernel.stop_at and not self.reports and not self._loop.is_stopping:
                 self._stop_unless_debugging()
 
             own_cpu = thread_time() - own_cpu_at_start  # this thread's polling is not part of the run
             cpu_of_run = process_time() - own_cpu
-            progress = self._progress()
+            # A task that catches every exception would keep a stopped run advancing forever.
+            progress = None if self._loop.is_stopping else self._progress()
             is_idle = cpu_of_run - cpu_at_last_check < _IDLE_CPU_SECONDS_MAX
             cpu_at_last_check = cpu_of_run
             # The simulator's own use of the real system may take long, and counts as progress.
@@ -230,6 +231,9 @@ class _Watchdog:
         thread = self._kernel.running_thread  # None if a Trio task hangs
         frames = self._running_stack()
         if _is_in_debugger(frames):
+            return
+        if self._loop.is_stopping:  # a replay, which has no time limit, might not hang
+            self._loop.abandon()
             return
 
         culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"

@@ -6,6 +6,9 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -14,8 +17,11 @@ import pytest
 import trio
 
 import tercet
+from tercet.sim.engine import escape_guard
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.isolation.watchdog import RunStopped
+from tercet.sim.host_os.kernel import current_kernel
 from tercet.sim.search import runner
 from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import SimulationResult
@@ -109,3 +115,91 @@ def test_endless_variant_does_not_lose_the_failure_that_is_shrunk() -> None:
 
     assert shrink(run, failure) is failure
     assert len(stopped_plans) == 1
+
+
+async def poll() -> None:
+    for _ in count():
+        await trio.sleep(1e-4)
+
+
+async def poll_behind_shield() -> None:
+    with trio.CancelScope(shield=True):
+        await poll()
+
+
+async def escape() -> None:
+    os.system("true")  # noqa: ASYNC221
+
+
+async def ignore_all_errors() -> None:
+    while True:
+        with suppress(BaseException):
+            await poll()
+
+
+def stop_a_run_and_make_another(clean_up: Callable[[], Awaitable[None]]) -> None:
+    async def endless(world: tercet.SimulatedWorld) -> None:
+        try:
+            current_kernel().stop_at = 0
+            await poll()
+        finally:
+            await clean_up()
+
+    real_clock = time.monotonic
+    with pytest.raises(RunStopped):
+        tercet.SimulatedWorld(0).run(endless)
+    assert not escape_guard.is_active()
+    assert time.monotonic is real_clock
+    tercet.SimulatedWorld(0).run(lambda world: world.wait_until_healed())
+
+
+@pytest.mark.parametrize("clean_up", [poll_behind_shield, escape])
+def test_cleanup_of_a_stopped_run_affects_no_verdict(clean_up: Callable[[], Awaitable[None]]) -> None:
+    stop_a_run_and_make_another(clean_up)
+
+
+def test_stopped_run_is_not_interrupted_while_it_ends_slowly() -> None:
+    finished = []
+
+    async def wait_as_on_a_busy_host() -> None:
+        with escape_guard.harness():
+            time.sleep(1.5)  # noqa: ASYNC251
+        finished.append(True)
+
+    stop_a_run_and_make_another(wait_as_on_a_busy_host)
+    assert finished
+
+
+@pytest.mark.leaks("the simulator freezes a thread that hangs")
+def test_stopped_run_that_never_ends_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watchdog, "CPU_SECONDS", 0.3)
+    stop_a_run_and_make_another(ignore_all_errors)
+
+
+#: The time limit of shrinking kills the fork server, so the run for the report needs a new one.
+KILLED_SERVER = """
+from pathlib import Path
+import trio, tercet
+from tercet.sim.search import search
+
+def kill_server(run, failure, *args, **options):
+    run.__self__.fork_server.close()
+    return failure
+
+search.shrink = kill_server
+
+async def write(world):
+    await world.host("a").run(Path("file").write_text, "from the set-up")
+
+@tercet.simulate(setup=write, faults="none", seeds=[1])
+async def test_read(world):
+    text = await world.host("a").run(Path("file").read_text)
+    assert world._sim.seed == 0, text
+"""
+
+
+def test_set_up_is_repeated_after_a_time_limit_has_killed_the_fork_server(tmp_path: Path) -> None:
+    (tmp_path / "test_killed.py").write_text(KILLED_SERVER)
+    output = run_pytest(tmp_path, "test_killed.py")
+    assert "AssertionError: from the set-up" in output, output
+    assert "nondeterministic" not in output
