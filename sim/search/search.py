@@ -41,6 +41,7 @@ from .distinct_failures import DistinctFailures, error_signature
 from .fault_lengths import choose_fault_lengths
 from .fork_server import cpu_seconds
 from .hypothesis_calls import draw_integer, target_coverage, target_scores
+from .last_failure import LastFailure
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption
 from .point_search import PointSearch
@@ -109,6 +110,7 @@ class Search:
         failures: If given, it receives the failures, and the search goes on to the end of its budget.
         longest_fault_seconds: The longest duration or delay of a fault. None lets the search choose.
         tries_fault_points: Whether to aim faults at file calls and requests, besides the random runs.
+        last_failure: If given, its plan is tried first, and it receives each failure.
     """
 
     def __init__(
@@ -126,6 +128,7 @@ class Search:
         on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
         longest_fault_seconds: float | None = None,
         tries_fault_points: bool = True,
+        last_failure: LastFailure | None = None,
     ) -> None:
         """Derive the stages, the lengths of faults and the fault points from the baseline."""
         self._longest_fault_seconds = longest_fault_seconds
@@ -139,6 +142,9 @@ class Search:
         self._on_failure = on_failure
         self._on_shrink = on_shrink
         self._on_smaller = on_smaller
+        self._last_failure = last_failure or LastFailure(settings(database=None), key="")
+        #: The plan of the last failure, if an earlier search has shrunk it.
+        self._shrunk_plan: TestPlan | None = None
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
         #: How many batches of random runs each stage has had, by its name.
@@ -175,6 +181,8 @@ class Search:
         budget = self._choose_budget(user_settings.max_examples, seconds)
         may_shrink = Phase.shrink in user_settings.phases
         try:
+            if (failure := self._retry_last_failure()) is not None:
+                return self._shrink(failure) if may_shrink else failure
             # Each stage tries its own kinds of fault, until ``budget.spent`` reaches ``stage_end``.
             for stage, stage_end in self._stages_with_ends():
                 try_random_runs = partial(
@@ -193,6 +201,19 @@ class Search:
 
         # Runs may have failed nevertheless: a search can be set to collect its failures instead of stopping.
         return self._first_collected_failure(may_shrink=may_shrink)
+
+    def _retry_last_failure(self) -> SimulationResult | None:
+        """Run the plan of the last failure, if there is one. Return the run if it ends the search."""
+        stored = self._last_failure.load()
+        if stored is None:
+            return None
+        plan, is_shrunk = stored
+        result = self._run(plan)
+        if result.error is None:  # it does not count, so what a pass covers is independent of the past
+            self._last_failure.clear()
+            return None
+        self._shrunk_plan = plan if is_shrunk else None
+        return _first_failure([self._report_failure(result)])
 
     def _first_collected_failure(self, *, may_shrink: bool) -> SimulationResult | None:
         """Return the first of the failures that the search has collected, or None if there are none.
@@ -235,7 +256,7 @@ class Search:
         """
         shard_seeds = self._shard.share_of(list(seeds))  # the search may be split among several processes
         runs_before = self._summary.runs
-        failure = self._try_stages_with_seeds(shard_seeds)
+        failure = self._retry_last_failure() or self._try_stages_with_seeds(shard_seeds)
         if failure is not None:
             # A run that has called ``data.draw`` cannot be shrunk: each attempt would draw other values.
             return failure if failure.has_drawn else self._shrink(failure)
@@ -271,8 +292,11 @@ class Search:
         self, failure: SimulationResult, error_key: Callable[[BaseException], Hashable] = error_type
     ) -> SimulationResult:
         """Announce that shrinking begins, and return the shrunk failure. See ``shrink``."""
-        self._on_shrink()
-        return shrink(self._run, failure, error_key, kinds=self._kinds, on_smaller=self._on_smaller)
+        if failure.plan != self._shrunk_plan:
+            self._on_shrink()
+            failure = shrink(self._run, failure, error_key, kinds=self._kinds, on_smaller=self._on_smaller)
+        self._last_failure.save(failure.plan, is_shrunk=True)
+        return failure
 
     def _stages_with_ends(self) -> Iterator[tuple[Stage, float]]:
         """Yield each stage with the fraction of the budget that may be spent by its end."""
@@ -283,11 +307,7 @@ class Search:
             yield stage, cumulative_weight / total_weight
 
     def _run_and_count(self, plan: TestPlan, budget: SearchBudget | None = None) -> SimulationResult:
-        """Run a plan, and count the run in the summary and in ``budget``, if that is given.
-
-        Callers stop at the first result that has an error. A search that collects its failures must go on, so
-        it stores a failing run in ``_failures``, and returns a copy without the error.
-        """
+        """Run a plan, and count the run in the summary and in ``budget``, if that is given."""
         result = self._run(plan)
         self._summary.add_run(result)
         if self._summary.runs % _RUNS_PER_COLLECTION == 0:
@@ -299,13 +319,19 @@ class Search:
             if result.sent.requests and not result.is_rejected:
                 self._pool.add(result, Shard())  # no other shard makes this run
             return result
-        if self._failures is None:
-            self._on_failure(result)
-            return result
-        is_new = self._failures.add(result)
+        return self._report_failure(result)
+
+    def _report_failure(self, result: SimulationResult) -> SimulationResult:
+        """Store and announce a failing run, unless the search has had an equal one, and return it.
+
+        Callers stop at the first result that has an error. A search that collects its failures must go on, so
+        it stores a failing run in ``_failures``, and returns a copy without the error.
+        """
+        is_new = self._failures is None or self._failures.add(result)
         if is_new:
+            self._last_failure.save(result.plan, is_shrunk=False)  # Ctrl-C may end the shrinking
             self._on_failure(result)
-        return replace(result, error=None)  # the search goes on as after a pass
+        return result if self._failures is None else replace(result, error=None)
 
     # -- random runs ------------------------------------------------------------------------------
 

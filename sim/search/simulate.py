@@ -45,6 +45,7 @@ from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
 from .early_report import EarlyReport
 from .failure_report import events_of, format_explanation, format_failure, format_failure_list
+from .last_failure import LastFailure
 from .plan import FileSystem, TestPlan, read_plan
 from .progress_line import STANDARD_ERROR, ProgressLine
 from .python_version import warn_if_python_is_untested
@@ -110,7 +111,8 @@ def simulate(
     Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
     above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
     threads, or faults and I/O, goes on until it has made 2,000 runs or used 40 CPU seconds. A test that
-    passes prints what the search covered.
+    passes prints what the search covered. Hypothesis's database keeps the last failure, which the next search
+    tries right after its run without faults, also with ``seeds``.
 
     With ``@given(...)`` above it, the test also receives generated data, and each example runs in a few
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
@@ -753,8 +755,13 @@ class DecoratedTest:
         """
         has_time_limit = self.search_seconds is not None
         collected_failures = failures if has_time_limit else None
+        last_failure = None
+        if "<locals>" not in self.name:  # all tests that one function defines have the same name
+            allowed_faults = (self.faults, self.file_system, self.world_config.longest_fault_seconds)
+            targets = (sorted(baseline.hosts), baseline.has_members)
+            last_failure = LastFailure(settings, key=f"{self.name} {allowed_faults} {targets}")
         search = self._create_search(
-            runner, baseline, summary, early, shard=self.shard, failures=collected_failures
+            runner, baseline, summary, early, self.shard, collected_failures, last_failure
         )
         # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and not has_time_limit:
@@ -772,9 +779,9 @@ class DecoratedTest:
         baseline: SimulationResult,
         summary: Summary,
         early: EarlyReport,
-        *,
         shard: Shard,
         failures: DistinctFailures | None,
+        last_failure: LastFailure | None = None,
     ) -> Search:
         """Return a search with this test's options.
 
@@ -796,6 +803,7 @@ class DecoratedTest:
             shard=shard,
             summary=summary,
             failures=failures,
+            last_failure=last_failure,
             on_failure=early.add_failure,
             on_shrink=on_shrink,
             on_smaller=early.add_smaller,
