@@ -45,7 +45,7 @@ class BaselinePool:
         self._keys_without_results: set[RequestKey] = set()
 
     def add(self, run: SimulationResult, shard: Shard) -> None:
-        """Plan attempts at whatever is new in a passing run. ``shard`` selects among its new requests."""
+        """Plan attempts at whatever is new in a passing run. ``shard`` selects among those at requests."""
         if self._coverage.request_count >= _KNOWN_MAX:
             self._coverage.lacks_requests = True
             return
@@ -63,10 +63,13 @@ class BaselinePool:
                 self._enqueue(self.at_orders, list(faults.plan_in_new_order(reordered)))
 
         attempts: list[Attempt] = []
-        for key, group in shard.share_of(self._record_requests(list(active.values()), faults)):
+        for key, group in self._record_requests(list(active.values()), faults):
             self._coverage.add_requests(group, run.hosts)
             attempts += faults.plan_at_request(group, earlier_baselines=len(self._causes[key]) - 1)
-        self._enqueue(self.at_requests, attempts)
+        attempts.sort(
+            key=lambda attempt: attempt.priority
+        )  # so that the shards get equal shares of each rank
+        self._enqueue(self.at_requests, shard.share_of(attempts))
         after_healing = [point for request, point in points.items() if request.key not in self._causes]
         self._coverage.add_requests_after_healing(after_healing)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from math import inf
+from math import ceil, inf
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -24,6 +24,10 @@ class Shard(NamedTuple):
     def share_of(self, items: list[T]) -> list[T]:
         """Return the items that belong to this shard: every ``total``-th one."""
         return items[self.number - 1 :: self.total]
+
+    def part_of(self, runs: int) -> int:
+        """Return this shard's part of a number of runs, rounded up."""
+        return ceil(runs / self.total)
 
 
 class SearchBudget:
@@ -68,3 +72,10 @@ class SearchBudget:
         # Keep the fraction of the time below 1 until the minimum number of runs has been made.
         fraction_of_time = min(fraction_of_time, self.runs_made / self._runs_min)
         return max(fraction_of_runs, fraction_of_time)
+
+    @property
+    def expected_runs(self) -> float:
+        """The runs that the whole budget allows at the rate so far. Before the first run, the minimum."""
+        if self._seconds_max == inf:
+            return self.runs_max
+        return self.runs_made / self.spent if self.spent else self._runs_min

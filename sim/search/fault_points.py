@@ -124,6 +124,13 @@ class Attempt(NamedTuple):
         return self.baseline is not None
 
     @property
+    def is_main(self) -> bool:
+        """Whether this is one of the most promising faults at a distinct write of a run without faults."""
+        if self.baseline is None or self.baseline.schedule or self.is_repetition:
+            return False
+        return self.priority.rank <= 1
+
+    @property
     def key(self) -> Hashable:
         """Identifies the attempt across stages."""
         request = self.points[0].request

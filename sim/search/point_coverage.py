@@ -88,6 +88,15 @@ class PointCoverage:
         progress = self._progress.setdefault(attempt.key, _Progress(attempt))
         progress.outcome = max(progress.outcome, outcome)
 
+    def is_made(self, attempt: Attempt) -> bool:
+        """Return whether a run has had the faults of a planned attempt."""
+        return self._progress[attempt.key].outcome is not Outcome.NOT_MADE
+
+    def count_main_faults(self) -> tuple[int, int]:
+        """Return how many of the attempts with ``is_main`` have hit their points, and how many exist."""
+        main = [progress for progress in self._progress.values() if progress.attempt.is_main]
+        return sum(progress.has_hit for progress in main), len(main)
+
     # -- text -------------------------------------------------------------------------------------
 
     def lines(self) -> list[str]:

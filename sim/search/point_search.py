@@ -303,7 +303,9 @@ class PointSearch:
             yield from (result for _, result in first_runs)
             if has_early_turn:
                 yield try_random_runs(budget.spent + split.random_runs * _EARLY_RANDOM_SHARE)
-            if budget.runs_max > _OTHER_SEEDS:  # a shorter search needs its runs for faults
+            if budget.runs_max > self._shard.part_of(
+                _OTHER_SEEDS
+            ):  # a shorter search needs its runs for faults
                 yield from self._try_other_seeds(request_allowance)
             yield from self._aim_at_pool(attempts, request_allowance)
 
@@ -333,6 +335,20 @@ class PointSearch:
         if shares_budget:
             yield try_random_runs(stage_end)
 
+    def uncharged_runs_left(self, budget: SearchBudget) -> float:
+        """Estimate how many of the pool's attempts will be made beyond their allowance."""
+        if not self.may_exceed_budget:
+            return 0
+        requests = self._pool.at_requests[: max(self._required_attempts() - self._taken["requests"], 0)]
+        orders_left = max(self._shard.part_of(_ATTEMPTS_AT_ORDERS) - self._taken["orders"], 0)
+        required = sum(
+            not attempt.priority.is_optional and not self._coverage.is_made(attempt)
+            for attempt in requests + self._pool.at_orders[:orders_left]
+        )
+        allowance = self._request_allowance
+        fraction_left = _REQUEST_SHARE if allowance is None else max(allowance.fraction - allowance.spent, 0)
+        return max(required - fraction_left * budget.expected_runs, 0)
+
     def _split_budget(self, left_in_stage: float, *, has_requests: bool) -> _BudgetSplit:
         """Divide a stage's fraction of the budget among the requests, the files and the random runs."""
         requests = left_in_stage * _REQUEST_SHARE if has_requests else 0.0
@@ -342,7 +358,7 @@ class PointSearch:
     def _try_other_seeds(self, allowance: _Allowance) -> Iterator[SimulationResult]:
         """If the test has conflicting writes, make a few runs without faults, which may reorder them."""
         first_seed = self._baseline.plan.seed + 1 + (self._shard.number - 1) * _OTHER_SEEDS
-        for seed in range(first_seed, first_seed + _OTHER_SEEDS):
+        for seed in range(first_seed, first_seed + self._shard.part_of(_OTHER_SEEDS)):
             if self._pool.orders and (self.may_exceed_budget or allowance.has_left(_OTHER_SEEDS_SHARE)):
                 yield allowance.run(TestPlan(seed))
 
@@ -360,7 +376,8 @@ class PointSearch:
     def _may_take(self, name: str, queue: list[Attempt], allowance: _Allowance) -> bool:
         if not queue:
             return False
-        if queue[0].priority.is_optional or (name == "orders" and self._taken[name] >= _ATTEMPTS_AT_ORDERS):
+        has_enough_orders = self._taken["orders"] >= self._shard.part_of(_ATTEMPTS_AT_ORDERS)
+        if queue[0].priority.is_optional or (name == "orders" and has_enough_orders):
             return allowance.has_left(_OPTIONAL_SHARE)
         return allowance.has_left() or self._taken[name] < self._required_attempts()
 
@@ -381,7 +398,7 @@ class PointSearch:
 
     def _required_attempts(self) -> int:
         """Return how many attempts of one group are made even beyond its allowance."""
-        return _REQUIRED_ATTEMPTS_MAX if self.may_exceed_budget else 0
+        return self._shard.part_of(_REQUIRED_ATTEMPTS_MAX) if self.may_exceed_budget else 0
 
     def _points_by_crash_kind(self, stage: Stage) -> dict[str, list[FaultPoint]]:
         """Return the points at which to crash in this stage of the search, by kind of crash.

@@ -39,6 +39,18 @@ class ProgressOutput(NamedTuple):
 STANDARD_ERROR: Final = ProgressOutput(2)
 
 
+class Outlook(NamedTuple):
+    """The work that a search has left. ``Attempt.is_main`` defines the main faults."""
+
+    runs_left: int = 0  # an estimate; 0 if there is none
+    main_faults_made: int = 0
+    main_faults: int = 0
+
+    @property
+    def has_covered_writes(self) -> bool:
+        return 0 < self.main_faults == self.main_faults_made
+
+
 class ProgressLine:
     """Shows the phase of a search, the number of its runs and their rate.
 
@@ -72,6 +84,10 @@ class ProgressLine:
         self.phase = "starting"
         #: With ``@given``, the phases repeat for each example.
         self._past_phases: set[str] = set()
+        #: Returns the state of the search. It is shown only in the phase "searching".
+        self.outlook: Callable[[], Outlook] = Outlook
+        #: The latest line has counted the main faults, so their end gets a line without delay.
+        self._awaits_main_faults = False
 
     def enter_phase(self, phase: str) -> None:
         """Name the current phase. Once progress is shown, a new phase does not wait for the next interval."""
@@ -84,6 +100,8 @@ class ProgressLine:
     def add_run(self) -> None:
         """Count a run that has ended."""
         self._runs += 1
+        if self._awaits_main_faults and self.outlook().has_covered_writes:
+            self._next_refresh_at = self._clock()
         self.refresh()
 
     def refresh(self, run_status: str = "") -> None:
@@ -115,6 +133,7 @@ class ProgressLine:
         if self._output is not None and self._output.can_redraw and self._is_shown:
             _write_text(self._output, _PRINT_BELOW_CURSOR.format(""))
         self._output = None
+        self.outlook = Outlook  # frees the search
 
     def _draw(self, output: ProgressOutput) -> None:
         """Redraw the line, or print a new one if the output cannot redraw, and plan the next refresh."""
@@ -122,11 +141,13 @@ class ProgressLine:
             return
         now = self._clock()
         seconds = now - self._started_at
+        outlook = self.outlook() if self.phase == "searching" else Outlook()
+        self._awaits_main_faults = outlook.main_faults_made < outlook.main_faults
         if output.can_redraw:
-            text = _PRINT_BELOW_CURSOR.format(f"[{self._describe(seconds)}]")
+            text = _PRINT_BELOW_CURSOR.format(f"[{self._describe(seconds, outlook)}]")
             interval = _REFRESH_SECONDS
         else:
-            text = self._as_lines(output, f"{self._test_name} [{self._describe(seconds)}]")
+            text = self._as_lines(output, f"{self._test_name} [{self._describe(seconds, outlook)}]")
             interval = min(max(seconds, _PLAIN_INTERVAL_SECONDS_MIN), _PLAIN_INTERVAL_SECONDS_MAX)
         self._next_refresh_at = now + interval
         self._is_shown = True
@@ -138,13 +159,19 @@ class ProgressLine:
         self._has_ended_line = True
         return f"{line_break}{text}\n"
 
-    def _describe(self, seconds: float) -> str:
-        """Return text such as "searching: 12 runs in 4 s, 3.0 runs/s"."""
+    def _describe(self, seconds: float, outlook: Outlook) -> str:
+        """Return text such as "searching: 12 of about 90 runs in 4 s, 3.0 runs/s"."""
         if self._runs == 0:
             text = f"{self.phase}: no run has ended in {seconds:.0f} s"
         else:
             runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
+            if outlook.runs_left:
+                runs = f"{self._runs:,} of about {self._runs + outlook.runs_left:,} runs"
             text = f"{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
+        if outlook.has_covered_writes:
+            text += "; every write has had its main faults"
+        elif outlook.main_faults:
+            text += f"; {outlook.main_faults_made} of {outlook.main_faults} main faults at writes"
         return "; ".join(filter(None, [text, self.detail, self.run_status]))
 
 

@@ -45,6 +45,7 @@ from .last_failure import LastFailure
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption
 from .point_search import PointSearch
+from .progress_line import Outlook
 from .runs import RunPlan, SimulationResult
 from .shrinking import error_type, shrink
 from .stages import POWER_CUTS, Stage, stages_for
@@ -102,7 +103,7 @@ class Search:
         kinds: The allowed kinds of fault.
         members: The number of cluster members.
         file_system: The weakest file system that the search may assume.
-        shard: The shards of a search divide its fault points and seeds, and draw different random runs.
+        shard: Shards divide the budget, the fault points and the seeds, and draw different random runs.
         summary: Receives each run.
         on_failure: Receives a failing run as soon as it has ended; with ``failures``, each distinct one.
         on_shrink: Called when the search has ended and shrinking begins.
@@ -145,6 +146,9 @@ class Search:
         self._last_failure = last_failure or LastFailure(settings(database=None), key="")
         #: The plan of the last failure, if an earlier search has shrunk it.
         self._shrunk_plan: TestPlan | None = None
+        #: The budget that the search will spend, and the random runs that come on top of it.
+        self._budget: SearchBudget | None = None
+        self._seeds_left = 0
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
         #: How many batches of random runs each stage has had, by its name.
@@ -157,6 +161,14 @@ class Search:
         self._point_search = PointSearch(
             self._run_and_count, baseline, self._pool, self._lengths, shard, summary.points
         )
+
+    def outlook(self) -> Outlook:
+        """Estimate the work that is left. It grows when a run reveals further requests."""
+        runs_left: float = self._seeds_left
+        if self._budget is not None:
+            runs_left += max(self._budget.expected_runs - self._budget.runs_made, 0)
+            runs_left += self._point_search.uncharged_runs_left(self._budget)
+        return Outlook(round(runs_left), *self._summary.points.count_main_faults())
 
     @_frozen_heap()
     def run_with_hypothesis(
@@ -178,7 +190,7 @@ class Search:
         # Unless the user has set a budget, the search may exceed it to cover each line and request.
         has_default_budget = seconds is None and user_settings.max_examples == _DEFAULT_MAX_EXAMPLES
         self._point_search.may_exceed_budget = has_default_budget
-        budget = self._choose_budget(user_settings.max_examples, seconds)
+        budget = self._budget = self._choose_budget(user_settings.max_examples, seconds)
         may_shrink = Phase.shrink in user_settings.phases
         try:
             if (failure := self._retry_last_failure()) is not None:
@@ -241,12 +253,12 @@ class Search:
         # default is taken to mean that the user has not set it.
         if has_varied_runs and not self._baseline.has_members and max_examples == _DEFAULT_MAX_EXAMPLES:
             return SearchBudget(
-                runs=_EXAMPLES_MAX,
-                seconds=_SEARCH_CPU_SECONDS,
+                runs=self._shard.part_of(_EXAMPLES_MAX),
+                seconds=_SEARCH_CPU_SECONDS / self._shard.total,
                 clock=cpu_seconds,
-                runs_min=_DEFAULT_MAX_EXAMPLES,
+                runs_min=self._shard.part_of(_DEFAULT_MAX_EXAMPLES),
             )
-        return SearchBudget(runs=max_examples)
+        return SearchBudget(runs=self._shard.part_of(max_examples))
 
     def run_with_seeds(self, seeds: Iterable[int]) -> SimulationResult | None:
         """Search for a failure with one random run for each of the given seeds, without Hypothesis.
@@ -272,6 +284,8 @@ class Search:
         # Every seed is run in any case. The runs at fault points are additional, and have a budget of one run
         # per seed, which must not be 0. A stage may spend it up to the fraction ``stage_end``.
         point_budget = SearchBudget(runs=max(len(seeds), 1))
+        self._budget = point_budget if self._kinds and self._baseline.activity else None
+        self._seeds_left = len(seeds)
         for stage, stage_end in self._stages_with_ends():
             try_seeds = partial(self._try_seeds, stage, [seed for seed in seeds if stage_of[seed] is stage])
             runs = self._point_search.make_runs(
@@ -372,6 +386,7 @@ class Search:
             uses_pct = seed % 2 == 1  # half of the runs schedule their tasks by random priorities
             plan = self._random_plan(stage, placer, schedule, seed, pct=uses_pct)
             result = self._run_and_count(plan)
+            self._seeds_left -= 1
             if result.error is not None:
                 return result
         return None

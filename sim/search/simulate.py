@@ -763,6 +763,7 @@ class DecoratedTest:
         search = self._create_search(
             runner, baseline, summary, early, self.shard, collected_failures, last_failure
         )
+        runner.progress.outlook = search.outlook
         # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and not has_time_limit:
             return search.run_with_seeds(self.seeds)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tercet.sim.search.progress_line import ProgressLine, ProgressOutput
+from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutput
 
 
 class Screen:
@@ -69,6 +69,22 @@ def test_plain_lines_become_rarer_but_a_new_phase_gets_one(screen: Screen) -> No
     lines = screen.path.read_text().splitlines()
     assert [int(text.split()[-2]) for text in lines] == [2, 12, 23, 46, 92, 184, 368, 668, 968, 1002]
     assert lines[-1] == "test_a [shrinking: no run has ended in 1002 s]"
+
+
+def test_end_of_the_main_faults_gets_a_line_at_once(screen: Screen) -> None:
+    line = screen.create_line()
+    screen.now = 2
+    line.outlook = lambda: outlook
+    for made in (1, 2, 3, 3):
+        outlook = Outlook(runs_left=9 - made, main_faults_made=made, main_faults=3)
+        line.add_run()
+    line.enter_phase("shrinking")
+    screen.refresh_until(line, 4)
+    assert screen.path.read_text().splitlines() == [
+        "test_a [searching: 1 of about 9 runs in 2 s, 0.5 runs/s; 1 of 3 main faults at writes]",
+        "test_a [searching: 3 of about 9 runs in 2 s, 1.5 runs/s; every write has had its main faults]",
+        "test_a [shrinking: 4 runs in 4 s, 1.1 runs/s]",
+    ]
 
 
 def test_closed_pipe_does_not_fail_the_test() -> None:

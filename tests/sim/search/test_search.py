@@ -172,7 +172,7 @@ def program(saved, is_broken):
     os.rename("state.new", "state")
 
 @pytest.mark.parametrize("is_broken", [False, True])
-@settings(max_examples=20, database=None)
+@settings(max_examples=40, database=None)
 @tercet.simulate(clients=1, faults="kill")
 async def test_files(world, is_broken):
     await world.run_clients(program, [], is_broken)
@@ -185,7 +185,7 @@ async def test_given(world, number):
 """
 
 
-def test_shards_divide_the_fault_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
+def test_shards_divide_budget_and_fault_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
     (tmp_path / "test_sharded.py").write_text(SHARDED)
     output = run_pytest(
         tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files", "-vv"
