@@ -142,6 +142,7 @@ nav:
       - Test your web application: web-application.md
       - Find a bug in your own system: find-a-bug.md
       - Test your code in the simulator: testing.md
+      - Control the search: search.md
       - Check linearizability: linearizability.md
       - Reference:
           - Simulated tests: reference/simulated-tests.md

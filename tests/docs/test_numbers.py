@@ -399,7 +399,7 @@ PAGES: dict[str, Callable[[], list[str]]] = {
     "reference/etcd-differences.md": differences_phrases,
     "v2-api.md": v2_phrases,
     "deploy.md": deploy_phrases,
-    "testing.md": simulated_tests_phrases,
+    "search.md": simulated_tests_phrases,
     "find-a-bug.md": find_a_bug_phrases,
     "campaigns.md": campaigns_phrases,
     "faults.md": faults_phrases,

@@ -1,7 +1,8 @@
-"""Run the examples of docs/testing.md as a user would, and compare their output with what the guide shows."""
+"""Run the examples of docs/testing.md and search.md as a user would, and check the output that they show."""
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
@@ -11,10 +12,12 @@ from urllib.request import urlopen
 
 import pytest
 
+from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutput
+
 from tests.support.paths import ROOT
 from tests.support.user_pytest import run_pytest
 
-GUIDE = (ROOT / "docs" / "testing.md").read_text()
+GUIDE = "".join((ROOT / "docs" / name).read_text() for name in ("testing.md", "search.md"))
 
 # The programs of which the guide shows only the output. It includes line numbers of the first.
 INDEX = '''\
@@ -94,8 +97,43 @@ def block(language: str, text: str) -> str:
 
 
 def test_each_output_of_the_guide_has_a_test_here() -> None:
-    assert blocks("text") == [block("text", text) for text in ("index.py", "To reproduce", "test_save")]
+    tested = ("index.py", "To reproduce", "[searching", "test_save")
+    assert blocks("text") == [block("text", text) for text in tested]
     assert blocks("console") == []
+
+
+def test_progress_is_printed_as_shown(capfd: pytest.CaptureFixture[str]) -> None:
+    runs = 0
+    progress = ProgressLine(ProgressOutput(2, can_redraw=True), "test", clock=lambda: runs / 2)
+    progress.enter_phase("searching")
+    progress.outlook = lambda: Outlook(140 - runs, main_faults_made=min(runs - 5, 18), main_faults=18)
+    while runs < 24:
+        runs += 1
+        progress.add_run()
+    output = capfd.readouterr().err
+    assert [line for line in block("text", "[searching").splitlines() if line not in output] == []
+
+
+@pytest.mark.costly
+def test_quick_check_makes_one_run_and_stops_at_a_breakpoint(tmp_path: Path) -> None:
+    example = block("python", "# test_ping.py").replace("time.sleep(1)", "time.sleep(1); breakpoint()")
+    (tmp_path / "test_ping.py").write_text(example)
+    command = [sys.executable, "-m", *shlex.split(block("sh", "--tercet-replay 0"))]
+    keys = "p socket.gethostname()\ncontinue\n"
+    environment = os.environ | {"PYTEST_ADDOPTS": "", "PYTHONBREAKPOINT": ""}
+    output = subprocess.check_output(command, cwd=tmp_path, env=environment, input=keys, text=True)
+    assert "(Pdb) 'client'" in output
+    assert "test_ping_retries: 1 run; faults that fired: none" in output
+
+
+@pytest.mark.costly
+def test_rollout_and_the_run_with_tls_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    example = block("python", "# test_rollout.py") + block("python", "test_tls")
+    (tmp_path / "test_rollout.py").write_text(example)
+    output = run_pytest(tmp_path)
+    assert "2 passed" in output, output
+    assert "test_tls: 1 run;" in output
 
 
 @pytest.mark.costly
@@ -136,7 +174,7 @@ def test_race_is_found_and_its_commands_and_its_fix_work(
 @pytest.mark.costly
 def test_injected_fault_and_written_replay_argument_fire(tmp_path: Path) -> None:
     (tmp_path / "test_failover.py").write_text(block("python", "# test_failover.py"))
-    output = run_pytest(tmp_path, *shlex.split(block("sh", "--tercet-replay"))[1:])
+    output = run_pytest(tmp_path, *shlex.split(block("sh", "test_failover.py"))[1:])
     assert "1 passed" in output
     assert "faults that fired: pause, power-cut" in output
 
