@@ -111,8 +111,8 @@ def simulate(
     Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
     above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
     threads, or faults and I/O, goes on until it has made 2,000 runs or used 40 CPU seconds. A test that
-    passes prints what the search covered. Hypothesis's database keeps the last failure, which the next search
-    tries right after its run without faults, also with ``seeds``.
+    passes prints what the search covered. Under pytest, Hypothesis's database keeps the last failure, which
+    the next search tries right after its run without faults, also with ``seeds``.
 
     With ``@given(...)`` above it, the test also receives generated data, and each example runs in a few
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
@@ -756,7 +756,7 @@ class DecoratedTest:
         has_time_limit = self.search_seconds is not None
         collected_failures = failures if has_time_limit else None
         last_failure = None
-        if "<locals>" not in self.name:  # all tests that one function defines have the same name
+        if self.pytest_argument is not None:  # without pytest's ID, different tests can have the same name
             allowed_faults = (self.faults, self.file_system, self.world_config.longest_fault_seconds)
             targets = (sorted(baseline.hosts), baseline.has_members)
             last_failure = LastFailure(settings, key=f"{self.name} {allowed_faults} {targets}")

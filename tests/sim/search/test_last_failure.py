@@ -36,8 +36,10 @@ class Project:
     def search(self, faults: str = "kill", **options: Any) -> tuple[str, int]:
         """Return the verdict and the number of runs."""
         self.runs = 0
+        test: Any = self.settings(tercet.simulate(faults=faults, **options)(self.test))
+        test.tercet_simulation.pytest_argument = "test_a.py::test"  # as the plugin does
         with suppress(AssertionError):
-            self.settings(tercet.simulate(faults=faults, **options)(self.test))()
+            test()
             return "passed", self.runs
         return "failed", self.runs
 
