@@ -92,6 +92,10 @@ class PointCoverage:
         """Return whether a run has had the faults of a planned attempt."""
         return self._progress[attempt.key].outcome is not Outcome.NOT_MADE
 
+    def count_not_made(self) -> int:
+        """Return how many planned attempts are left."""
+        return sum(progress.outcome is Outcome.NOT_MADE for progress in self._progress.values())
+
     def count_main_faults(self) -> tuple[int, int]:
         """Return how many of the attempts with ``is_main`` have hit their points, and how many exist."""
         main = [progress for progress in self._progress.values() if progress.attempt.is_main]

@@ -146,9 +146,9 @@ class Search:
         self._last_failure = last_failure or LastFailure(settings(database=None), key="")
         #: The plan of the last failure, if an earlier search has shrunk it.
         self._shrunk_plan: TestPlan | None = None
-        #: The budget that the search will spend, and the random runs that come on top of it.
+        #: The budget that the search will spend, and with fixed seeds, how many it has yet to run.
         self._budget: SearchBudget | None = None
-        self._seeds_left = 0
+        self._seeds_left: int | None = None
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
         #: How many batches of random runs each stage has had, by its name.
@@ -164,10 +164,13 @@ class Search:
 
     def outlook(self) -> Outlook:
         """Estimate the work that is left. It grows when a run reveals further requests."""
-        runs_left: float = self._seeds_left
-        if self._budget is not None:
-            runs_left += max(self._budget.expected_runs - self._budget.runs_made, 0)
+        if self._budget is None:
+            return Outlook()
+        runs_left = max(self._budget.expected_runs - self._budget.runs_made, 0)
+        if self._seeds_left is None:
             runs_left += self._point_search.uncharged_runs_left(self._budget)
+        else:  # only attempts spend the budget
+            runs_left = min(runs_left, self._summary.points.count_not_made()) + self._seeds_left
         return Outlook(round(runs_left), *self._summary.points.count_main_faults())
 
     @_frozen_heap()
@@ -284,7 +287,7 @@ class Search:
         # Every seed is run in any case. The runs at fault points are additional, and have a budget of one run
         # per seed, which must not be 0. A stage may spend it up to the fraction ``stage_end``.
         point_budget = SearchBudget(runs=max(len(seeds), 1))
-        self._budget = point_budget if self._kinds and self._baseline.activity else None
+        self._budget = point_budget
         self._seeds_left = len(seeds)
         for stage, stage_end in self._stages_with_ends():
             try_seeds = partial(self._try_seeds, stage, [seed for seed in seeds if stage_of[seed] is stage])
@@ -386,6 +389,7 @@ class Search:
             uses_pct = seed % 2 == 1  # half of the runs schedule their tasks by random priorities
             plan = self._random_plan(stage, placer, schedule, seed, pct=uses_pct)
             result = self._run_and_count(plan)
+            assert self._seeds_left is not None
             self._seeds_left -= 1
             if result.error is not None:
                 return result

@@ -72,6 +72,11 @@ def test_total_is_close_to_the_number_of_runs(baseline: SimulationResult, seeds:
         assert not outlook.has_covered_writes
 
 
+def test_total_is_the_number_of_seeds_if_no_fault_can_be_aimed(baseline: SimulationResult) -> None:
+    runs = list_runs(baseline, Shard(), seeds=3, kinds=("clock-skew",))
+    assert [outlook.runs_left for _, outlook in runs] == [3, 2, 1]
+
+
 def test_shards_make_equal_parts_of_the_runs(baseline: SimulationResult) -> None:
     whole = list_runs(baseline, Shard())
     shards = [list_runs(baseline, Shard(number, 4)) for number in (1, 2, 3, 4)]
