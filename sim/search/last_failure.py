@@ -14,7 +14,7 @@ class LastFailure:
 
     Args:
         key: Identifies the test and the faults that it allows. A fault that the user has excluded since the
-            failure must not be tried again.
+            failure must not be retried.
     """
 
     def __init__(self, user_settings: settings, key: str) -> None:

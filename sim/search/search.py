@@ -224,7 +224,7 @@ class Search:
             return None
         plan, is_shrunk = stored
         result = self._run(plan)
-        if result.error is None:  # it does not count, so what a pass covers is independent of the past
+        if result.error is None:  # it does not count, so that no earlier search changes the summary
             self._last_failure.clear()
             return None
         self._shrunk_plan = plan if is_shrunk else None

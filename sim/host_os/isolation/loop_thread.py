@@ -86,7 +86,7 @@ class LoopThread:
         #: Starts the watchdog's checks for a hang. Each ``next`` performs one, and yields the real seconds
         #: until the following one. The thread that waits for the run advances it.
         self.hang_checks: Callable[[], Iterator[float]] = lambda: iter(())
-        #: A time limit or a signal has asked the run to end. Nothing that it does from then on is a verdict.
+        #: A time limit or a signal is ending the run. Nothing that it does from then on is a verdict.
         self.is_stopping = False
         #: Released when the thread has its result.
         self._finished_lock = allocate_lock()

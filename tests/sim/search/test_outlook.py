@@ -1,4 +1,4 @@
-"""What a search says about its remaining work is true, and shards divide that work."""
+"""A search reports its remaining work correctly, and shards divide that work."""
 
 from __future__ import annotations
 

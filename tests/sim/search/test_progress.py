@@ -71,7 +71,7 @@ def test_plain_lines_become_rarer_but_a_new_phase_gets_one(screen: Screen) -> No
     assert lines[-1] == "test_a [shrinking: no run has ended in 1002 s]"
 
 
-def test_end_of_the_main_faults_gets_a_line_at_once(screen: Screen) -> None:
+def test_end_of_the_main_faults_gets_a_line_immediately(screen: Screen) -> None:
     line = screen.create_line()
     screen.now = 2
     line.outlook = lambda: outlook
