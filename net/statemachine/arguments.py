@@ -12,7 +12,7 @@ from typing import Any, Final, get_type_hints
 
 import msgspec
 
-from .codec import EXACT_IN_JSON, check_round_trip, component_types, field_names, to_json
+from .codec import EXACT_IN_JSON, FROZEN_DICT, check_round_trip, component_types, field_names, to_json
 from .models import create_decoder, is_model, model_as_given
 
 arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
@@ -33,7 +33,7 @@ def _with_sorted_sets(value: Any) -> Any:
         return sorted(map(_with_sorted_sets, value), key=arguments_to_json)
     if isinstance(value, list | tuple):
         return [_with_sorted_sets(item) for item in value]
-    if isinstance(value, dict):
+    if isinstance(value, (dict, FROZEN_DICT)):
         return {key: _with_sorted_sets(item) for key, item in value.items()}
     # A Pydantic model is encoded as a dict of the fields that the caller has given. A Pydantic dataclass also
     # counts as a model, but msgspec encodes it like any other dataclass.

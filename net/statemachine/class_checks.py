@@ -6,7 +6,9 @@ their instances share one class. So the class is rejected, with a message that s
 
 from __future__ import annotations
 
+import builtins
 import dis
+import typing
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
@@ -23,7 +25,7 @@ from uuid import UUID
 
 import msgspec
 
-from .codec import field_names, is_record_class
+from .codec import FROZEN_DICT, field_names, is_record_class
 from .declare import Field, Method
 from .models import create_decoder
 from .table import Table
@@ -32,6 +34,8 @@ from .table import Table
 _STATELESS_TYPES: Final = (
     type(None), Number, str, bytes, range, date, time, timedelta, tzinfo, UUID, Enum, Pattern, PurePath, type,
     FunctionType, BuiltinFunctionType, ModuleType, Logger,
+    getattr(typing, "TypeAliasType", type),  # since Python 3.12
+    getattr(builtins, "sentinel", type),  # since Python 3.15
 )  # fmt: skip
 #: The attribute in which ``ABCMeta`` keeps its caches.
 _ABC_CACHE_ATTRIBUTE: Final = "_abc_impl"
@@ -134,7 +138,7 @@ def _is_immutable(value: Any) -> bool:
         return True
     if isinstance(value, tuple | frozenset):
         return all(map(_is_immutable, value))
-    if isinstance(value, MappingProxyType):
+    if isinstance(value, (MappingProxyType, FROZEN_DICT)):
         return all(map(_is_immutable, value.values()))
     if not _is_frozen(type(value)):
         return False

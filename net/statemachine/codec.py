@@ -9,6 +9,7 @@ The *parts* of a value are the elements of a collection or the field values of a
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from functools import cached_property, lru_cache
@@ -21,6 +22,8 @@ from .models import create_decoder, has_models, is_model, model_as_dict, type_in
 
 #: The types whose values are always read back from JSON unchanged.
 EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
+#: For ``isinstance``. Before Python 3.15, it matches nothing.
+FROZEN_DICT: Final[Any] = getattr(builtins, "frozendict", ())
 #: Nesting levels of a stored value. Deeper ones could be written but fail to be read from a deeper stack.
 NESTING_MAX: Final = 128
 #: The built-in types that ``check_round_trip(may_change_type=True)`` allows to become a declared type.
@@ -407,7 +410,7 @@ def _parts_of(value: Any) -> Sequence[Any] | None:
     """
     if isinstance(value, list | tuple):
         return value
-    if isinstance(value, dict):
+    if isinstance(value, (dict, FROZEN_DICT)):
         return [*value, *value.values()]
     if isinstance(value, set | frozenset):
         return list(value)

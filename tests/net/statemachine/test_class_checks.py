@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tercet import StateMachine, command, query
+from tercet.net.statemachine.arguments import arguments_to_stable_json
 
 from tests.support.net.statemachine.harness import Harness
 
@@ -77,6 +78,31 @@ def test_forward_reference_is_checked_by_the_first_instance(module: dict[str, An
     run("class Shop(StateMachine):\n items: list['Item']\nclass Item: ...", module)
     with pytest.raises(TypeError, match="the type Item is not supported"):
         module["Shop"]()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs frozendict and sentinel")
+def test_constants_of_new_python_versions_are_allowed(module: dict[str, Any]) -> None:
+    for body in ("PRICES = frozendict(tea=3)", "MISSING = sentinel('MISSING')", "type Price = int"):
+        run(f"class Shop(StateMachine):\n {body}", module)
+    with pytest.raises(TypeError, match="PRICES is a mutable class variable"):
+        run("class Shop(StateMachine):\n PRICES = frozendict(tea=[3])", module)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs frozendict")
+def test_items_of_a_frozendict_are_checked_and_encoded_like_those_of_a_dict(module: dict[str, Any]) -> None:
+    source = """
+class Shop(StateMachine):
+    stock: frozendict[str, dict[str, int]] = frozendict()
+    @command
+    def fill(self, has_default: bool) -> None:
+        self.stock = frozendict(tea=collections.defaultdict(int) if has_default else {})
+sizes = frozendict(tea={8, 1})
+"""
+    run(source, module)
+    assert arguments_to_stable_json(module["sizes"]) == b'{"tea":[1,8]}'
+    module["Shop"]().fill(False)
+    with pytest.raises(TypeError, match="defaultdict"):
+        module["Shop"]().fill(True)
 
 
 def test_constants_and_abstract_mixins_are_allowed(module: dict[str, Any]) -> None:
