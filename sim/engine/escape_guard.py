@@ -43,7 +43,7 @@ _FORBIDDEN = (
 )  # fmt: skip
 _HARMLESS = frozenset({
     "os.putenv", "os.unsetenv", "os.add_dll_directory", "os.walk", "os.fwalk", "socket.getservbyname",
-    "socket.getservbyport",
+    "socket.getservbyport", "os._clearenv",
 })  # fmt: skip
 #: The events that a module may cause while it is imported, besides opening a file for reading.
 _READING = frozenset({

@@ -6,7 +6,6 @@ In the body of ``harness()``, all calls reach the real system. README.md says ho
 from __future__ import annotations
 
 import asyncio
-import dbm.dumb
 import logging
 import os
 import random
@@ -15,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from itertools import count
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -59,6 +59,9 @@ SYSTEM_MODULE: Final = sys.modules[os.name]
 _C_INT_LIMIT: Final = 1 << 31  # a larger integer is no descriptor
 #: The first host's MAC address, which has the bit for locally administered addresses.
 _FIRST_MAC_ADDRESS: Final = 0x0200_0000_0000
+#: The kinds of ``dbm`` that use the simulated disk, with the default first. The others are written in C.
+_DBM_NAMES: Final = ("dbm.sqlite3", "dbm.dumb") if sys.version_info >= (3, 13) else ("dbm.dumb",)
+_DBM_MODULES: Final = {name: import_module(name) for name in _DBM_NAMES}
 _real_call_handlers = logging.Logger.callHandlers
 _real_asctime = time.asctime
 
@@ -286,6 +289,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "random.Random.seed": environment.seed_generator,
     "random.seed": partial(environment.seed_generator, random._inst),
     "uuid.uuid1": environment.time_based_uuid,
+    "uuid.uuid6": library_state.ordered_uuid(6),
+    "uuid.uuid7": library_state.ordered_uuid(7),
     "uuid.getnode": lambda: _FIRST_MAC_ADDRESS + current_process().host.index,
     "os.getpid": environment.process_id,
     "os.getppid": family.parent_id,
@@ -293,6 +298,11 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "platform.node": lambda: current_process().host.name,
     "os.sched_yield": lambda: threads.sleep(0),
     "socket.gethostname": lambda: current_process().host.name,
+    # A command's variables, for ``os.reload_environ`` and ``os.environ.clear``
+    "os._create_environ": ConditionalStandIn(_is_in_command, subprocesses.encoded_environment),
+    "os._clearenv": ConditionalStandIn(
+        _is_in_command, lambda: current_kernel().state().changed_variables.clear()
+    ),
     # Queries about the machine
     "platform._uname_cache platform._os_release_cache": FreshValue(lambda: None),
     "platform._platform_cache": FreshValue(dict),
@@ -364,6 +374,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     # Child processes
     "subprocess.Popen._execute_child": subprocesses.execute_child,
     "subprocess._active": FreshValue(list),
+    "subprocess._CAN_USE_PIDFD_OPEN subprocess._CAN_USE_KQUEUE": FreshValue(lambda: False),
     "asyncio.unix_events.can_use_pidfd": _returns(False),
     # Until Python 3.14, asyncio's loop needs this method, which uvloop's policy does not implement.
     "asyncio.events.AbstractEventLoopPolicy.get_child_watcher": lambda _: asyncio.ThreadedChildWatcher(),
@@ -408,6 +419,9 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "asyncio.events._event_loop_policy": FreshValue(lambda: vars(asyncio.events)["_event_loop_policy"]),
     # asyncio, only for the order of sets
     "asyncio.tasks.Task": FreshValue(lambda: hashes.Task),
+    "asyncio.eager_task_factory asyncio.tasks.eager_task_factory": FreshValue(
+        lambda: vars(asyncio)["create_eager_task_factory"](hashes.Task)
+    ),
     "asyncio.BaseEventLoop.create_future": lambda loop: hashes.Future(loop=loop),
     "asyncio.as_completed": hashes.as_completed,
     # The exceptions that Python only logs or stores
@@ -521,8 +535,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.fchdir": lambda fd: directories.chdir(descriptors.number_of(fd)),
     "tempfile._name_sequence": FreshValue(lambda: None),  # has a random generator
     "tempfile.tempdir": FreshValue(lambda: "/tmp"),
-    "dbm._defaultmod": FreshValue(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
-    "dbm._modules": FreshValue(lambda: {"dbm.dumb": dbm.dumb}),
+    "dbm._defaultmod": FreshValue(lambda: _DBM_MODULES[_DBM_NAMES[0]]),
+    "dbm._modules": FreshValue(_DBM_MODULES.copy),
     "mmap.mmap": ClassStandIn(memory_map.MemoryMap),
     "sqlite3.Connection": ClassStandIn(sqlite.Connection),
     "sqlite3.Cursor": ClassStandIn(sqlite.Cursor),
@@ -555,6 +569,11 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.lowlevel.wait_writable": trio_api.wait_writable,
     # What cannot be simulated, and raises no audit event that ``escape_guard`` could reject
     **_rejecting_each("os.abort", "it would end the test; use sys.exit"),
+    **_rejecting_each("_interpreters.create", "subinterpreters are not simulated; use threads or processes"),
+    **_rejecting_each(
+        "sys.set_lazy_imports sys.set_lazy_imports_filter", "it would affect all hosts; write 'lazy import'"
+    ),
+    **_rejecting_each("sys.remote_exec", _REASON_REAL_SYSTEM),
     **_rejecting_each("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
     **_rejecting_each("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
     **_rejecting_each("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),

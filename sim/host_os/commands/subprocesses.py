@@ -245,6 +245,11 @@ def _child_environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
+def encoded_environment() -> dict[bytes, bytes]:
+    """Stand in for a command's ``os._create_environ``, which returns the variables that C code would see."""
+    return {os.fsencode(name): os.fsencode(value) for name, value in _child_environment(None).items()}
+
+
 def _reject_popen(program: str, reason: str) -> NoReturn:
     """Fail the run, because ``Popen`` cannot start ``program`` in the simulation."""
     refuse(f"subprocess.Popen({program!r})", reason)

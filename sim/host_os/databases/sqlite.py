@@ -18,6 +18,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sqlite3
+import sys
 import threading
 import weakref
 from abc import ABCMeta
@@ -170,6 +171,8 @@ class _Session:
         process.resources[self._handle] = self
         # If the process exits normally, an exit handler closes its connections in the usual way before that.
         _register_exit_handler()
+        if sys.version_info >= (3, 13):  # a connection that outlives the run would warn in a later test
+            current_kernel().cleanups.append(self.cut)
 
     def check_caller(self, process: Process) -> None:
         """Raise an error unless the calling thread of ``process`` may use the connection."""

@@ -42,6 +42,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 _RealMap: Any = mmap.mmap
 _MAP_SHARED = 1
+_MS_SYNC = 4
 _PROT_READ = 1
 _PROT_WRITE = 2
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
@@ -397,18 +398,20 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         real_size = _RealMap.size(self)  # raises if the map is closed
         return real_size if self._mirror is None else self._mirror.inode.size
 
-    def flush(self, offset: int = 0, size: int | None = None, /) -> None:
+    def flush(self, offset: int = 0, size: int | None = None, /, **options: int) -> None:
         """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
         # This object really maps a temporary copy of the simulated file, its mirror. The real method syncs
         # only that copy. Call it so that invalid arguments raise their usual errors.
         if size is None:
-            _RealMap.flush(self, offset)
+            _RealMap.flush(self, offset, **options)
         else:
-            _RealMap.flush(self, offset, size)
+            _RealMap.flush(self, offset, size, **options)
         mirror = self._begin_call_if_simulated()
         if mirror is None or not self._writes_to_file:  # the map cannot change a simulated file
             return
-        if size is None:
+        if not (options.get("flags") or _MS_SYNC) & _MS_SYNC:  # Linux syncs nothing for ``MS_ASYNC``
+            return
+        if size is None or size == -1:
             size = len(self)
         offset_in_file = self._offset + offset
         covers_file = offset_in_file == 0 and size >= mirror.inode.size

@@ -48,6 +48,8 @@ _F_SETPIPE_SZ = 1031
 _F_GETPIPE_SZ = 1032
 _FIONREAD = 0x541B
 _FIONBIO = 0x5421
+_FICLONE = 0x40049409
+_FICLONERANGE = 0x4020940D
 _TCGETS = 0x5401
 _TIOCGWINSZ = 0x5413
 _O_NONBLOCK: Final = getattr(os, "O_NONBLOCK", 0)
@@ -541,6 +543,8 @@ def ioctl(descriptor: Any, request: int, argument: Any = 0, mutate_flag: bool = 
     # These ask for the settings and size of a terminal, and no simulated descriptor is one.
     if request in (_TCGETS, _TIOCGWINSZ):
         raise os_error(errno.ENOTTY)
+    if request in (_FICLONE, _FICLONERANGE):  # as on ext4; ``Path.copy`` then copies the bytes
+        raise os_error(errno.EOPNOTSUPP)
     can_count_unread_bytes = hasattr(description, "available")  # true for pipes and sockets
     if request not in (_FIONBIO, _FIONREAD) or not can_count_unread_bytes:
         refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")

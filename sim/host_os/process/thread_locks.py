@@ -108,6 +108,8 @@ _CALL_KIND_IN_THREADING: Final = {
     "Condition.__exit__": _PROGRAM_CALL,
     "_RLock.acquire": _PROGRAM_CALL,
     "_RLock.release": _PROGRAM_CALL,
+    **{f"serialize_iterator.{name}": _PROGRAM_CALL for name in ("__next__", "send", "throw", "close")},
+    "_concurrent_tee.__next__": _PROGRAM_CALL,
     "Condition.notify": _INTERNAL_CALL,
     "Condition._is_owned": _INTERNAL_CALL,
     "Condition._release_save": _INTERNAL_CALL,

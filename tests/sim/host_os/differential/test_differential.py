@@ -9,6 +9,7 @@ The programs are the tables of the TOML files in this directory. A table has the
 | ``build`` | Lines of the shell that compile C code in the directory. ``$INCLUDE`` has Python's headers. |
 | ``status`` | The exit status under real Python, which reveals a mistake in a program. The default is 0. |
 | ``needs`` | The modules without which the program is skipped. |
+| ``python`` | The oldest version that can run the program, such as ``[3, 14]``. |
 | ``refused`` | The simulator raises an ``Escape`` that matches this regular expression. |
 | ``remedy`` | With ``refused``: a command that follows the message's advice, and behaves like Python. |
 | ``differs`` | The words with which docs/reference/simulated-hosts.md explains a known difference. |
@@ -62,6 +63,7 @@ class Program:
     build: str | None = None
     status: int = 0
     needs: list[str] = field(default_factory=list)
+    python: list[int] = field(default_factory=list)
     refused: str | None = None
     remedy: str | None = None
     differs: str | None = None
@@ -97,6 +99,8 @@ def case(name: str) -> Any:
 
 def install(program: Program, directory: Path) -> Path:
     """Write the files of a program to a new directory and return it, or skip the test."""
+    if sys.version_info < tuple(program.python):
+        pytest.skip("needs a newer Python")
     for module in program.needs:
         if find_spec(module) is None:
             pytest.skip(f"needs {module}")
