@@ -21,7 +21,7 @@ PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout
 # `make fast` runs the quickest files of `make test`, until their seconds in tests/durations.json add up to this.
 # Those were recorded with four processes on two cores.
 FAST_SECONDS ?= 140
-# The newest release, on which `make test-ecosystem` checks the client's blocks. asyncio's cancellation differs between releases.
+# The newest release, on which `make test-ecosystem` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
 
@@ -68,12 +68,12 @@ unit: $(VENV)/.dev-installed
 test:
 	@$(MAKE) --no-print-directory -j 3 basic-tests quiet-checks
 
-# None of the last three suites keeps two cores busy.
+# None of the last four suites keeps two cores busy.
 test-ecosystem: ecosystem
 	$(BIN)/python -m tests.tools lint-scripts
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=ecosystem $(PYTEST_ARGS)
 	@$(MAKE) --no-print-directory -j 2 --output-sync tool-simulate-packages tool-simulate-drivers tool-test-newest-python \
-		PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
+		tool-test-newest-hypothesis PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
 
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:

@@ -21,6 +21,8 @@ ETCD_37 := 3.7.5
 KUBERNETES := 1.34.3
 # The formatter and linter of the pages' scripts.
 BIOME := 2.6.12
+# The newest release that pyproject.toml allows. constraints.txt can lag behind, because seeded tests depend on its draws.
+NEWEST_HYPOTHESIS := 6.179.0
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 
@@ -168,8 +170,14 @@ $(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VE
 		rm -rf $(@D) && \
 		micromamba create --quiet --yes --no-pyc --prefix $(abspath $(@D)) --channel conda-forge python=$(NEWEST_PYTHON) pip && \
 		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --root-user-action ignore --no-compile -c constraints.txt \
-			-e . anyio hypothesis pytest-timeout pytest-trio pytest-xdist && touch $@; \
+			-e '.[testing]' anyio pytest-timeout pytest-trio pytest-xdist && touch $@; \
 	fi
+
+$(VENV)/hypothesis/.installed: pyproject.toml | $(VENV)/.dev-installed
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --target $(@D)/site-packages \
+		hypothesis==$(NEWEST_HYPOTHESIS)
+	@touch $@
 
 $(VENV)/windows/.installed: pyproject.toml constraints.txt tests/tools/windows/install.sh tests/tools/windows/python | $(VENV)/.dev-installed
 	@$(call apt-install,wine x86_64-w64-mingw32-ld,wine wine64 binutils-mingw-w64-x86-64)

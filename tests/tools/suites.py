@@ -27,6 +27,15 @@ _PARALLEL: Final = f"-n {os.environ.get('WORKERS', '4')} --dist loadgroup --no-l
 _PUBLISHED: Final = "tests/sim/host_os/published"
 _SERVERS: Final = "tests/sim/host_os/servers"
 _BLOCKS: Final = "tests/net/client/blocks"
+_NEW_PYTHON_TESTS: Final = (
+    "tests/sim/host_os/test_public_names.py tests/sim/host_os/test_new_python.py"
+    " tests/sim/host_os/differential tests/net/statemachine/test_class_checks.py"
+    " tests/sim/host_os/test_finalizers.py::test_objects_that_outlive_the_run_change_no_real_file"
+)
+_HYPOTHESIS_TESTS: Final = (
+    "tests/sim/search/test_simulate.py tests/jepsen_like/testing/test_strategies.py"
+    " -k 'not costly or leaves_the_settings_alone or hypothesis_functions'"
+)
 _PACKAGE_TESTS: Final = ("servers", "clusters", "storage", "survey", "files", "locks")
 _APPLICATION_TESTS: Final = ("web_applications", "task_queues", "django_bugs")
 _INSTALLERS: Final = {"all": "ecosystem", "debian": "debian", "etcd": "etcd-tools"}
@@ -138,10 +147,17 @@ def _supported_pythons() -> list[str]:
 
 @_pytest_command(suites)
 def test_newest_python(arguments: _Arguments) -> None:
-    """The blocks' basic tests on the newest Python. Needs micromamba."""
+    """Version-dependent tests on the newest Python. Needs micromamba."""
     venv = f"{_VENV}/{_supported_pythons()[-1]}"
     if _install_or_skip(venv, "micromamba"):
         _pytest(f"-n 2 --tier=basic {_BLOCKS}", arguments, venv)
+        _pytest(f"{_NEW_PYTHON_TESTS} -k 'new_python or not differential'", arguments, venv)
+
+
+@_pytest_command(suites)
+def test_newest_hypothesis(arguments: _Arguments) -> None:
+    """Uses of Hypothesis's internals on its newest release."""
+    _pytest(_HYPOTHESIS_TESTS, arguments, PYTHONPATH=_install_packages("hypothesis"))
 
 
 @_pytest_command(suites)
