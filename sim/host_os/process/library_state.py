@@ -37,7 +37,7 @@ def submit_to_anyio_pool(pool: Any, /, *args: Any, **options: Any) -> Any:
 def ordered_uuid(version: int) -> Callable[..., Any]:
     """Return the stand-in for ``uuid6`` or ``uuid7``, which keep their latest timestamp in a global variable.
 
-    If processes shared it, IDs would increase across all hosts, whatever their clocks say.
+    If processes shared it, IDs would increase across all hosts, regardless of their clocks.
     """
     real_function: Any = getattr(uuid, f"uuid{version}", None)  # since Python 3.14
 

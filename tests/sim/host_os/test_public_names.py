@@ -1,4 +1,4 @@
-"""Somebody has decided how the simulator treats each public name of the modules and classes that it patches.
+"""Each public name of the modules and classes that the simulator patches has been classified.
 
 A new Python fails these tests until its additions have a stand-in, or are in ``public_names.toml``.
 """
