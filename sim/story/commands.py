@@ -6,9 +6,11 @@ where the leader adds their writes to an entry. Values are decoded without the u
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -19,7 +21,7 @@ from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Batch
 from tercet.net.statemachine.evaluator.entry import EntryBuilder
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer, short_key
-from tercet.net.statemachine.preview import preview
+from tercet.net.statemachine.preview import complete_json, preview
 from tercet.net.statemachine.transaction import Outcome, Transaction
 
 from ..objects import ObjectId, is_user_data
@@ -29,6 +31,8 @@ from .messages import describe_arguments, describe_json, join_first
 from .wrapping import running_host, wrapped
 
 _MESSAGE_CHARS: Final = 140  # of an error
+_VALUE_CHARS: Final = 70
+_CONTEXT_CHARS: Final = 12  # before the first difference between two long values
 _PREVIEW_BYTES: Final = 4000
 _ROWS_MAX: Final = 64  # of one command
 
@@ -192,9 +196,12 @@ def _describe_change(change: _Change, command: _Command) -> tuple[str, list[Obje
     if key is None:
         return f"clears {group}", []
     if is_user_data(group):
+        row = ObjectId.row(group, key)
+        if before is not None and after is not None:
+            values = (json.loads(complete_json(split_stamp(data)[1])) for data in (before, after))
+            return f"{row.name}: {describe_difference(*values)}", [row]
         old = "absent" if before is None else describe_stored(before)
         new = "deleted" if after is None else describe_stored(after)
-        row = ObjectId.row(group, key)
         return f"{row.name}: {old} -> {new}", [row]
     # The remaining groups are bookkeeping, of which only the timers and the emitted events are shown.
     encoded_timer = after or before  # of a cancelled timer, only the old value has the name
@@ -208,6 +215,28 @@ def _describe_change(change: _Change, command: _Command) -> tuple[str, list[Obje
         event = msgspec.msgpack.decode(after, type=Event)
         return f"emits {event.type}({describe_arguments(event.data)})", []
     return "", []
+
+
+def describe_difference(old: Any, new: Any) -> str:
+    """Return "OLD -> NEW" for two JSON values. Of two records or mappings, show only what has changed."""
+    texts = [repr(old), repr(new)]
+    if texts[0] == texts[1]:
+        return f"remains {abbreviate(texts[0], _VALUE_CHARS)}"
+    if isinstance(old, dict) and isinstance(new, dict) and old != new:
+        phrases = []
+        for name in old | new:
+            if name not in old:
+                phrases.append(f"{name}: absent -> {abbreviate(repr(new[name]), _VALUE_CHARS)}")
+            elif name not in new:
+                phrases.append(f"{name}: {abbreviate(repr(old[name]), _VALUE_CHARS)} -> deleted")
+            elif old[name] != new[name]:
+                phrases.append(f"{name}: {describe_difference(old[name], new[name])}")
+        return f"{{{', '.join(phrases)}}}"
+    # Abbreviation removes the middle, so a long value must start near its change.
+    start = [one == other for one, other in zip_longest(*texts)].index(False) - _CONTEXT_CHARS
+    if start > 0 and max(map(len, texts)) > _VALUE_CHARS:
+        texts = [f"...{text[start:]}" for text in texts]
+    return " -> ".join(abbreviate(text, _VALUE_CHARS) for text in texts)
 
 
 def describe_stored(data: bytes) -> str:
