@@ -26,6 +26,7 @@ E = TypeVar("E", bound="TimelineEvent")
 
 _LONG_CALL_SECONDS: Final = 0.001  # the text of a longer call includes its start time
 SLOW_REQUEST_SECONDS: Final = 0.02  # the text of a slower request to a member includes its end
+_PROMPT_SECONDS: Final = 0.1  # a call that takes longer has met a fault
 _TEXT_MAX: Final = 400  # characters of one line
 _COLOR: Final = re.compile(r"\x1b\[[\d;]*m")  # some programs log them even without a terminal
 #: The address of an object, as in Celery's banner. It would make equal runs differ.
@@ -86,11 +87,12 @@ class RaisedError(NamedTuple):
     @property
     def text(self) -> str:
         """The headline, followed by the lines in brackets."""
-        location = _location(self.line, self.library_line)
+        location = location_of(self.line, self.library_line)
         return f"{self.headline}  [{location}]" if location else self.headline
 
 
-def _location(*lines: SourceLine | None) -> str:
+def location_of(*lines: SourceLine | None) -> str:
+    """Return text such as "jobs.py:31 via store.py:207", or "" if no line is known."""
     return " via ".join(f"{basename(line.file)}:{line.number}" for line in lines if line is not None)
 
 
@@ -207,7 +209,18 @@ class CallEvent(_Interval, kw_only=True):
     call: str
     outcome: str = ""
     server: str = ""  # the member that has served it, if that is known
-    has_returned: bool = False  # it is a call of Tercet's client in a simulated test, and has succeeded
+    # Only a call of Tercet's client in a simulated test has the remaining fields.
+    line: SourceLine | None = None  # of the user's own code
+    has_returned: bool = False  # it has succeeded
+    is_read: bool = False
+    command: str = ""  # of a state machine: ``call`` without options such as ``held``
+    revision: int = 0  # that a put has returned
+
+    @property
+    def is_uneventful(self) -> bool:
+        """Whether it has succeeded promptly, and is no part of a violation."""
+        is_prompt = self.end is not None and self.end - self.at < _PROMPT_SECONDS
+        return is_prompt and self.has_returned and not self.is_suspect
 
     @property
     def label(self) -> str:
@@ -269,7 +282,7 @@ class ProgramCallEvent(_Event, kw_only=True):
     @property
     def location(self) -> str:
         """Text such as "jobs.py:31", or "jobs.py:31 via store.py:207"."""
-        return _location(self.line, self.library_line)
+        return location_of(self.line, self.library_line)
 
     @property
     def text(self) -> str:
@@ -475,6 +488,7 @@ class EntryEvent(_Event, kw_only=True):
         command: The name of the entry's command, such as "lease grant".
         proposer: The member that proposed it; "" for an entry that Raft has made itself.
         result: The keys that it has changed, or its error; "" if there are none or it was not applied.
+        revision: That of the changed keys, or 0.
     """
 
     kind = "member"
@@ -485,6 +499,7 @@ class EntryEvent(_Event, kw_only=True):
     arguments: str = ""
     proposer: str = ""
     result: str = ""
+    revision: int = 0
 
     @property
     def text(self) -> str:
@@ -501,6 +516,7 @@ class CommandEvent(_Event, kw_only=True):
         method: Its name, as in "hall.buy".
         timer: The name of the timer that has run it; "" if a client has called it.
         client: The host that has called it, if that call has no event of its own; otherwise "".
+        line: The line of the user's own code that has made that call, or None.
         outcome: Its result or its error; "" for the result None.
         changes: The rows that it has changed, its timers and its events; "" if there are none.
         is_applied: Its log entry has taken effect by the end of the run.
@@ -511,6 +527,7 @@ class CommandEvent(_Event, kw_only=True):
     arguments: str = ""
     timer: str = ""
     client: str = ""
+    line: SourceLine | None = None
     outcome: str = ""
     has_failed: bool = False
     changes: str = ""

@@ -34,7 +34,7 @@ _READ: Final = re.compile(
 #: The reads that a client makes to log in, to choose a member, and to follow a table for ``spread``.
 _ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check|TableKeys")
 #: The keys with which ``spread`` places its tasks. A task's write with ``held`` also names another key.
-_SPREAD_PREFIX: Final = b"tercet/spread/"
+SPREAD_PREFIX: Final = b"tercet/spread/"
 #: The fields that name the subject of a request.
 _SUBJECT_FIELDS: Final = ("key", "name", "machine", "method")
 #: The responses that show whether their request has found or changed anything, with the field that does.
@@ -218,7 +218,7 @@ def _describe_request(path: str, message: _Message) -> Exchange:
     request = parse(path, message, is_request=True)
     subjects = [] if request is None else list(dict.fromkeys(_subjects(request)))
     subject = describe_bytes(b" ".join(subjects), _SUBJECT_CHARS)
-    is_of_spread = bool(subjects) and all(key.startswith(_SPREAD_PREFIX) for key in subjects)
+    is_of_spread = bool(subjects) and all(key.startswith(SPREAD_PREFIX) for key in subjects)
     is_routine = is_of_spread or name == "OpenSession" or _ROUTINE.fullmatch(name) is not None
     exchange = Exchange(
         call=f"{name} {subject}".strip(),

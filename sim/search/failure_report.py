@@ -19,6 +19,8 @@ from ..story.selection import Story, tell_story
 from ..story.text import Labels, format_story
 from ..testbed.program_objects import values_in
 from ..timeline import (
+    CallEvent,
+    CommandEvent,
     ExitEvent,
     FaultEvent,
     PreemptionEvent,
@@ -166,7 +168,8 @@ def _lines_to_quote(story: Story) -> list[tuple[str, int]]:
     preemptions = [event.line for event in shown if isinstance(event, PreemptionEvent)]
     errors = [event.error for event in shown if isinstance(event, ProgramLogEvent | ExitEvent)]
     raising_lines = [error.line for error in errors if error is not None]
-    latest_calls = [event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent)]
+    calls = [event for event in shown if isinstance(event, ProgramCallEvent | CallEvent | CommandEvent)]
+    latest_calls = [call.line for call in reversed(calls)]
     # The list is cut off below, so its order is the priority: the preempted lines with their surroundings,
     # then the lines of the errors and calls, and only then the surroundings of those.
     candidates = [

@@ -9,6 +9,7 @@ from collections.abc import Hashable, Sequence
 from typing import Final, TypeAlias
 
 from ..timeline import (
+    CallEvent,
     CommandEvent,
     DecisionEvent,
     EntryEvent,
@@ -18,6 +19,7 @@ from ..timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
+    SpreadEvent,
     StepEvent,
     TimelineEvent,
 )
@@ -43,6 +45,8 @@ def may_change_state(event: TimelineEvent) -> bool:
     match event:
         case ProgramCallEvent():
             return not event.is_read and not event.is_start
+        case CallEvent():
+            return not event.is_read
         case CommandEvent():
             return bool(event.changes or event.timer)
     return isinstance(event, EntryEvent) or event.kind in ("call", "fault", "crash", "lost")
@@ -64,7 +68,7 @@ def fold_events(events: Sequence[TimelineEvent], anchors: set[int]) -> list[Fold
     taking_folds: dict[Hashable, int] = {}
     change_counts: Counter[Hashable] = Counter()  # by object, and by thread
     for event in events:
-        text = event.text
+        text = _text_to_compare(event)
         if text in latest_by_text and _is_on_another_member(event, latest_by_text[text]):
             latest_by_text[text].append(event)
             continue
@@ -77,7 +81,10 @@ def fold_events(events: Sequence[TimelineEvent], anchors: set[int]) -> list[Fold
             open_until_fault.clear()
         open_folds = open_until_change
         is_frequent = log_counts[event.host, text] >= _FREQUENT_LINE_COUNT
-        if isinstance(event, ProgramLogEvent) and (event.level >= logging.WARNING or is_frequent):
+        if isinstance(event, SpreadEvent):
+            open_until_change.clear()  # a new task that reads what an earlier one has read needs its own line
+            open_folds = open_until_fault
+        elif isinstance(event, ProgramLogEvent) and (event.level >= logging.WARNING or is_frequent):
             open_folds = open_until_fault
             topic = (topic, text)
         elif topic and event.kind == "program":  # the changes of other threads to other files do not count
@@ -87,7 +94,7 @@ def fold_events(events: Sequence[TimelineEvent], anchors: set[int]) -> list[Fold
             topic = (topic, taking_folds.get(event.lock_use.lock))
         fold = open_folds.get(topic)
         # A line has either one event of several members, or repetitions on one host.
-        if topic is not None and fold and (fold[-1].host, fold[-1].text) == (event.host, text):
+        if topic is not None and fold and (fold[-1].host, _text_to_compare(fold[-1])) == (event.host, text):
             fold.append(event)
         else:
             folds.append([event])
@@ -97,11 +104,22 @@ def fold_events(events: Sequence[TimelineEvent], anchors: set[int]) -> list[Fold
     return folds
 
 
+def _text_to_compare(event: TimelineEvent) -> str:
+    """Return the text of an event without what may differ within a fold."""
+    if isinstance(event, SpreadEvent):
+        return str(event.task._replace(key=""))
+    return event.label if isinstance(event, CallEvent) else event.text
+
+
 def _topic_of(event: TimelineEvent, *, is_anchor: bool) -> Hashable | None:
     """Return a key that is equal for events that can repeat or contradict each other. None: never fold it."""
     match event:
         case StepEvent() | DecisionEvent() | LogEvent():
             return type(event), event.host, event.objects
+        case SpreadEvent():  # a node starts or ends the tasks of many keys together
+            return event.host, event.task.kind, round(event.at, 3)
+        case CallEvent(is_read=True, is_uneventful=True):
+            return event.host, event.call, event.line
         case ProgramLogEvent():  # a new text may report a change, as "released" does after "acquired"
             process, _, _thread = event.thread.partition("/")
             return event.host, process, event.error

@@ -229,6 +229,7 @@ class ClusterRecorder:
             applied_before.add((host, entry.index))
             event = _entry_event(at, host, stage, entry, content_of(entry))
             event.result, changed_objects = describe_result(result)
+            event.revision = result.revision if result.events else 0
             event.objects = tuple(dict.fromkeys((*event.objects, *changed_objects)))
             yield event
 

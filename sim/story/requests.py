@@ -24,6 +24,7 @@ from ..protocols import Exchange, Protocol, grpc, http
 from ..protocols.exchange import abbreviate, describe_bytes
 from ..timeline import SLOW_REQUEST_SECONDS, FaultEvent, LockState, LockUse, RequestEvent
 from ..traffic import RecordedConnection, Traffic
+from .bookkeeping import has_only_internal_keys
 from .messages import MessageReader
 from .request_fates import Request, add_hit_requests, event_of, first_ending, trace_exchange
 
@@ -100,8 +101,12 @@ def request_events(
             builder.add_all()
         events |= builder.events
         stream_ends += builder.stream_ends
+
+    def describe(request: Request) -> str:
+        return "a request of spread" if has_only_internal_keys(events[request]) else request.exchange.call
+
     for fault in faults:
-        for request in add_hit_requests(fault, events, lambda request: request.exchange.call):
+        for request in add_hit_requests(fault, events, describe):
             events[request].is_hit = True
             fault.objects += events[request].objects
     return [*events.values(), *stream_ends]

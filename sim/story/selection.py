@@ -34,9 +34,11 @@ from ..timeline import (
     LockState,
     LogEvent,
     NoteEvent,
+    PreemptionEvent,
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
+    SpreadEvent,
     StepEvent,
     TestEndEvent,
     TimelineEvent,
@@ -52,6 +54,7 @@ _UNUSUAL, _CHANGE, _READ, _INCIDENTAL = range(4)  # the ranks of the kinds
 _ANCHOR_RANK: Final = -3
 _NEXT_TO_ANCHOR: Final = 4  # lines of each host or thread, before an anchor and after it
 _SIMILAR_LINES_MAX: Final = 10  # unless all lines fit
+_THREADS_MAX: Final = 8  # more threads that make the same call count as one
 _LONG_SECONDS: Final = 0.5  # for a fault or a transaction
 _LATE_SECONDS: Final = 1e-6  # a client records its check a few nanoseconds after the response
 _ALL_HOSTS: Final = ""  # stands for the targets of a fault that names none
@@ -118,7 +121,7 @@ def tell_story(events: Sequence[TimelineEvent], subjects: Sequence[ObjectId] | N
             omitted_count = 0
         elif is_of_test:  # its report lists all faults above the story
             is_change = may_change_state(event) and _rank_of_kind(event) < _INCIDENTAL
-            omitted_count += is_change or isinstance(event, NoteEvent)
+            omitted_count += is_change or isinstance(event, NoteEvent | CallEvent)
         elif isinstance(event, FaultEvent):
             other_faults.append(event)
         elif event.is_suspect or (
@@ -165,7 +168,8 @@ def _choose(lines: Sequence[TimelineEvent], focus: Focus, length: int) -> set[in
 
 def _ranking(lines: Sequence[TimelineEvent], focus: Focus, length: int) -> list[int]:
     """Return the positions that are worth a line, by their rank, their gap to an anchor, and their age."""
-    gaps = _gaps_to_anchors(lines, focus.anchors)
+    sources = _sources_of(lines)
+    gaps = _gaps_to_anchors(lines, sources, focus.anchors)
     ranks: dict[int, float] = {}
     groups: dict[Hashable, list[int]] = defaultdict(list)
     for position, event in enumerate(lines):
@@ -182,7 +186,7 @@ def _ranking(lines: Sequence[TimelineEvent], focus: Focus, length: int) -> list[
             ranks[position] = focus.distances[id(event)] + _rank_of_kind(event)
             if gaps[position] < _NEXT_TO_ANCHOR:
                 ranks[position] -= 1
-        groups[type(event), _pattern_of(event), is_anchor].append(position)
+        groups[type(event), _pattern_of(event, sources[position]), is_anchor].append(position)
 
     def order(position: int) -> tuple[float, int, int]:
         return ranks[position], gaps[position], -position
@@ -201,7 +205,7 @@ def _ranking(lines: Sequence[TimelineEvent], focus: Focus, length: int) -> list[
     return sorted(ranks, key=order)
 
 
-def _gaps_to_anchors(lines: Sequence[TimelineEvent], anchors: set[int]) -> list[int]:
+def _gaps_to_anchors(lines: Sequence[TimelineEvent], sources: list[Hashable], anchors: set[int]) -> list[int]:
     """Count the lines between each line and the nearest anchor. The end of a long fault is one too.
 
     Only the lines of the same host or thread count, so a busy one does not displace one that has stalled.
@@ -220,7 +224,7 @@ def _gaps_to_anchors(lines: Sequence[TimelineEvent], anchors: set[int]) -> list[
                 continue
             counts: Counter[Hashable] = Counter()
             for position in positions:
-                source = _source_of(lines[position])
+                source = sources[position]
                 gaps[position] = min(gaps[position], counts[source])
                 if _rank_of_kind(lines[position]) < _INCIDENTAL:
                     counts[source] += 1
@@ -230,6 +234,21 @@ def _gaps_to_anchors(lines: Sequence[TimelineEvent], anchors: set[int]) -> list[
 def _source_of(event: TimelineEvent) -> Hashable:
     """Return the thread of a file or lock call, or else the host: each request may have a task of its own."""
     return (event.host, event.thread) if type(event) is ProgramCallEvent else event.host
+
+
+def _sources_of(lines: Sequence[TimelineEvent]) -> list[Hashable]:
+    """Return the source of each line. That is the host if a new thread makes the call for each job."""
+    sources = [_source_of(event) for event in lines]
+    preempted = {(event.targets[0], event.thread) for event in lines if isinstance(event, PreemptionEvent)}
+    positions_by_call = defaultdict(list)
+    for position, event in enumerate(lines):
+        if type(event) is ProgramCallEvent and sources[position] not in preempted:
+            positions_by_call[_pattern_of(event, event.host)].append(position)
+    for positions in positions_by_call.values():
+        if len({sources[position] for position in positions}) > _THREADS_MAX:
+            for position in positions:
+                sources[position] = lines[position].host
+    return sources
 
 
 def _rank_of_kind(event: TimelineEvent) -> int:
@@ -252,8 +271,12 @@ def _rank_of_kind(event: TimelineEvent) -> int:
             return _INCIDENTAL if event.is_read else _READ
         case ProgramCallEvent(has_failed=False) if event.is_incidental or is_library_lock(event):
             return _INCIDENTAL
+        case ProgramCallEvent() if event.pattern.startswith("mkdir") and event.outcome.startswith("EEXIST"):
+            return _READ  # that is how ``exist_ok`` checks for a directory
         case ProgramCallEvent() | CommandEvent():
             return _CHANGE if event.has_failed or may_change_state(event) else _READ
+        case SpreadEvent():
+            return _UNUSUAL
         case ProgramLogEvent(is_continued=True):
             return _INCIDENTAL
         case ProgramLogEvent():
@@ -263,24 +286,27 @@ def _rank_of_kind(event: TimelineEvent) -> int:
     return _UNUSUAL
 
 
-def _pattern_of(event: TimelineEvent) -> Hashable:
+def _pattern_of(event: TimelineEvent, source: Hashable) -> Hashable:
     """Return what similar events of one type have in common, without the values of this run."""
     match event:
         case RequestEvent():
             return event.pattern, event.is_empty, event.has_failed, event.is_start
         case ProgramCallEvent():
-            return _source_of(event), event.pattern, event.line, event.has_failed, event.is_start
+            return source, event.pattern, event.line, event.has_failed, event.is_start
         case StepEvent() | DecisionEvent():
             return event.pattern
         case EntryEvent():
             return event.stage, event.command, bool(event.result)
         case CommandEvent():
-            return event.method, bool(event.timer), bool(event.changes), event.has_failed, event.is_applied
+            cause = bool(event.timer), bool(event.client)
+            return event.method, cause, bool(event.changes), event.has_failed, event.is_applied
         case CallEvent():
             function_name, *_ = re.split(r"[ (]", event.call)
-            return event.host, function_name
+            return event.host, function_name, event.line, event.has_returned
         case LogEvent():
             return event.message
+        case SpreadEvent():
+            return event.task.block, event.task.kind, event.task.reason
         case ProgramLogEvent(is_continued=True):
             return None
         case NoteEvent():

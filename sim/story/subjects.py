@@ -24,11 +24,13 @@ from ..timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
+    SpreadEvent,
     StepEvent,
     TestEndEvent,
     TimelineEvent,
     ViolationEvent,
 )
+from .bookkeeping import internal_objects, without_bookkeeping
 
 #: The distances of an event from the subjects.
 DIRECT: Final = 0
@@ -233,7 +235,13 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     client_hosts = {event.host for event in events if isinstance(event, RequestEvent)}
     events = [event for event in events if not (event.host in client_hosts and is_library_lock(event))]
     events = [event for event in events if is_about_programs(event)]
+    internal = internal_objects(events)
+    events = without_bookkeeping(events, internal)
     anchors = [event for event in events if _is_anchor_of_test(event)]
+    # Keys also move while the nodes start. Once a fault has happened, a move is likely its effect.
+    first_anchor_at = anchors[0].at if anchors else 0
+    tasks = [event for event in events if isinstance(event, SpreadEvent) and event.at >= first_anchor_at]
+    anchors += [event for event in tasks if event.task.kind == "move"]
 
     calls = [event for event in events if event.kind in ("call", "program")]
     calls = [call for call in calls if not (isinstance(call, RequestEvent) and call.ends_transaction)]
@@ -255,7 +263,7 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     known = {
         item: _RELATED if item.kind in _SPECIFIC_KINDS else _GENERAL
         for item in _specific_objects(evidence)
-        if use_counts[item] > 1 and item.kind != ObjectKind.SESSION
+        if use_counts[item] > 1 and item.kind != ObjectKind.SESSION and item not in internal
     }
     distances = {
         id(event): min((known[item] for item in event.objects if item in known), default=_UNRELATED)
@@ -263,10 +271,23 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     }
     for item in end.objects:  # a value that the error names may be in any column, or in a file
         mention = re.compile(rf"(?<![\w.#]){re.escape(item.name)}(?!\w)")
-        distances |= {id(call): _RELATED for call in calls if mention.search(getattr(call, "action", ""))}
+        for call in calls:
+            if mention.search(getattr(call, "action", call.text)):
+                distances[id(call)] = _RELATED
+    distances |= {id(command): DIRECT for command in _repeated_commands(events, anchors)}
     subjects = [item for item in known if item.kind != ObjectKind.TRANSACTION]
     subjects.sort(key=lambda item: item.kind == ObjectKind.VALUE)
     return Focus(tuple(subjects), distances, set(map(id, anchors)))
+
+
+def _repeated_commands(events: Sequence[TimelineEvent], anchors: list[TimelineEvent]) -> list[CommandEvent]:
+    """Return the commands that change the state more than once, one time next to an anchor, as retries do."""
+    commands = [event for event in events if isinstance(event, CommandEvent) and event.changes]
+    counts = Counter(command.call for command in commands if command.is_applied and not command.timer)
+    repeated = [command for command in commands if counts[command.call] > 1]
+    times = {anchor.at for anchor in anchors}
+    close = {command.call for command in repeated for at in times if abs(command.at - at) <= _RECENT_SECONDS}
+    return [command for command in repeated if command.call in close]
 
 
 def is_about_programs(event: TimelineEvent) -> bool:

@@ -11,14 +11,17 @@ from ..objects import ObjectId, ObjectKind
 from ..protocols.exchange import abbreviate
 from ..timeline import (
     CallEvent,
+    CommandEvent,
     ExitEvent,
     FaultEvent,
     NoteEvent,
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
+    SpreadEvent,
     TimelineEvent,
     ViolationEvent,
+    location_of,
     shorten,
 )
 from .selection import Story, StoryLine
@@ -166,11 +169,15 @@ def _labeled_text(event: TimelineEvent, labels: Labels) -> str:
     text = shorten(labels.apply(text))
     if isinstance(event, RequestEvent) and event.location:
         text += f"  [{event.thread}, {event.location}]"
+    if isinstance(event, CallEvent | CommandEvent) and event.line:
+        text += f"  [{location_of(event.line)}]"
     return text
 
 
 def _note_on_further_events(line: StoryLine, clock: Clock) -> str:
-    """Return a suffix with the time of a late member or with the number of repetitions, or else ""."""
+    """Return a suffix with the time of a late member, further keys or the number of repetitions, or ""."""
+    if keys := [repr(event.task.key) for event in line.events[1:] if isinstance(event, SpreadEvent)]:
+        return f" (also {shorten(', '.join(keys))})"
     first = line.events[0]
     last = line.events[-1]
     host_count = len({event.host for event in line.events})

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import ContextVar
@@ -18,12 +19,16 @@ from typing import Any, Final
 
 import trio
 
+from tercet.net.client.bridges.trio_thread import Operation
 from tercet.net.client.client import Client
+from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.statemachine.declare import Method
 
 from ..objects import ObjectId, key_text
-from ..timeline import CallEvent, LockState, LockUse, current_timeline
+from ..story.wrapping import wrapped
+from ..timeline import CallEvent, LockState, LockUse, SourceLine, current_timeline
 from ..world.host import CURRENT_PROCESS, ProcessDied
+from .own_code import own_frame, source_line
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -31,7 +36,11 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 _VALUE_CHARACTERS_MAX: Final = 120
 _SCOPES: Final = ("lock", "semaphore")
+_READS: Final = ("get", "entry", "range", "members", "status", "health")
+_CALL_OPTIONS: Final = ("held", "idempotency_key")
 _IN_CALL: ContextVar[bool] = ContextVar("in a client call", default=False)
+#: The line of an asyncio task or a thread for which the current Trio task makes a call.
+_BRIDGED_LINE: ContextVar[SourceLine | None] = ContextVar("bridged line", default=None)
 
 
 def format_value(value: object) -> str:
@@ -58,8 +67,11 @@ def format_call(name: str, args: Sequence[object], kwargs: Mapping[str, object])
         method = args[0]
         name = method if isinstance(method, str) else f"{method.machine}.{method.name}"
         args = args[1:]
-    named = (f"{key}={format_value(value)}" for key, value in kwargs.items())
-    return f"{name}({', '.join([*map(format_value, args), *named])})"
+    texts = [format_value(value) for value in args]
+    for key, value in kwargs.items():
+        text = f"<token {value.revision}>" if isinstance(value, LockHandle) else format_value(value)
+        texts.append(f"{key}={text}")
+    return f"{name}({', '.join(texts)})"
 
 
 @contextmanager
@@ -74,10 +86,29 @@ def report_client_calls() -> Iterator[None]:
         wrap = _wrap_scope if name in _SCOPES else _wrap_request
         setattr(Client, name, wrap(method))
     try:
-        yield
+        with wrapped(Operation, "__init__", _bridge_line):
+            yield
     finally:
         for name, method in originals.items():
             setattr(Client, name, method)
+
+
+def _calling_line() -> SourceLine | None:
+    frame = own_frame(sys._getframe())
+    return _BRIDGED_LINE.get() if frame is None else source_line(frame)
+
+
+def _bridge_line(
+    original: Callable[..., None], operation: Operation, thread: object, function: Callable[[], object]
+) -> None:
+    """Stand in for ``Operation.__init__``, and pass the caller's line to the Trio task that works for it."""
+    line = _calling_line()
+
+    def call() -> object:
+        _BRIDGED_LINE.set(line)
+        return function()
+
+    original(operation, thread, call)
 
 
 @contextmanager
@@ -128,10 +159,20 @@ def _wrap_request(method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(method)
     async def request(self: Client, *args: Any, **kwargs: Any) -> Any:
+        """Make the call, and give its event the fields that a story needs."""
         with report_call(method, args, kwargs) as (event, finish):
+            if event is None:
+                return await method(self, *args, **kwargs)
+            event.line = _calling_line()
+            event.is_read = method.__name__ in _READS
+            if method.__name__ == "call" and args:
+                event.is_read = isinstance(args[0], Method) and args[0].is_query
+                named = {key: value for key, value in kwargs.items() if key not in _CALL_OPTIONS}
+                event.command = format_call("call", args, named)
             result = await method(self, *args, **kwargs)
-            if event is not None:
-                event.has_returned = True
+            event.has_returned = True
+            if method.__name__ == "put":
+                event.revision = result
             finish(f"-> {format_value(result)}")
             return result
 
@@ -159,6 +200,7 @@ class _Scope:
     def _set_lock_state(self, event: CallEvent | None, state: LockState) -> None:
         if event is not None:
             event.lock_use = LockUse(self._lock, state)
+            event.line = _calling_line()
 
     async def __aenter__(self) -> Any:
         with _reported(self._text) as (event, finish):

@@ -17,7 +17,6 @@ from ..timeline import CallEvent, CommandEvent, FaultEvent, RequestEvent, Timeli
 from .call_log import CallLog
 from .program_objects import values_in
 
-_PROMPT_SECONDS: Final = 0.1  # a call that takes longer has met a fault
 #: These go on in the background, so they belong to no call that merely overlaps them.
 _BACKGROUND_PATTERNS: Final = ("LeaseKeepAlive",)
 
@@ -51,6 +50,11 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
     absorbed_ids: set[int] = set()
     for call, command in _calls_with_own_command(events, recorded):
         command.client = call.host
+        command.line = call.line
+        # The caller's texts have the options and the user's classes, which the leader does not see.
+        command.arguments = call.call.removeprefix(f"{command.method}(").removesuffix(")")
+        if command.outcome:
+            command.outcome = call.outcome.removeprefix("-> ")
         absorbed_ids.add(id(call))
     events = [event for event in events if id(event) not in absorbed_ids]
     cluster_events = (event for event in recorded if id(event) not in duplicate_ids)
@@ -60,18 +64,13 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
 def _calls_with_own_command(
     events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]
 ) -> list[tuple[CallEvent, CommandEvent]]:
-    """Return each uneventful call of a state machine with its command, if they can only belong together.
-
-    A call is uneventful if it has succeeded promptly, and is no part of a violation.
-    """
+    """Return each uneventful call of a state machine with its command, if they must belong together."""
     candidates = _commands_during_calls(events, recorded)
     caller_counts = Counter(id(command) for _, commands in candidates for command in commands)
     pairs = []
     for call, commands in candidates:
-        is_prompt = call.end is not None and call.end - call.at < _PROMPT_SECONDS
-        is_uneventful = is_prompt and call.has_returned and not call.is_suspect
         is_unambiguous = len(commands) == 1 and caller_counts[id(commands[0])] == 1
-        if is_uneventful and is_unambiguous:
+        if call.is_uneventful and is_unambiguous:
             pairs.append((call, commands[0]))
     return pairs
 
@@ -86,8 +85,8 @@ def _commands_during_calls(
             commands_by_text[event.call].append(event)
     candidates = []
     for event in events:
-        if isinstance(event, CallEvent) and event.call in commands_by_text:
-            equal_commands = commands_by_text[event.call]
+        if isinstance(event, CallEvent) and (event.command or event.call) in commands_by_text:
+            equal_commands = commands_by_text[event.command or event.call]
             end = inf if event.end is None else event.end
             first = bisect_left(equal_commands, event.at, key=lambda command: command.at)
             last = bisect_right(equal_commands, end, key=lambda command: command.at)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import json
 import logging
@@ -24,9 +25,10 @@ from tercet.sim.protocols.exchange import shorten_uuids
 from tercet.sim.search.failure_report import format_failure
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
+from tercet.sim.story.commands import describe_difference
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.testbed.program_objects import tables_in
-from tercet.sim.timeline import CommandEvent, ViolationEvent
+from tercet.sim.timeline import CommandEvent, FaultEvent, TestEndEvent, ViolationEvent
 
 from tests.support.sim.search.http_programs import post, serve
 
@@ -35,6 +37,12 @@ LOG = logging.getLogger(__name__)
 
 class Hall(tercet.StateMachine):
     seats: tercet.Table[str, str]
+    visits: tercet.Table[str, dict[str, int]]
+
+    @tercet.command
+    def visit(self, name: str) -> int:
+        self.visits.setdefault(name, {"paid": 0, "count": 0})["count"] += 1
+        return self.visits[name]["count"]
 
     @tercet.command
     def sell(self, seat: str, expires: bool) -> None:
@@ -103,6 +111,97 @@ def test_story_has_the_timer_and_the_row_of_the_assertion_among_many_commands() 
     assert "cancels timer expiry/A30, which was not set before" in report
     assert "hall/" not in report
     assert len(report.splitlines()) < LINES_MAX + 15
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("library", [trio, asyncio], ids=["trio", "asyncio"])
+def test_story_has_the_tasks_of_spread_and_their_calls_without_bookkeeping(library: Any) -> None:
+    async def work(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
+        await db.call(Hall.visit, key, held=held)
+        await db.put(key, "seen", held=held)
+        while True:
+            await library.sleep(0.5)
+            await db.get("stop")
+
+    async def node() -> None:
+        async with tercet.connect() as db, db.spread("work", ["x", "y"], work, db, ttl=2):
+            await library.sleep(100)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        program = node if library is trio else lambda: asyncio.run(node())
+        world.host("a", program)
+        await trio.sleep(1.2)
+        world.pause("a")
+        world.host("b", program)
+        await trio.sleep(5)
+
+    before, _, after = report_of(scenario, members=1).partition("has moved from a to b: lease-ended (also")
+    assert re.search(r"get\('stop'\) -> None .*\(4 times", before)
+    [token] = re.findall(r"starts on b with token (\d+) \(also", after)
+    command = f"runs hall.visit('x', held=<token {token}>) for b -> 2; hall.visits['x']: {{count: 1 -> 2}}"
+    assert f"{command} [test_story_reports.py:{work.__code__.co_firstlineno + 1}]" in after
+    assert not re.search("tercet/spread|Lease|applies entry", before + after)
+
+
+@pytest.mark.costly
+def test_story_of_a_lock_has_its_expiry_but_not_its_renewals() -> None:
+    async def hold() -> None:
+        async with tercet.connect() as db, db.lock("job", ttl=2):
+            await trio.sleep(100)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("a", hold)
+        await trio.sleep(1)
+        world.pause("a")
+        await trio.sleep(3)
+
+    report = report_of(scenario, members=1)
+    [entry] = re.findall("applies entry.*", report)
+    assert "lease expire" in entry
+    assert "LeaseKeepAlive" not in report
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ({"a": 1, "b": {"c": 2, "d": 3}}, {"a": 1, "b": {"c": 2, "d": 4}}, "{b: {d: 3 -> 4}}"),
+        ({"a": None}, {"b": None}, "{a: None -> deleted, b: absent -> None}"),
+        ([0] * 99, [*[0] * 49, 777, *[0] * 49], "0, 777, 0"),
+        ("x" * 9000, "x" * 5000 + "new" + "x" * 3997, "xnewx"),
+        (1, 10, "1 -> 10"),
+        (1, 1, "remains 1"),
+    ],
+    ids=["nested", "keys", "list", "string", "prefix", "equal"],
+)
+def test_changed_row_shows_its_change(old: object, new: object, expected: str) -> None:
+    text = describe_difference(old, new)
+    assert expected in text
+    assert len(text) < 160
+
+
+def test_command_that_is_repeated_after_a_fault_stands_out_among_many() -> None:
+    commands = [
+        CommandEvent(at=at, host="n1", method="bank.pay", arguments=str(at), changes="x") for at in range(99)
+    ]
+    commands[50].arguments = "10"
+    fault = FaultEvent(at=10.01, end=10.02, fault="kill", targets=("a",))
+    story = tell_story([*commands[:11], fault, *commands[11:], TestEndEvent(at=100, violation="twice")])
+    assert [line.events[0].at for line in story.lines if "pay(10)" in line.events[0].text] == [10, 50]
+
+
+def test_equal_calls_of_short_threads_do_not_displace_other_lines() -> None:
+    def save() -> None:
+        Path("node").mkdir(exist_ok=True)
+        Path("node/log").write_text("saved")
+
+    async def work() -> None:
+        Path("settings").exists()
+        for _ in range(40):
+            await trio.to_thread.run_sync(save)
+
+    report = report_of(lambda world: world.clients[0].run(work))
+    assert "settings" in report
+    assert report.count("EEXIST") < report.count("b'saved'") <= 10
 
 
 @pytest.mark.costly

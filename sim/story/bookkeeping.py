@@ -1,0 +1,52 @@
+"""Find the events of a simulated test that only implement what another line reports in the user's terms."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from ..objects import ObjectId, ObjectKind
+from ..protocols.grpc import SPREAD_PREFIX
+from ..timeline import CallEvent, EntryEvent, RequestEvent, TimelineEvent
+
+_NAMED_KINDS: Final = (ObjectKind.KEY, ObjectKind.WATCH, ObjectKind.MACHINE)
+_STORED_KINDS: Final = (*_NAMED_KINDS, ObjectKind.LEASE)
+#: Tercet's client sends these by itself. If a program requests a status, that call has a line.
+_OWN_REQUESTS: Final = ("Incarnation", "Status", "TableKeys")
+
+
+def has_only_internal_keys(event: TimelineEvent, lock_prefixes: Sequence[str] = ()) -> bool:
+    """Return whether an event has keys of ``spread`` or of these locks, and no other key or state machine."""
+    prefixes = (SPREAD_PREFIX.decode(), *lock_prefixes)
+    names = [item.name for item in event.objects if item.kind in _NAMED_KINDS]
+    return bool(names) and all(name.startswith(prefixes) for name in names)
+
+
+def internal_objects(events: Sequence[TimelineEvent]) -> set[ObjectId]:
+    """Return the keys, watches and leases with which Tercet's client implements ``spread`` and locks."""
+    locks = {event.lock_use.lock for event in events if isinstance(event, CallEvent) and event.lock_use}
+    prefixes = [f"{lock.name}/" for lock in locks]
+    objects = (item for event in events if has_only_internal_keys(event, prefixes) for item in event.objects)
+    return {item for item in objects if item.kind in _STORED_KINDS}
+
+
+def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]) -> list[TimelineEvent]:
+    """Leave out the requests and entries about ``internal`` objects, and the entries of uneventful puts."""
+    uneventful_calls = (event for event in events if isinstance(event, CallEvent) and event.is_uneventful)
+    reported = {call.revision for call in uneventful_calls if call.revision}
+
+    def is_bookkeeping(event: TimelineEvent) -> bool:
+        """Return whether the line of a call or of a task replaces the event."""
+        match event:
+            case EntryEvent(command="lease expire"):  # no other line reports when a lock was lost
+                return has_only_internal_keys(event)
+            case EntryEvent() if event.revision in reported:
+                return True
+            case RequestEvent(member_api="grpc", has_failed=False) if event.call.startswith(_OWN_REQUESTS):
+                return True
+            case EntryEvent() | RequestEvent():
+                objects = {item for item in event.objects if item.kind in _STORED_KINDS}
+                return bool(objects) and objects <= internal
+        return False
+
+    return [event for event in events if not is_bookkeeping(event)]
