@@ -238,10 +238,10 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     internal = internal_objects(events)
     events = without_bookkeeping(events, internal)
     anchors = [event for event in events if _is_anchor_of_test(event)]
-    # Keys also move while the nodes start. Once a fault has happened, a move is likely its effect.
+    # A new token after a fault marks a take-over: by another node, or by the same one after its restart.
     first_anchor_at = anchors[0].at if anchors else 0
-    tasks = [event for event in events if isinstance(event, SpreadEvent) and event.at >= first_anchor_at]
-    anchors += [event for event in tasks if event.task.kind == "move"]
+    first_by_token = {event.task.token: event for event in reversed(events) if isinstance(event, SpreadEvent)}
+    anchors += [event for event in first_by_token.values() if event.at >= first_anchor_at]
 
     calls = [event for event in events if event.kind in ("call", "program")]
     calls = [call for call in calls if not (isinstance(call, RequestEvent) and call.ends_transaction)]

@@ -20,6 +20,7 @@ import pytest
 import trio
 
 import tercet
+from tercet.net.common.task_events import TaskEvent
 from tercet.sim.objects import ObjectId
 from tercet.sim.protocols.exchange import shorten_uuids
 from tercet.sim.search.failure_report import format_failure
@@ -28,7 +29,7 @@ from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.story.commands import describe_difference
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.testbed.program_objects import tables_in
-from tercet.sim.timeline import CommandEvent, FaultEvent, TestEndEvent, ViolationEvent
+from tercet.sim.timeline import CallEvent, CommandEvent, FaultEvent, SpreadEvent, TestEndEvent, ViolationEvent
 
 from tests.support.sim.search.http_programs import post, serve
 
@@ -189,13 +190,21 @@ def test_command_that_is_repeated_after_a_fault_stands_out_among_many() -> None:
     assert [line.events[0].at for line in story.lines if "pay(10)" in line.events[0].text] == [10, 50]
 
 
+def test_first_call_of_a_task_that_returns_to_its_restarted_node_stands_out_among_many() -> None:
+    calls = [CallEvent(at=at, host="a", call=f"put({at})") for at in range(99)]
+    fault = FaultEvent(at=0, end=0, fault="kill", targets=("a",))
+    start = SpreadEvent(at=50, host="a", text="starts", task=TaskEvent("start", "work", "a", "x", token=9))
+    story = tell_story([fault, *calls[:50], start, *calls[50:], TestEndEvent(at=100, violation="stuck")])
+    assert calls[50] in [line.events[0] for line in story.lines]
+
+
 def test_equal_calls_of_short_threads_do_not_displace_other_lines() -> None:
     def save() -> None:
         Path("node").mkdir(exist_ok=True)
         Path("node/log").write_text("saved")
 
     async def work() -> None:
-        Path("settings").exists()
+        await trio.Path("settings").exists()
         for _ in range(40):
             await trio.to_thread.run_sync(save)
 
