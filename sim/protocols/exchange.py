@@ -47,6 +47,7 @@ class Exchange(msgspec.Struct, kw_only=True):
         reserves: The delivery tag and the task of a message that a Celery worker moves to ``unacked``.
         acknowledges: The delivery tags that a Celery worker removes from there.
         periods: The lengths of time in the request that may be those of leases, in seconds.
+        lease: The ID of the etcd lease that it revokes or attaches a key to; 0 means none.
         times: The timestamps in the request, in seconds since 1970.
     """
 
@@ -58,6 +59,7 @@ class Exchange(msgspec.Struct, kw_only=True):
     pattern: str = ""
     subject: str = ""
     result_form: str = ""
+    lease: int = 0
     has_failed: bool = False
     is_write: bool = False
     is_empty: bool = False

@@ -220,17 +220,31 @@ def _describe_request(path: str, message: _Message) -> Exchange:
     subject = describe_bytes(b" ".join(subjects), _SUBJECT_CHARS)
     is_of_spread = bool(subjects) and all(key.startswith(SPREAD_PREFIX) for key in subjects)
     is_routine = is_of_spread or name == "OpenSession" or _ROUTINE.fullmatch(name) is not None
+    # A task makes the same request for each of its keys, so the claim in ``held`` does not distinguish them.
+    own_subjects = b" ".join(key for key in subjects if not key.startswith(SPREAD_PREFIX))
     exchange = Exchange(
         call=f"{name} {subject}".strip(),
         request=(message.start, message.end),
         pattern=name,
-        subject="" if is_routine else without_ids(subject),
+        subject="" if is_routine else without_ids(describe_bytes(own_subjects, _SUBJECT_CHARS)),
         is_write=is_write(name),
         is_routine=is_routine,
     )
-    if request is not None and name == "LeaseGrant":
+    if request is None:
+        return exchange
+    if name == "LeaseGrant":
         exchange.periods.append(request.TTL)
-    if request is not None and name == "Txn":
+    elif name == "LeaseRevoke":
+        exchange.lease = request.ID
+    elif name in ("Call", "CallMany"):
+        # A method is code, and not one of many keys. So it is no subject, which may become a wildcard.
+        calls = [request] if name == "Call" else request.calls
+        exchange.pattern = " ".join(["Call", *sorted(f"{call.machine}.{call.method}" for call in calls)])
+        exchange.subject = ""
+        is_query = name == "Call" and not request.session.id and not request.idempotency_key
+        exchange.is_write = not is_query
+    elif name == "Txn":
+        exchange.lease = max((operation.request_put.lease for operation in request.success), default=0)
         kinds = _kinds_of_operations(request.success)
         exchange.pattern = " ".join([name, *kinds])
         # The else branch is not examined, so any operation in it counts as a write.

@@ -51,7 +51,8 @@ _RANK_AT_CHANGE: Final = {
     _PARTITION: 4,
 }
 #: Only a late request of an embedded member arrives after its lease; see ``_FORWARDING_DELAY_MS``.
-_RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {_LATE: 1, _LONG_PAUSE: 2}
+#: The client often hides a lost reply by a retry, but cannot hide a crash, whose run is also shorter.
+_RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {_KILL: 0, _POWER_CUT: 0, _LATE: 1, _LOST_REPLY: 1}
 #: A request that makes no lasting change has no outcome to be unsure of. It can only lead the program into
 #: its error handling, or make it act on an old result.
 _RANK_ELSEWHERE: Final = {

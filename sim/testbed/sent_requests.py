@@ -26,6 +26,8 @@ _SIBLINGS_MAX: Final = 4
 _TEXT_CHARS: Final = 90
 _PREFACE_SENDS: Final = 2  # an HTTP/2 client sends its settings, and acknowledges the server's
 _SET_UP: Final = "connection set-up"
+#: These change no key, so the search counts them as routine. A story may still need them.
+_LEASE_UPKEEP: Final = ("LeaseGrant", "LeaseKeepAlive")
 
 
 class Effect(IntEnum):
@@ -124,6 +126,8 @@ class _Lister:
         self._used_connections: set[RecordedConnection] = set()
         #: The keys and paths so far, by the pattern of their request and by their parent.
         self._siblings: dict[tuple[str, str], set[str]] = {}
+        #: The leases of ``spread``, to which routine requests have attached keys.
+        self._routine_leases: set[int] = set()
 
     def add_decoded(self, request: Request) -> None:
         """Add a request that a decoder has recognized."""
@@ -149,15 +153,23 @@ class _Lister:
             statements = self._patterns_in(request.transaction)
             pattern = (text, *statements)
             text = f"{text} of {'; '.join(statements)}" if statements else text
-        self._add_request(
-            pattern, text, _effect_of(exchange, request.transaction), request.sent.position, last_send, reply
-        )
+        effect = self._classify(exchange, request.transaction)
+        self._add_request(pattern, text, effect, request.sent.position, last_send, reply)
 
     def add_local(self, call: LocalCall, exchange: Exchange) -> None:
         """Add a request to an embedded member."""
         text = f"local {self._pattern_of(exchange)}"
-        effect = _effect_of(exchange, transaction=None)
+        effect = self._classify(exchange, transaction=None)
         self._add_request((text,), text, effect, call.position, call.position, call.response_position)
+
+    def _classify(self, exchange: Exchange, transaction: Transaction | None) -> Effect:
+        """Return the effect of a request. Revoking a lease is routine for ``spread``, but releases a lock."""
+        if exchange.is_routine and exchange.lease:
+            self._routine_leases.add(exchange.lease)
+        ends_spread = exchange.pattern == "LeaseRevoke" and exchange.lease in self._routine_leases
+        if exchange.is_routine or exchange.pattern in _LEASE_UPKEEP or ends_spread:
+            return Effect.ROUTINE
+        return _effect_of(exchange, transaction)
 
     def _pattern_of(self, exchange: Exchange) -> str:
         """Return the text that equal requests have in common."""
@@ -283,8 +295,6 @@ def _merged(earlier: SentRequest, later: SentRequest) -> SentRequest:
 
 def _effect_of(exchange: Exchange, transaction: Transaction | None) -> Effect:
     """Classify a request by its outcome. In a transaction, only the COMMIT counts as the change."""
-    if exchange.is_routine:
-        return Effect.ROUTINE
     # A COMMIT counts as a write, and a ROLLBACK does not.
     if transaction is not None and exchange.ends_transaction:
         statements = (statement.exchange for statement in transaction.statements)
