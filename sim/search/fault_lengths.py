@@ -18,14 +18,20 @@ _ASSUMED_LEASE_SECONDS: Final = 60
 _LEASE_SECONDS_MAX: Final = 600
 #: After a lease has expired, another process needs time to notice that, and to take over.
 _LEASE_FACTOR: Final = 1.5
+_DEFAULT_TTL_SECONDS: Final = 5
+_TAKEOVER_SECONDS: Final = 4  # from the end of a lease until the successor has made its first writes
+#: After 10 s, the leader closes a silent connection, and so discards the request that is on its way.
+_FORWARDING_SECONDS_MAX: Final = 9
 
 
 class FaultLengths(NamedTuple):
     """The lengths of a search's faults, in ms."""
 
     delay: int  # of a late request
+    forwarding_delay: int  # of a late request that an embedded member forwards to its leader
     short: int  # exceeds most timeouts of single requests
     long: int  # exceeds the programs' leases
+    longest: int  # also exceeds a lease that the run does not show; each distinct write gets one such pause
 
 
 def choose_fault_lengths(baseline: SimulationResult, longest_fault_seconds: float | None) -> FaultLengths:
@@ -33,16 +39,21 @@ def choose_fault_lengths(baseline: SimulationResult, longest_fault_seconds: floa
 
     Args:
         longest_fault_seconds: The test's own choice of the long length, which also limits the others. With
-            None, that length follows from the longest lease that a request of the run has named.
+            None, the lengths follow from the leases that the run has named, and the timers that it has set.
     """
-    long_seconds = longest_fault_seconds
-    if long_seconds is None:
-        leases = [period for period in baseline.sent.periods if period <= _LEASE_SECONDS_MAX]
-        long_seconds = _LEASE_FACTOR * max([*leases, _ASSUMED_LEASE_SECONDS])
-    long_ms = int(long_seconds * 1000)
-    return FaultLengths(
-        delay=min(_DELAY_SECONDS * 1000, long_ms), short=min(_SHORT_SECONDS * 1000, long_ms), long=long_ms
-    )
+    leases = [period for period in baseline.sent.periods if period <= _LEASE_SECONDS_MAX]
+    timers = [delay for delay in baseline.sent.timers if delay <= _LEASE_SECONDS_MAX]
+    longest = longest_fault_seconds or _LEASE_FACTOR * max([*leases, *timers, _ASSUMED_LEASE_SECONDS])
+    # A longer timer is usually a schedule, for which one pause at each write suffices.
+    short_timers = [delay for delay in timers if delay <= _ASSUMED_LEASE_SECONDS]
+    lease = max([*leases, *short_timers], default=_DEFAULT_TTL_SECONDS)
+    long = longest
+    # A virtual second costs CPU time in an idle cluster, unlike in most other programs.
+    if baseline.has_members and longest_fault_seconds is None:
+        long = max(_LEASE_FACTOR * lease, lease + _SHORT_SECONDS)
+    forwarding = min(lease + _TAKEOVER_SECONDS, _FORWARDING_SECONDS_MAX)
+    lengths = (_DELAY_SECONDS, forwarding, _SHORT_SECONDS, long, longest)
+    return FaultLengths(*(int(min(seconds, longest) * 1000) for seconds in lengths))
 
 
 def is_partition(kind: str) -> bool:

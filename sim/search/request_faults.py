@@ -50,7 +50,7 @@ _RANK_AT_CHANGE: Final = {
     _SHORT_PAUSE: 4,
     _PARTITION: 4,
 }
-#: Only a late request of an embedded member arrives after its lease; see ``_FORWARDING_DELAY_MS``.
+#: Only a late request of an embedded member arrives after its lease. That of a paused one is discarded.
 #: The client often hides a lost reply by a retry, but cannot hide a crash, whose run is also shorter.
 _RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {_KILL: 0, _POWER_CUT: 0, _LATE: 1, _LOST_REPLY: 1}
 #: A request that makes no lasting change has no outcome to be unsure of. It can only lead the program into
@@ -83,9 +83,6 @@ _LATER_SECONDS: Final = 0.5
 #: A request that is sent more often is probably a poll or a heartbeat.
 _RARE_OCCURRENCES_MAX: Final = 4
 _WAIT_SECONDS_MIN: Final = 0.01  # a host that has been silent for less has only waited for the network
-#: The delay of a request that an embedded member forwards. It exceeds the default TTL of 5 s, but not the
-#: 10 s after which the leader closes a silent connection, and so discards the request of a paused member.
-_FORWARDING_DELAY_MS: Final = 7000
 
 
 class _Occurrence(NamedTuple):
@@ -221,7 +218,10 @@ class RequestFaults:
             is_frequent = len(group) > _RARE_OCCURRENCES_MAX
             priority = Priority(is_optional, rank, is_frequent, negated_time=-occurrence.point.io.at)
             is_repetition = earlier_baselines > 0 or not occurrence.is_first
-            yield attempt._replace(priority=priority, is_repetition=is_repetition)
+            faults = attempt.faults
+            if attempt.name == _LONG_PAUSE and effect is Effect.CHANGE and not is_repetition:
+                faults = (replace(faults[0], duration=self._lengths.longest),)
+            yield attempt._replace(faults=faults, priority=priority, is_repetition=is_repetition)
 
     def plan_in_new_order(self, points: Sequence[FaultPoint]) -> Iterator[Attempt]:
         """Yield the attempts at writes in a new order. By their ranks, the baselines take turns."""
@@ -258,7 +258,7 @@ class RequestFaults:
                     fault = replace(point.fault(kind), duration=length)
                     yield self._attempt(name, point, fault, until=request.last_send)
             if "slow-sender" in self._kinds:
-                delay = min(_FORWARDING_DELAY_MS, self._lengths.long)
+                delay = self._lengths.forwarding_delay
                 fault = replace(point.fault("slow-sender"), duration=delay, amount=delay)
                 yield self._attempt(_LATE, point, fault, until=request.last_send)
         # No fault may affect the links of the test's own host, or of an exempt one.

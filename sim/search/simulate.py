@@ -146,8 +146,9 @@ def simulate(
             fault affects such a host, its links or its lookups. It still sees a peer that is down, paused or
             slow. Members cannot be exempt.
         longest_fault: The longest pause, partition, downtime or delay that the search generates, in virtual
-            seconds, >= 0.001. Some faults last that long. None means 1.5 times the longest lease that the
-            programs' requests name, from 90 to 900 s.
+            seconds, >= 0.001. Some faults last that long. None means 1.5 times the longest lease or timer of
+            the run without faults, from 90 to 900 s. With members, only one pause at each distinct write then
+            lasts that long, and the other faults just outlast the leases.
         sometimes: The situations that the search must reach, such as "a retry happened". The test or a
             program reports one with ``tercet.reached``. If no run reaches it, the test fails with the
             ``AssertionError`` ``NeverReached``. A replay does not check this.

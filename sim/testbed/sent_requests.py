@@ -68,6 +68,8 @@ class SentRequests(NamedTuple):
     requests: Sequence[SentRequest] = ()
     #: The lengths of time that they have named, in seconds. Some of them are those of leases.
     periods: frozenset[float] = frozenset()
+    #: The delays of the timers that commands of state machines have set, in seconds.
+    timers: frozenset[float] = frozenset()
 
 
 def list_requests(

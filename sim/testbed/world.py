@@ -30,6 +30,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import Definition, definition_of, machine_classes
 from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.schema import stored_schemas
+from tercet.net.statemachine.transaction import Transaction
 
 from ..cluster import SimMember, port_of
 from ..engine.engine import SECOND, seconds_to_ns
@@ -50,6 +51,7 @@ from ..host_os.servers.relay import Relay, running_servers
 from ..host_os.start_time import WALL_START_NS
 from ..schedules import require_valid_schedule, target_problem
 from ..simulation import Simulation
+from ..story.wrapping import wrapped
 from ..timeline import (
     ErrorEvent,
     ExitEvent,
@@ -205,6 +207,7 @@ class SimulatedWorld:
         self._inflicted: list[tuple[Fault, Callable[[], bool]]] = []
         self._kernel.on_submit = partial(note_submitter, self._kernel)
         self._local_calls: list[LocalCall] = []
+        self._timer_delays: set[float] = set()
         preemptions = (fault for fault in schedule if isinstance(fault, Preemption))
         self._kernel.preemptor.plan(preempt, preemptions)
         self._kernel.preemptor.on_preempt = self._on_preempt
@@ -549,6 +552,7 @@ class SimulatedWorld:
                 patches.installed(self._kernel),
                 report_client_calls(),
                 observing_local_calls(self._nemesis, self._local_calls),
+                wrapped(Transaction, "set_timer", self._set_timer),
                 self._observing,
             ):
                 result: T = self._simulation.run(self._main, test, relays)
@@ -731,6 +735,12 @@ class SimulatedWorld:
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
 
+    def _set_timer(
+        self, original: Callable[..., None], call: Transaction, name: str, delay: float, *command: object
+    ) -> None:
+        original(call, name, delay, *command)
+        self._timer_delays.add(float(delay))
+
     def _on_task(self, host: str, event: TaskEvent) -> None:
         encodable = event._replace(key=str(event.key))
         self._timeline.note(host, str(event), SpreadEvent, level=logging.INFO, task=encodable)
@@ -880,9 +890,10 @@ class WorldControl:
             programs = set(world.hosts) - set(world._servers)
             # ``world.now`` counts from the test's start, which follows the election of the first leader.
             start_ns = world._sim.epoch_ns + world._sim.engine.now - seconds_to_ns(world.now)
-            return list_requests(
+            sent = list_requests(
                 traffic, world._local_calls, activity, programs, wall_start_seconds=start_ns / SECOND
             )
+            return sent._replace(timers=frozenset(world._timer_delays))
 
         world._sim.network.on_connect = on_connect
         return finish
