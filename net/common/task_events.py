@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from enum import StrEnum
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
+
+#: Set in each task, on Trio or asyncio, and inherited by its child tasks. A search aims at their awaits.
+IS_IN_SPREAD_TASK: Final = ContextVar("is_in_spread_task", default=False)
 
 
 class Reason(StrEnum):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from ..faults.kind import CALL_FAULTS
-from ..testbed.sent_requests import RequestKey
+from ..testbed.sent_requests import Effect, RequestKey
 from ..timeline import SourceLine
 from .fault_points import Attempt, FaultPoint
 from .request_faults import REQUEST_FAULTS, group_equal_requests
@@ -36,6 +36,10 @@ class _Progress:
     @property
     def has_hit(self) -> bool:
         return self.outcome is Outcome.HIT
+
+    @property
+    def is_at_await(self) -> bool:
+        return self.attempt.points[0].io.event == "await"
 
     @property
     def fails_call(self) -> bool:
@@ -105,7 +109,7 @@ class PointCoverage:
 
     def lines(self) -> list[str]:
         """Return the lines of the summary: on requests, on file calls, and on what is left out."""
-        lines = [self._describe_requests(), self._describe_file_calls()]
+        lines = [self._describe_requests(), self._describe_awaits(), self._describe_file_calls()]
         lines += [self._describe_left_out(), *self._describe_misses(), self._describe_after_healing()]
         return [line for line in lines if line]
 
@@ -131,13 +135,19 @@ class PointCoverage:
         requests = _count(len(self._requests), "distinct request")
         if self.lacks_requests:
             requests = f"at least {requests}"
-        counts = _hits_by_name(self._at_requests(is_repetition=False), order=REQUEST_FAULTS)
+        attempts = [item for item in self._at_requests(is_repetition=False) if not item.is_at_await]
+        counts = _hits_by_name(attempts, order=REQUEST_FAULTS)
         if not counts:
             return f"{requests}: no fault was aimed at a request"
         text = f"{requests}: {', '.join(counts)}"
         if self._spared_peers:
             text += f"; no network fault toward {', '.join(sorted(self._spared_peers))}"
         return text
+
+    def _describe_awaits(self) -> str:
+        attempts = [item for item in self._at_requests(is_repetition=False) if item.is_at_await]
+        counts = _hits_by_name(attempts, order=())
+        return f"distinct awaits of spread's tasks: {', '.join(counts)}" if counts else ""
 
     def _describe_file_calls(self) -> str:
         """Return a line on how many points at file calls have had a crash of any kind. "" if none exist."""
@@ -248,8 +258,9 @@ def _requests_at(points: Sequence[FaultPoint]) -> dict[RequestKey, str]:
     for group in group_equal_requests(points).values():
         request = group[0].request
         assert request is not None
-        hosts = sorted({point.io.host for point in group})
-        texts[request.key] = f"{', '.join(hosts)}: {request.text}"
+        if request.effect is not Effect.AWAIT:
+            hosts = sorted({point.io.host for point in group})
+            texts[request.key] = f"{', '.join(hosts)}: {request.text}"
     return texts
 
 

@@ -34,6 +34,7 @@ _LOST_WITH_NEXT: Final = "lost with the next"
 _PAUSE_IN_WAIT: Final = "long pause in the wait"
 _SHORT_PAUSE: Final = "short pause"
 _PARTITION: Final = "long partition"
+_SIGTERM: Final = "SIGTERM"
 
 # The attempts run in the order of their rank, which is the sum of the following numbers.
 #: At a change, an unknown outcome and a stale actor expose the most bugs.
@@ -52,7 +53,13 @@ _RANK_AT_CHANGE: Final = {
 }
 #: Only a late request of an embedded member arrives after its lease. That of a paused one is discarded.
 #: The client often hides a lost reply by a retry, but cannot hide a crash, whose run is also shorter.
-_RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {_KILL: 0, _POWER_CUT: 0, _LATE: 1, _LOST_REPLY: 1}
+_RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {
+    _KILL: 0,
+    _POWER_CUT: 0,
+    _LATE: 1,
+    _LOST_REPLY: 1,
+    _LONG_PAUSE: 2,
+}
 #: A request that makes no lasting change has no outcome to be unsure of. It can only lead the program into
 #: its error handling, or make it act on an old result.
 _RANK_ELSEWHERE: Final = {
@@ -70,7 +77,9 @@ _RANK_ELSEWHERE: Final = {
 }
 #: A write in a new order gets only these faults, which hold up, repeat or abort its sender's work.
 _RANK_IN_NEW_ORDER: Final = {_LONG_PAUSE: 0, _LOST_REPLY: 1, _KILL: 1, _LATE: 2, _LOST: 3}
-_RANK_BY_EFFECT: Final = dict(zip(Effect, (0, 3, 3, 4, 8), strict=True))
+#: A task is cancelled in two ways: while it still holds its key, and after it has lost its lease.
+_RANK_AT_AWAIT: Final = {_SIGTERM: 0, _LONG_PAUSE: 1}
+_RANK_BY_EFFECT: Final = dict(zip(Effect, (0, 2, 3, 3, 4, 8), strict=True))
 #: From this rank on, an attempt that follows another fault is optional.
 _OPTIONAL_RANK: Final = 6
 _RANK_OF_LATER_OCCURRENCE: Final = 2
@@ -105,7 +114,7 @@ def _latest_waits(activity: Sequence[HostIo]) -> Iterator[_Wait | None]:
     previous_by_host: dict[str, int] = {}
     wait_by_host: dict[str, _Wait] = {}
     for index, io in enumerate(activity):
-        if io.is_of_member:  # its heartbeats go on while the program waits
+        if io.is_of_member or io.event == "await":  # a member's heartbeats go on while the program waits
             yield None
             continue
         previous = previous_by_host.get(io.host)
@@ -206,7 +215,9 @@ class RequestFaults:
         effect = min(point.request.effect for point in group if point.request is not None)
         is_local = group[0].io.event == "call"
         rank_at_change = _RANK_AT_LOCAL_CHANGE if is_local else _RANK_AT_CHANGE
-        rank_by_fault = rank_at_change if effect is Effect.CHANGE else _RANK_ELSEWHERE
+        rank_by_fault = {Effect.CHANGE: rank_at_change, Effect.AWAIT: _RANK_AT_AWAIT}.get(
+            effect, _RANK_ELSEWHERE
+        )
         fault_count = len(self.kinds_before(group[0]))
         group_rank = _RANK_BY_EFFECT[effect] + fault_count + earlier_baselines
         on_second_host = next((point for point in group if point.io.host != group[0].io.host), None)
@@ -236,6 +247,9 @@ class RequestFaults:
         """Yield an attempt for each fault that applies to a request, and is allowed."""
         request = point.request
         assert request is not None
+        if request.effect is Effect.AWAIT:
+            yield from self._hand_overs(point)
+            return
         crash_kind = self._mildest_crash_kind(point.io.host)
         is_local = point.io.event == "call"
         if crash_kind is not None:
@@ -264,6 +278,14 @@ class RequestFaults:
         # No fault may affect the links of the test's own host, or of an exempt one.
         elif point.io.peer in self._baseline.hosts:
             yield from self._network_faults(point, request)
+
+    def _hand_overs(self, point: FaultPoint) -> Iterator[Attempt]:
+        """Yield the attempts that make a node give up its keys while one of its tasks is at an await."""
+        if "terminate" in self._kinds:
+            yield self._attempt(_SIGTERM, point, point.fault("terminate"), until=point.position)
+        if "pause" in self._kinds:
+            pause = replace(point.fault("pause"), duration=self._lengths.long)
+            yield self._attempt(_LONG_PAUSE, point, pause, until=point.position)
 
     def _mildest_crash_kind(self, host: str) -> str | None:
         """Return the mildest allowed kind of crash for a host, or None. One crash per request suffices."""

@@ -112,6 +112,7 @@ class Search:
         longest_fault_seconds: The longest duration or delay of a fault. None lets the search choose.
         tries_fault_points: Whether to aim faults at file calls and requests, besides the random runs.
         last_failure: If given, its plan is tried first, and it receives each failure.
+        hands_over: Whether to aim SIGTERM at the tasks of ``spread``, even if ``kinds`` lacks "terminate".
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class Search:
         longest_fault_seconds: float | None = None,
         tries_fault_points: bool = True,
         last_failure: LastFailure | None = None,
+        hands_over: bool = False,
     ) -> None:
         """Derive the stages, the lengths of faults and the fault points from the baseline."""
         self._longest_fault_seconds = longest_fault_seconds
@@ -156,6 +158,8 @@ class Search:
         self._lengths = choose_fault_lengths(baseline, longest_fault_seconds)
         self._tries_fault_points = tries_fault_points
         aimed_kinds = next((stage.kinds for stage in self._stages if stage.tries_single_faults), ())
+        if hands_over:
+            aimed_kinds += ("terminate",)
         self._pool = BaselinePool(aimed_kinds if tries_fault_points else (), self._lengths, summary.points)
         self._pool.add(baseline, shard)
         self._point_search = PointSearch(

@@ -258,6 +258,12 @@ def _parse_exempt_hosts(exempt: Iterable[str], members: int) -> frozenset[str]:
     return hosts
 
 
+def _allows_hand_overs(faults: str) -> bool:
+    """Return whether ``faults`` has "all", and excludes neither SIGTERM nor the kill that it can cause."""
+    has_all = "all" in map(str.strip, faults.split(","))
+    return has_all and {"kill", "terminate"} <= set(parse_kinds(f"{faults},terminate"))
+
+
 def _parse_fault_kinds(faults: str, *, has_members: bool) -> tuple[str, ...]:
     """Return the kinds of fault that the argument ``faults`` of ``simulate`` selects."""
     # The flags say what the test contains, which decides the kinds of fault that "all" stands for.
@@ -809,6 +815,7 @@ class DecoratedTest:
             on_failure=early.add_failure,
             on_shrink=on_shrink,
             on_smaller=early.add_smaller,
+            hands_over=_allows_hand_overs(self.faults),
             tries_fault_points=not _is_called_by_given(),  # they would add runs to each of many examples
             longest_fault_seconds=self.world_config.longest_fault_seconds,
         )

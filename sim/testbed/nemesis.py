@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
+from zlib import crc32
 
 import trio
 from msgspec.structs import replace
@@ -51,7 +52,7 @@ class HostIo(NamedTuple):
     #: For a write, a sync or a send with a ``sender``, the line of the user's own code that caused it.
     line: SourceLine | None = None
     faults: tuple[str, ...] = ()  # the kinds of fault that can fail this call
-    sender: Sender | None = None  # only for a program's send, in a run that lists its requests
+    sender: Sender | None = None  # for an await, and for a program's send in a run that lists its requests
     is_of_member: bool = False  # a member has made it, and not the program that embeds the member
 
 
@@ -199,6 +200,18 @@ class TestbedNemesis(SimNemesis):
                 self._fire(fault, action)
             else:
                 self._begin_triggered(fault, f"right before {action}", caller)
+
+    def on_await(self, lines: list[SourceLine]) -> None:
+        """Record that a task of ``spread`` waits at these lines, and start the faults that this triggers."""
+        caller = CURRENT_PROCESS.get()
+        if not caller.alive:
+            return
+        host = caller.host.name
+        place = f" in {', called from '.join(map(str, reversed(lines)))}"
+        sender = Sender(caller.name.partition("#")[0], crc32(place.encode()), place)
+        self._record_io(HostIo(self.timeline.now(), host, "await", host, is_datagram=False, sender=sender))
+        for fault in self._take_due(host, "await", peer=""):
+            self._fire(fault, f"a task of {host} begins to wait{place}")
 
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Leave the standalone members to the operator. An embedded one may have no port for it."""

@@ -2,7 +2,8 @@
 
 A *request* is what a protocol decoder recognizes as one, and otherwise a single send. Two requests of a
 program are *equal* if they differ only in their values, and their results have the same form.
-Sends of an unknown protocol are equal if they come from the same call stack.
+Sends of an unknown protocol are equal if they come from the same call stack. An await of a task of ``spread``
+is listed like such a send, because a search aims at it in the same way.
 """
 
 from __future__ import annotations
@@ -34,10 +35,11 @@ class Effect(IntEnum):
     """The effects that a request can have, in the order in which the search tries them."""
 
     CHANGE = 0  # a lasting change, as far as is known
-    UNCOMMITTED = 1  # its change still awaits a COMMIT
-    RESULT = 2  # it has found something or has failed
-    NOTHING = 3  # as an idle poll
-    ROUTINE = 4  # a driver or framework has sent it for itself
+    AWAIT = 1  # nothing is sent, but a task of ``spread`` can be stopped there
+    UNCOMMITTED = 2  # its change still awaits a COMMIT
+    RESULT = 3  # it has found something or has failed
+    NOTHING = 4  # as an idle poll
+    ROUTINE = 5  # a driver or framework has sent it for itself
 
 
 class RequestKey(NamedTuple):
@@ -269,10 +271,12 @@ class _Lister:
         return self._activity[send].sender if send < len(self._activity) else None
 
     def _add_by_call_stack(self, send: int, reply: int | None) -> None:
-        """Add a send of an unknown protocol as a request."""
+        """Add a send of an unknown protocol, or an await, as a request."""
         sender = self._sender_of(send)
         if sender is not None:
-            self._add_request((sender.call_stack,), f"send{sender.place}", Effect.CHANGE, send, send, reply)
+            event = self._activity[send].event
+            effect = Effect.AWAIT if event == "await" else Effect.CHANGE
+            self._add_request((sender.call_stack,), f"{event}{sender.place}", effect, send, send, reply)
 
     def finish(self) -> list[SentRequest]:
         """Add the remaining sends, such as datagrams, and return all requests in the order of time."""

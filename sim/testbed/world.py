@@ -78,6 +78,7 @@ from .nemesis import HostIo, TestbedNemesis
 from .own_code import is_own, note_submitter, own_frame, responsible_line
 from .raised_errors import logged_error, raised_error
 from .sent_requests import SentRequests, list_requests
+from .task_awaits import AwaitObserver
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -207,6 +208,7 @@ class SimulatedWorld:
         self._inflicted: list[tuple[Fault, Callable[[], bool]]] = []
         self._kernel.on_submit = partial(note_submitter, self._kernel)
         self._local_calls: list[LocalCall] = []
+        self._awaits = AwaitObserver(self._nemesis.on_await)
         self._timer_delays: set[float] = set()
         preemptions = (fault for fault in schedule if isinstance(fault, Preemption))
         self._kernel.preemptor.plan(preempt, preemptions)
@@ -553,6 +555,7 @@ class SimulatedWorld:
                 report_client_calls(),
                 observing_local_calls(self._nemesis, self._local_calls),
                 wrapped(Transaction, "set_timer", self._set_timer),
+                self._awaits,
                 self._observing,
             ):
                 result: T = self._simulation.run(self._main, test, relays)
@@ -742,6 +745,7 @@ class SimulatedWorld:
         self._timer_delays.add(float(delay))
 
     def _on_task(self, host: str, event: TaskEvent) -> None:
+        self._awaits.start()
         encodable = event._replace(key=str(event.key))
         self._timeline.note(host, str(event), SpreadEvent, level=logging.INFO, task=encodable)
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.net.common.task_events import IS_IN_SPREAD_TASK
 
 from .trio_thread import Operation, TrioThread
 
@@ -81,6 +82,7 @@ def bind_task(task: Callable[..., Any], arguments: tuple[object, ...]) -> Callab
         raise TypeError(f"{usage}, but {name}{signature} cannot take {count} arguments: {error}") from None
 
     def call(key: str, held: Any) -> Any:
+        IS_IN_SPREAD_TASK.set(True)
         # This check needs a call, because a lambda or a decorator may return a coroutine.
         running = task(*arguments, key, held)
         if not inspect.isawaitable(running):

@@ -1,0 +1,59 @@
+"""Observe where the tasks of ``spread`` and their child tasks wait, so that a fault can start there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import trio
+
+from tercet.net.common.task_events import IS_IN_SPREAD_TASK
+
+from ..story.wrapping import wrapped
+from ..timeline import SourceLine
+from .own_code import is_own, source_line
+
+
+class AwaitObserver(ExitStack, trio.abc.Instrument):
+    """Reports each time that such a task begins to wait at another line. It observes until it is closed.
+
+    Args:
+        on_await: Called in the task's context with the user's lines that wait, the outermost first.
+    """
+
+    def __init__(self, on_await: Callable[[list[SourceLine]], None]) -> None:
+        super().__init__()
+        self._on_await = on_await
+        self._is_started = False
+        self._lines_by_task: WeakKeyDictionary[object, list[SourceLine]] = WeakKeyDictionary()
+
+    def start(self) -> None:
+        """Observe the rest of the current run, which slows each step of a task. Further calls do nothing."""
+        if not self._is_started:
+            self._is_started = True
+            trio.lowlevel.add_instrument(self)
+            self.enter_context(wrapped(asyncio.Handle, "_run", self._run_asyncio_callback))
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        """Report the await at which a Trio task has stopped."""
+        if task.context.get(IS_IN_SPREAD_TASK):
+            task.context.run(self._report, task, task.coro)
+
+    def _run_asyncio_callback(self, run: Callable[[Any], None], handle: Any) -> None:
+        task = getattr(handle._callback, "__self__", None)  # asyncio has no hook for the steps of tasks
+        run(handle)
+        if isinstance(task, asyncio.Task) and handle._context.get(IS_IN_SPREAD_TASK):
+            handle._context.run(self._report, task, task.get_coro())
+
+    def _report(self, task: object, coroutine: Any) -> None:
+        lines = []
+        while frame := getattr(coroutine, "cr_frame", None):
+            if is_own(frame):
+                lines.append(source_line(frame))
+            coroutine = coroutine.cr_await
+        if lines and lines != self._lines_by_task.get(task):
+            self._on_await(lines)
+        self._lines_by_task[task] = lines
