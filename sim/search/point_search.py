@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from ..faults.catalog import Fault
 from ..faults.kind import CALL_FAULTS, IO_ERROR, NO_SPACE
+from ..testbed.sent_requests import Effect
 from .baselines import BaselinePool
 from .budget import SearchBudget, Shard
 from .fault_lengths import PAUSES, FaultLengths, is_partition
@@ -53,6 +54,9 @@ _KILL_REPEATS: Final = 2
 #: With the default budget, this many attempts are made however slow the runs are: at requests, with each
 #: kind of crash at different lines, and with failing calls at different lines.
 _REQUIRED_ATTEMPTS_MAX: Final = 200
+#: Runs with members are slow, so only attempts up to these ranks are required, by queue. They include every
+#: fault at each distinct write and await, and the main ones at each read.
+_REQUIRED_RANKS_WITH_MEMBERS: Final = {"requests": 4, "orders": 0}
 #: After this many attempts at requests, the random runs get a first turn, with this part of their share. A
 #: bug in a protocol between equal hosts often needs two faults, and a few dozen random runs find it.
 _ATTEMPTS_BEFORE_RANDOM_RUNS: Final = 50
@@ -243,7 +247,11 @@ class PointSearch:
         self._pool = pool
         self._request_allowance: _Allowance | None = None  # later stages may spend its rest
         self._taken: Counter[str] = Counter()  # the attempts from each of the pool's queues
-        self._first_attempts = pool.at_requests[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
+        self._first_attempts = [
+            attempt
+            for attempt in pool.at_requests[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
+            if self._is_required("requests", attempt)
+        ]
         self._lengths = lengths
         self._shard = shard
         self._coverage = coverage
@@ -281,9 +289,11 @@ class PointSearch:
         split = self._split_budget(stage_end - budget.spent, has_requests=has_requests)
         sweeps = self._create_sweeps(attempts, budget)
 
-        # One crash for each line of the user's own code is the quickest way to cover a program.
+        # One crash for each line of the user's own code is the quickest way to cover a program. With
+        # members, its runs are slow, and mostly repeat the crashes at the distinct requests.
+        covers_lines = self._baseline.uses_files or not (self._baseline.has_members and has_requests)
         _divide_among_sweeps(sweeps, split.files, has_failing_calls=bool(line_calls))
-        if sweeps:
+        if sweeps and covers_lines:
             yield from sweeps[0].crash_at_each_line(self._required_attempts())
 
         request_allowance = _Allowance(self._run_and_charge, budget, split.requests)
@@ -342,8 +352,9 @@ class PointSearch:
         requests = self._pool.at_requests[: max(self._required_attempts() - self._taken["requests"], 0)]
         orders_left = max(self._shard.part_of(_ATTEMPTS_AT_ORDERS) - self._taken["orders"], 0)
         required = sum(
-            not attempt.priority.is_optional and not self._coverage.is_made(attempt)
-            for attempt in requests + self._pool.at_orders[:orders_left]
+            self._is_required(name, attempt) and not self._coverage.is_made(attempt)
+            for name, queue in (("requests", requests), ("orders", self._pool.at_orders[:orders_left]))
+            for attempt in queue
         )
         allowance = self._request_allowance
         fraction_left = _REQUEST_SHARE if allowance is None else max(allowance.fraction - allowance.spent, 0)
@@ -379,10 +390,16 @@ class PointSearch:
         has_enough_orders = self._taken["orders"] >= self._shard.part_of(_ATTEMPTS_AT_ORDERS)
         if queue[0].priority.is_optional or (name == "orders" and has_enough_orders):
             return allowance.has_left(_OPTIONAL_SHARE)
-        return allowance.has_left() or self._taken[name] < self._required_attempts()
+        is_required = self._is_required(name, queue[0]) and self._taken[name] < self._required_attempts()
+        return allowance.has_left() or is_required
+
+    def _is_required(self, queue_name: str, attempt: Attempt) -> bool:
+        if self._baseline.has_members and attempt.priority.rank > _REQUIRED_RANKS_WITH_MEMBERS[queue_name]:
+            return False
+        return not attempt.priority.is_optional
 
     def _finish_sweeps(self, sweeps: list[_CrashSweep]) -> Iterator[SimulationResult]:
-        """Make and yield the remaining crashes. The first sweep has already crashed at each source line."""
+        """Make and yield the remaining crashes. The first sweep has had its turn at the source lines."""
         for sweep in sweeps:
             if sweep is not sweeps[0]:
                 yield from sweep.crash_at_each_line(self._required_attempts())
@@ -405,12 +422,17 @@ class PointSearch:
 
         A stage has one main kind, such as "kill". A kind is omitted if it is not allowed or has no points.
         """
-        candidates = {stage.crash_kind: self._points}
+        points = self._points
+        if self._baseline.has_members:
+            routine = [sent for sent in self._baseline.sent.requests if sent.effect is Effect.ROUTINE]
+            skipped = {position for sent in routine for position in (sent.last_send, sent.reply)}
+            points = [point for point in points if point.position not in skipped]
+        candidates = {stage.crash_kind: points}
         if stage.crash_kind == "kill":
             # On a host with several programs, also kill only the one that makes the call. The others keep
             # running, and may see the files that it has left.
             shared_hosts = self._baseline.shared_hosts
-            candidates["kill-process"] = [point for point in self._points if point.io.host in shared_hosts]
+            candidates["kill-process"] = [point for point in points if point.io.host in shared_hosts]
         return {kind: points for kind, points in candidates.items() if points and kind in stage.kinds}
 
     def _crash_share(self) -> float:
