@@ -45,6 +45,7 @@ FOREIGN_NAMES_BY_MODULE = {
     "tercet.sim.host_os.process.threads": {"_threads"},  # of concurrent.futures
     "tercet.sim.host_os.servers.import_table": {"_handle"},  # of ctypes
     "tercet.sim.search.fixtures": {"_request"},  # of pytest
+    "tercet.sim.testbed.task_awaits": {"_callback", "_context"},  # of asyncio
 }
 
 

@@ -21,7 +21,7 @@ from tests.support.sim.embedded import embed
 pytestmark = pytest.mark.costly
 
 HOSTS = ("c1", "c2")
-FENCED_WRITE = "local Txn put tercet/spread/work/owners/bucket-# result"
+FENCED_WRITE = "local Txn put result"
 
 
 async def work(db: tercet.Client, _row: int, held: tercet.LockHandle) -> None:
@@ -48,8 +48,12 @@ def baseline() -> SimulationResult:
 
 
 def test_requests_of_spread_are_routine_but_a_write_with_held_is_not(baseline: SimulationResult) -> None:
-    texts = {request.text for request in baseline.sent.requests if request.effect is not Effect.ROUTINE}
-    assert {text for text in texts if "tercet/spread/" in text or "TableKeys" in text} == {FENCED_WRITE}
+    texts = {
+        request.text
+        for request in baseline.sent.requests
+        if request.effect not in (Effect.ROUTINE, Effect.AWAIT)
+    }
+    assert texts == {FENCED_WRITE, "local Call jobs.change"}
 
 
 def test_late_write_has_the_first_rank_on_the_leader_and_on_a_follower(baseline: SimulationResult) -> None:
