@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from ..faults.catalog import Fault
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
+from ..timeline import ElectionEvent
 from .fault_lengths import FaultLengths
 from .fault_points import Attempt, FaultPoint, Priority
 from .runs import SimulationResult
@@ -92,6 +93,7 @@ _LATER_SECONDS: Final = 0.5
 #: A request that is sent more often is probably a poll or a heartbeat.
 _RARE_OCCURRENCES_MAX: Final = 4
 _WAIT_SECONDS_MIN: Final = 0.01  # a host that has been silent for less has only waited for the network
+_TRANSFER_LAG_MS: Final = 1  # a leader has told its successor to campaign, but has not forwarded anything yet
 
 
 class _Occurrence(NamedTuple):
@@ -204,6 +206,8 @@ class RequestFaults:
         #: For each operation, the latest wait of its host before it, or None.
         self._waits = list(_latest_waits(baseline.activity))
         self._fault_events = baseline.fired_events().values()
+        self._elections = [event for event in baseline.timeline if isinstance(event, ElectionEvent)]
+        self._member_hosts = {io.host for io in baseline.activity if io.is_of_member} & set(baseline.hosts)
 
     def kinds_before(self, point: FaultPoint) -> tuple[str, ...]:
         """Return the kinds of the baseline's own faults that have fired up to a point."""
@@ -222,7 +226,7 @@ class RequestFaults:
         group_rank = _RANK_BY_EFFECT[effect] + fault_count + earlier_baselines
         on_second_host = next((point for point in group if point.io.host != group[0].io.host), None)
         for occurrence, attempt in _attempts_in_group(self, group, effect):
-            # The first host is often the leader, which forwards nothing, so its request cannot arrive late.
+            # The first host is often the leader, whose request arrives late only if a transfer succeeds.
             ranks_as_first = is_local and attempt.name == _LATE and occurrence.point is on_second_host
             rank = group_rank + rank_by_fault[attempt.name] + (0 if ranks_as_first else occurrence.rank)
             is_optional = fault_count > 0 and rank >= _OPTIONAL_RANK
@@ -272,12 +276,22 @@ class RequestFaults:
                     fault = replace(point.fault(kind), duration=length)
                     yield self._attempt(name, point, fault, until=request.last_send)
             if "slow-sender" in self._kinds:
-                delay = self._lengths.forwarding_delay
-                fault = replace(point.fault("slow-sender"), duration=delay, amount=delay)
-                yield self._attempt(_LATE, point, fault, until=request.last_send)
+                yield self._attempt(_LATE, point, *self._late_forwarding(point), until=request.last_send)
         # No fault may affect the links of the test's own host, or of an exempt one.
         elif point.io.peer in self._baseline.hosts:
             yield from self._network_faults(point, request)
+
+    def _late_forwarding(self, point: FaultPoint) -> list[Fault]:
+        """Return the faults that delay a request on its way from an embedded member to the leader."""
+        delay = self._lengths.forwarding_delay
+        slowdown = replace(point.fault("slow-sender"), duration=delay, amount=delay)
+        leaders = [event.host for event in self._elections if event.at <= point.io.at]
+        others = sorted(self._member_hosts - {point.io.host})
+        if leaders[-1:] != [point.io.host] or not others:
+            return [slowdown]
+        # A slow leader is replaced, and its entry is discarded. So it first makes another member the leader.
+        transfer = replace(point.fault("move-leader"), duration=0, targets=(others[0],))
+        return [replace(slowdown, lag=_TRANSFER_LAG_MS), transfer]
 
     def _hand_overs(self, point: FaultPoint) -> Iterator[Attempt]:
         """Yield the attempts that make a node give up its keys while one of its tasks is at an await."""

@@ -10,7 +10,7 @@ from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.search.baselines import BaselinePool
 from tercet.sim.search.budget import Shard
 from tercet.sim.search.fault_lengths import choose_fault_lengths
-from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.plan import TestPlan, sorted_by_time
 from tercet.sim.search.point_coverage import PointCoverage
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.sent_requests import Effect
@@ -63,3 +63,39 @@ def test_late_write_has_the_first_rank_on_the_leader_and_on_a_follower(baseline:
     points = [attempt.points[0] for attempt in pool.at_requests if attempt.priority.rank == first_rank]
     hosts = {point.io.host for point in points if point.request and point.request.text == FENCED_WRITE}
     assert hosts == set(HOSTS)
+
+
+@pytest.mark.parametrize("on_leader", [True, False])
+def test_late_write_without_held_arrives_after_its_successors_write(on_leader: bool) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        owners: list[str] = []
+
+        async def write(db: tercet.Client, name: str, _key: str, _held: tercet.LockHandle) -> None:
+            owners.append(name)
+            await trio.sleep(0.5)
+            await db.put("owner", name)
+            await trio.sleep_forever()
+
+        async def take_part(name: str) -> None:
+            async with embed(name) as db:
+                await db.get("owner")  # waits for a leader
+                follower = min(host.name for host in world.clients if host.name != world.leader)
+                if name != (world.leader if on_leader else follower):
+                    await trio.sleep(3)
+                async with db.spread("work", ["only"], write, db, name):
+                    await trio.sleep_forever()
+
+        for host in world.clients:
+            host.start(take_part, host.name)
+        await trio.sleep(3)
+        await world.wait_until_healed()
+        async with tercet.connect() as db:
+            assert await db.get("owner") == owners[-1], "a stale write"
+
+    config = WorldConfig(members=0, clients=3, limit=60)
+    first_run = run_test(test, config, TestPlan())
+    assert first_run.error is None
+    pool = BaselinePool(["slow-sender"], choose_fault_lengths(first_run, None), PointCoverage())
+    pool.add(first_run, Shard())
+    plan = TestPlan(schedule=sorted_by_time(pool.at_requests[0].faults))
+    assert "a stale write" in str(run_test(test, config, plan).error)
