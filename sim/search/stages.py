@@ -81,9 +81,9 @@ def stages_for(
 
 def _stage_for_thread_races(baseline: SimulationResult, file_system: FileSystem) -> Stage:
     """Return a stage without faults, whose runs differ only in the order of their threads and tasks."""
-    # The weight is the stage's share of the search, relative to the others. A test with commands or real
-    # servers takes about a second per run, so a large share would hold up the stages with faults.
-    weight = 0.5 if baseline.has_commands or baseline.servers else 2
+    # The weight is the stage's share of the search, relative to the others. A test with commands, members or
+    # real servers takes about a second per run, so a large share would hold up the stages with faults.
+    weight = 0.5 if baseline.has_commands or baseline.has_members or baseline.servers else 2
     return Stage("no faults", kinds=(), file_system=file_system, weight=weight)
 
 
