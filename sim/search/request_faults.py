@@ -54,13 +54,7 @@ _RANK_AT_CHANGE: Final = {
 }
 #: Only a late request of an embedded member arrives after its lease. That of a paused one is discarded.
 #: The client often hides a lost reply by a retry, but cannot hide a crash, whose run is also shorter.
-_RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {
-    _KILL: 0,
-    _POWER_CUT: 0,
-    _LATE: 1,
-    _LOST_REPLY: 1,
-    _LONG_PAUSE: 2,
-}
+_RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {_KILL: -1, _POWER_CUT: -1, _LATE: 1, _LONG_PAUSE: 2}
 #: A request that makes no lasting change has no outcome to be unsure of. It can only lead the program into
 #: its error handling, or make it act on an old result.
 _RANK_ELSEWHERE: Final = {
