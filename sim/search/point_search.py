@@ -35,6 +35,7 @@ from .fault_points import (
 )
 from .plan import TestPlan, sorted_by_time
 from .point_coverage import Outcome, PointCoverage
+from .request_faults import plan_late_at_takeover
 from .runs import SimulationResult
 from .stages import POWER_CUTS, Stage
 
@@ -150,6 +151,9 @@ class _Attempts:
             self._outcomes[plan] = self._outcome_of(attempt, result)
             self._coverage.add_made(attempt, self._outcomes[plan])
             yield attempt, result
+            if follow_up := plan_late_at_takeover(attempt, result):
+                self._coverage.add_planned([follow_up])
+                yield from self.run_while_allowed([follow_up], allowance, required=min(required, 1))
 
     def run_all_allowed(
         self, attempts: Iterable[Attempt], allowance: _Allowance, required: int

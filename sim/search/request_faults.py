@@ -11,14 +11,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from math import ceil, inf
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from tercet.net.common.task_events import Reason
+
 from ..faults.catalog import Fault
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
-from ..timeline import ElectionEvent
+from ..timeline import ElectionEvent, SpreadEvent
 from .fault_lengths import FaultLengths
 from .fault_points import Attempt, FaultPoint, Priority
 from .runs import SimulationResult
@@ -31,6 +34,7 @@ _EARLY_CRASH: Final = "crash before"  # a request to an embedded member
 _LONG_PAUSE: Final = "long pause"
 _LOST: Final = "lost"
 _LATE: Final = "late"
+_LATE_AT_TAKEOVER: Final = "late at the takeover"
 _LOST_WITH_NEXT: Final = "lost with the next"
 _PAUSE_IN_WAIT: Final = "long pause in the wait"
 _SHORT_PAUSE: Final = "short pause"
@@ -87,7 +91,7 @@ _LATER_SECONDS: Final = 0.5
 #: A request that is sent more often is probably a poll or a heartbeat.
 _RARE_OCCURRENCES_MAX: Final = 4
 _WAIT_SECONDS_MIN: Final = 0.01  # a host that has been silent for less has only waited for the network
-_TRANSFER_LAG_MS: Final = 1  # a leader has told its successor to campaign, but has not forwarded anything yet
+_TRANSFER_LAG_MS: Final = 1  # a leader has sent TimeoutNow by then, but has not forwarded the request
 
 
 class _Occurrence(NamedTuple):
@@ -180,6 +184,37 @@ def _occurrences_to_try(points: Sequence[FaultPoint], effect: Effect) -> Iterato
     for point in further:
         if point is not later:
             yield _Occurrence(point, _RANK_OF_FURTHER_OCCURRENCE)
+
+
+def plan_late_at_takeover(attempt: Attempt, run: SimulationResult) -> Attempt | None:
+    """Return an attempt whose late write arrives right after the successor's first equal one, or None.
+
+    ``run`` is that of ``attempt``, and shows when that happens. A successor may clear its backlog within
+    milliseconds, after which a stale acknowledgment does no harm. No fixed delay would hit that interval.
+    """
+    point = attempt.points[0]
+    late = point.request
+    if attempt.name != _LATE or point.io.event != "call" or late is None or late.effect is not Effect.CHANGE:
+        return None
+    slowdown, *other_faults = attempt.faults
+    events = (event for event in run.timeline if isinstance(event, SpreadEvent) and event.at > point.io.at)
+    moved_at = min(
+        (
+            event.at
+            for event in events
+            if event.task.reason is Reason.LEASE_ENDED and event.task.kind == "move"
+        ),
+        default=inf,
+    )
+    for request in run.sent.requests:
+        call = run.activity[request.last_send]
+        if request.key != late.key or request.reply is None or call.host == point.io.host:
+            continue
+        delay = ceil((run.activity[request.reply].at - point.io.at) * 1000)
+        if call.at >= moved_at and delay < slowdown.amount:
+            faults = (replace(slowdown, duration=delay, amount=delay), *other_faults)
+            return attempt._replace(name=_LATE_AT_TAKEOVER, faults=faults, is_repetition=True)
+    return None
 
 
 class RequestFaults:

@@ -12,6 +12,7 @@ from tercet.sim.search.budget import Shard
 from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan, sorted_by_time
 from tercet.sim.search.point_coverage import PointCoverage
+from tercet.sim.search.request_faults import plan_late_at_takeover
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.sent_requests import Effect
 
@@ -67,14 +68,15 @@ def test_late_write_has_the_first_rank_on_the_leader_and_on_a_follower(baseline:
 
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_late_write_without_held_arrives_after_its_successors_write(on_leader: bool) -> None:
-    async def test(world: tercet.SimulatedWorld) -> None:
-        owners: list[str] = []
+    stale_after: list[float] = []  # the seconds for which each successor's write has lasted
 
+    async def test(world: tercet.SimulatedWorld) -> None:
         async def write(db: tercet.Client, name: str, _key: str, _held: tercet.LockHandle) -> None:
-            owners.append(name)
             await trio.sleep(0.5)
-            await db.put("owner", name)
-            await trio.sleep_forever()
+            revision = await db.put("owner", name)
+            written_at = world.now
+            async for _ in db.watch("owner", since=revision):
+                stale_after.append(world.now - written_at)
 
         async def take_part(name: str) -> None:
             async with embed(name) as db:
@@ -89,13 +91,18 @@ def test_late_write_without_held_arrives_after_its_successors_write(on_leader: b
             host.start(take_part, host.name)
         await trio.sleep(3)
         await world.wait_until_healed()
-        async with tercet.connect() as db:
-            assert await db.get("owner") == owners[-1], "a stale write"
 
     config = WorldConfig(members=0, clients=3, limit=60)
     first_run = run_test(test, config, TestPlan())
     assert first_run.error is None
     pool = BaselinePool(["slow-sender"], choose_fault_lengths(first_run, None), PointCoverage())
     pool.add(first_run, Shard())
-    plan = TestPlan(schedule=sorted_by_time(pool.at_requests[0].faults))
-    assert "a stale write" in str(run_test(test, config, plan).error)
+    late = pool.at_requests[0]
+    late_run = run_test(test, config, TestPlan(schedule=sorted_by_time(late.faults)))
+    assert stale_after[0] > 1
+
+    stale_after.clear()
+    at_takeover = plan_late_at_takeover(late, late_run)
+    assert at_takeover is not None
+    run_test(test, config, TestPlan(schedule=sorted_by_time(at_takeover.faults)))
+    assert stale_after[0] < 0.01
