@@ -3,7 +3,7 @@
 An *allowance* is a fraction of the budget.
 
 The points of the attempts come from ``fault_points`` and ``baselines``. A *sweep* tries one kind of crash.
-*Required* attempts are made even beyond their allowance, and are then not charged to the budget.
+*Required* attempts are made even beyond their allowance, and are then usually not charged to the budget.
 """
 
 from __future__ import annotations
@@ -41,6 +41,9 @@ from .stages import POWER_CUTS, Stage
 
 #: The share of a stage's budget that goes to the faults at requests, if the test has any.
 _REQUEST_SHARE: Final = 0.4
+#: With members, the required attempts at requests may take up to this part of the random runs' share. Many of
+#: those runs test the cluster rather than its callers.
+_BORROWED_SHARE: Final = 0.5
 #: The share of the rest that goes to crashes and failing file calls. The random runs get what remains.
 _CRASH_SHARE_WITHOUT_FILES: Final = 0.1
 _CRASH_SHARE_CONCURRENT: Final = 0.5
@@ -96,6 +99,8 @@ class _Allowance:
         self.fraction = fraction
         #: The fraction of the budget that its runs have spent.
         self.spent = 0.0
+        #: Required runs beyond the allowance are still charged, up to this further fraction of the budget.
+        self.borrowed = 0.0
 
     def has_left(self, share: float = 1.0) -> bool:
         """Return whether less than this share of the allowance is spent, and the search has budget left."""
@@ -103,7 +108,7 @@ class _Allowance:
 
     def run(self, plan: TestPlan) -> SimulationResult:
         """Run a plan. Beyond the allowance, do not charge it, so that the random runs keep their share."""
-        if not self.has_left():
+        if self.spent >= self.fraction + self.borrowed or self._budget.spent >= 1:
             with self._budget.without_charge():
                 return self._run_and_charge(plan, None)
         spent_before = self._budget.spent
@@ -304,6 +309,8 @@ class PointSearch:
         if not shares_budget:
             # The random runs have a budget of their own, so the requests get their part of this one.
             request_allowance.fraction += split.random_runs
+        elif self._baseline.has_members:
+            request_allowance.borrowed = split.random_runs * _BORROWED_SHARE
         if stage.tries_single_faults:
             self._request_allowance = request_allowance
         if has_requests:
@@ -361,7 +368,9 @@ class PointSearch:
             for attempt in queue
         )
         allowance = self._request_allowance
-        fraction_left = _REQUEST_SHARE if allowance is None else max(allowance.fraction - allowance.spent, 0)
+        fraction_left = _REQUEST_SHARE
+        if allowance is not None:
+            fraction_left = max(allowance.fraction + allowance.borrowed - allowance.spent, 0)
         return max(required - fraction_left * budget.expected_runs, 0)
 
     def _split_budget(self, left_in_stage: float, *, has_requests: bool) -> _BudgetSplit:

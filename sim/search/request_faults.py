@@ -257,7 +257,10 @@ class RequestFaults:
         for occurrence, attempt in _attempts_in_group(self, group, effect):
             # The first host is often the leader, whose request arrives late only if a transfer succeeds.
             ranks_as_first = is_local and attempt.name == _LATE and occurrence.point is on_second_host
-            rank = group_rank + rank_by_fault[attempt.name] + (0 if ranks_as_first else occurrence.rank)
+            rank = group_rank + rank_by_fault[attempt.name]
+            if not occurrence.is_first and not ranks_as_first:
+                # Runs with members are slow, so distinct requests get more of them than repeated ones.
+                rank += occurrence.rank + (1 if self._baseline.has_members else 0)
             is_optional = fault_count > 0 and rank >= _OPTIONAL_RANK
             is_frequent = len(group) > _RARE_OCCURRENCES_MAX
             priority = Priority(is_optional, rank, is_frequent, negated_time=-occurrence.point.io.at)
