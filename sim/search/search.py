@@ -231,6 +231,7 @@ class Search:
         if result.error is None:  # it does not count, so that no earlier search changes the summary
             self._last_failure.clear()
             return None
+        self._summary.add_run(result)
         self._shrunk_plan = plan if is_shrunk else None
         return _first_failure([self._report_failure(result)])
 

@@ -68,7 +68,9 @@ def test_plan_is_not_tried_with_other_allowed_faults(failed: Project, options: d
     assert failed.search(seeds=0, **options) == ("passed", 1)
 
 
-def test_interrupted_shrinking_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_shrinking_is_repeated(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -77,3 +79,4 @@ def test_interrupted_shrinking_is_repeated(monkeypatch: pytest.MonkeyPatch) -> N
     for seeds in (10, 0):
         with pytest.raises(KeyboardInterrupt):
             project.search(seeds=seeds)
+        assert f"covered: {project.runs} runs; faults that fired: kill" in capfd.readouterr().err
