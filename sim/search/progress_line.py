@@ -167,7 +167,9 @@ class ProgressLine:
             runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
             if outlook.runs_left:
                 runs = f"{self._runs:,} of about {self._runs + outlook.runs_left:,} runs"
-            text = f"{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
+            rate = self._runs / seconds
+            speed = f"{rate:.1f} runs/s" if rate >= 0.5 else f"{1 / rate:.0f} s/run"
+            text = f"{self.phase}: {runs} in {seconds:.0f} s, {speed}"
         if outlook.has_covered_writes:
             text += "; every write has had its main faults"
         elif outlook.main_faults:

@@ -87,6 +87,13 @@ def test_end_of_the_main_faults_gets_a_line_immediately(screen: Screen) -> None:
     ]
 
 
+def test_rate_of_slow_runs_is_not_rounded_to_zero(screen: Screen) -> None:
+    line = screen.create_line()
+    screen.now = 25
+    line.add_run()
+    assert screen.path.read_text() == "test_a [searching: 1 run in 25 s, 25 s/run]\n"
+
+
 def test_closed_pipe_does_not_fail_the_test() -> None:
     read_end, write_end = os.pipe()
     os.close(read_end)
