@@ -516,6 +516,7 @@ class CommandEvent(_Event, kw_only=True):
         method: Its name, as in "hall.buy".
         timer: The name of the timer that has run it; "" if a client has called it.
         client: The host that has called it, if that call has no event of its own; otherwise "".
+        client_call: That call as the client has written it, with options such as ``held``.
         line: The line of the user's own code that has made that call, or None.
         outcome: Its result or its error; "" for the result None.
         changes: The rows that it has changed, its timers and its events; "" if there are none.
@@ -527,6 +528,7 @@ class CommandEvent(_Event, kw_only=True):
     arguments: str = ""
     timer: str = ""
     client: str = ""
+    client_call: str = ""
     line: SourceLine | None = None
     outcome: str = ""
     has_failed: bool = False
@@ -540,7 +542,7 @@ class CommandEvent(_Event, kw_only=True):
 
     @property
     def text(self) -> str:
-        text = f"runs {self.call} for {self.client}" if self.client else f"runs {self.call}"
+        text = f"runs {self.client_call} for {self.client}" if self.client else f"runs {self.call}"
         if self.timer:
             text = f"timer {self.timer} {text}"
         if self.outcome:

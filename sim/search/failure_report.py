@@ -13,6 +13,7 @@ from textwrap import wrap
 
 from tercet.net.common.exception_groups import only_leaf
 
+from ..objects import ObjectId
 from ..protocols.exchange import abbreviate
 from ..story.findings import findings_of
 from ..story.selection import Story, tell_story
@@ -225,9 +226,11 @@ def with_test_end(
     if error is not None:
         headline = error_headline(only_leaf(error))
         message = str(only_leaf(error))[:_MESSAGE_CHARS]
-    end = TestEndEvent(
-        at=seconds, violation=abbreviate(headline, _HEADLINE_CHARS), objects=values_in(message)
-    )
+    # A message such as f"{job} ran twice" has no quotes, so only the calls show which word is a value.
+    used = {item for event in events if isinstance(event, CallEvent | CommandEvent) for item in event.objects}
+    words = (ObjectId.value(word.strip(".,:;()")) for word in headline.split())
+    values = (*values_in(message), *(word for word in words if word in used))
+    end = TestEndEvent(at=seconds, violation=abbreviate(headline, _HEADLINE_CHARS), objects=values)
     return [*events, end]
 
 

@@ -124,7 +124,7 @@ def _topic_of(event: TimelineEvent, *, is_anchor: bool) -> Hashable | None:
             process, _, _thread = event.thread.partition("/")
             return event.host, process, event.error
         case CommandEvent() if not may_change_state(event):
-            return event.host, event.call
+            return event.host, event.client_call or event.call
         case RequestEvent(count=1, is_start=False) if not is_anchor:
             # If a request to a member changes anything, an entry follows it.
             if event.member_api or not may_change_state(event):

@@ -24,6 +24,7 @@ from ..timeline import (
     location_of,
     shorten,
 )
+from .messages import join_first
 from .selection import Story, StoryLine
 
 _PREFIXES: Final = {ObjectKind.LEASE: "L", ObjectKind.TOKEN: "T", ObjectKind.SESSION: "S"}
@@ -177,7 +178,7 @@ def _labeled_text(event: TimelineEvent, labels: Labels) -> str:
 def _note_on_further_events(line: StoryLine, clock: Clock) -> str:
     """Return a suffix with the time of a late member, further keys or the number of repetitions, or ""."""
     if keys := [repr(event.task.key) for event in line.events[1:] if isinstance(event, SpreadEvent)]:
-        return f" (also {shorten(', '.join(keys))})"
+        return f" (also {shorten(join_first(keys))})"
     first = line.events[0]
     last = line.events[-1]
     host_count = len({event.host for event in line.events})

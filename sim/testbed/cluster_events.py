@@ -52,7 +52,7 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
         command.client = call.host
         command.line = call.line
         # The caller's texts have the options and the user's classes, which the leader does not see.
-        command.arguments = call.call.removeprefix(f"{command.method}(").removesuffix(")")
+        command.client_call = call.call
         if command.outcome:
             command.outcome = call.outcome.removeprefix("-> ")
         absorbed_ids.add(id(call))

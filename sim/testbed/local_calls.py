@@ -39,7 +39,7 @@ def observing_local_calls(nemesis: TestbedNemesis, calls: list[LocalCall]) -> It
         waiting[call] = LocalCall(call.path, message, len(nemesis.activity))
         if nemesis.records_senders:
             calls.append(waiting[call])
-        nemesis.on_local_call("call", call.path)
+        nemesis.on_local_call("call", call.path, message)
         CURRENT_PROCESS.get().check()
         token = IS_IN_MEMBER.set(True)  # the handler runs in the caller's task
         try:
@@ -51,7 +51,7 @@ def observing_local_calls(nemesis: TestbedNemesis, calls: list[LocalCall]) -> It
         if local_call := waiting.pop(call, None):
             local_call.response = message
             local_call.response_position = len(nemesis.activity)
-            nemesis.on_local_call("return", call.path)
+            nemesis.on_local_call("return", call.path, local_call.request)
         original(call, message)
 
     with ExitStack() as stack:

@@ -19,6 +19,7 @@ from ..faults.operator import Heal, Job
 from ..faults.sim_nemesis import SimNemesis
 from ..host_os.fs.host_disk import HostDisk
 from ..host_os.kernel import Kernel, current_process
+from ..protocols.grpc import describe_call
 from ..timeline import NoteEvent, SourceLine, Timeline
 from ..world.host import CURRENT_PROCESS, Process
 from .call_site import call_site, call_stack, describe_call_site
@@ -183,7 +184,7 @@ class TestbedNemesis(SimNemesis):
         if event == "send" and self._active:
             self._show_delayed_message(host, peer)
 
-    def on_local_call(self, event: str, path: str) -> None:
+    def on_local_call(self, event: str, path: str, request: bytes) -> None:
         """Record a "call" to the caller's embedded member or its "return", and start the faults before it."""
         caller = CURRENT_PROCESS.get()
         if not caller.alive:
@@ -194,7 +195,7 @@ class TestbedNemesis(SimNemesis):
             io = io._replace(line=responsible_line(self.kernel), sender=self._sender())
         self._record_io(io)
         for fault in self._take_due(host, event, peer="") if event in self._triggers.events else ():
-            method = path.rpartition("/")[2]
+            method = describe_call(path, request, response=None).pattern
             action = f"the request {method} of {host} {'starts' if event == 'call' else 'returns'}"
             if fault.lag:
                 self._fire(fault, action)

@@ -23,12 +23,12 @@ import tercet
 from tercet.net.common.task_events import TaskEvent
 from tercet.sim.objects import ObjectId
 from tercet.sim.protocols.exchange import shorten_uuids
-from tercet.sim.search.failure_report import format_failure
+from tercet.sim.search.failure_report import format_explanation, format_failure, with_test_end
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.story.commands import describe_difference
 from tercet.sim.story.selection import LINES_MAX, tell_story
-from tercet.sim.testbed.program_objects import tables_in
+from tercet.sim.testbed.program_objects import tables_in, values_in
 from tercet.sim.timeline import CallEvent, CommandEvent, FaultEvent, SpreadEvent, TestEndEvent, ViolationEvent
 
 from tests.support.sim.search.http_programs import post, serve
@@ -188,6 +188,37 @@ def test_command_that_is_repeated_after_a_fault_stands_out_among_many() -> None:
     fault = FaultEvent(at=10.01, end=10.02, fault="kill", targets=("a",))
     story = tell_story([*commands[:11], fault, *commands[11:], TestEndEvent(at=100, violation="twice")])
     assert [line.events[0].at for line in story.lines if "pay(10)" in line.events[0].text] == [10, 50]
+
+
+@pytest.mark.costly
+def test_command_that_is_repeated_with_other_options_stands_out_among_many() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db, db.lock("hall") as held:
+            await db.call(Hall.visit, "ann lee")
+            world.pause("c1")
+            for number in range(40):
+                await db.call(Hall.visit, "ann lee" if number == 20 else f"buyer {number}", held=held)
+
+    assert "hall.visits['ann lee']: {count: 1 -> 2}" in report_of(scenario, members=1)
+
+
+@pytest.mark.parametrize("message", ["'job-50' ran twice", "job-50 ran twice", "lost: job-50."])
+def test_story_has_the_command_whose_argument_the_error_names(message: str) -> None:
+    commands = [
+        CommandEvent(at=at, host="n1", method="jobs.run", arguments=f"'job-{at}'") for at in range(99)
+    ]
+    for command in commands:
+        command.objects = values_in(command.arguments)
+    story = tell_story(with_test_end(commands, 100, AssertionError(message)))
+    assert story.subjects == (ObjectId.value("job-50"),)
+    assert commands[50] in [line.events[0] for line in story.lines]
+
+
+def test_many_tasks_that_start_together_are_counted() -> None:
+    tasks = [TaskEvent("start", "work", "a", str(key), token=9) for key in range(80)]
+    events = with_test_end([SpreadEvent(at=1, host="a", text="starts", task=task) for task in tasks], 2, None)
+    lines = format_explanation(events, tell_story(events))
+    assert "starts (also '1', '2', ... 76 more, '79')" in lines[1]
 
 
 def test_first_call_of_a_task_that_returns_to_its_restarted_node_stands_out_among_many() -> None:
@@ -396,3 +427,14 @@ def test_uuids_that_begin_with_the_same_time_stay_distinct() -> None:
 
 def test_neither_a_schema_nor_a_function_is_a_table() -> None:
     assert tables_in("INSERT INTO public.jobs(id) SELECT * FROM public.ids(3)") == (ObjectId.table("jobs"),)
+
+
+@pytest.mark.costly
+def test_fault_at_a_call_to_an_embedded_member_names_the_method() -> None:
+    async def visit() -> None:
+        async with tercet.member("solo", machines=[Hall]) as db:
+            for _ in range(6):
+                await db.call(Hall.visit, "ann")
+
+    report = report_of(lambda world: world.clients[0].run(visit), plan="0,pause@0+20:c1~return6:c1")
+    assert "right before the request Call hall.visit of c1 returns" in report
