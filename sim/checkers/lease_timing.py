@@ -196,26 +196,22 @@ class LeaseTimingChecker:
     """A ``cluster.StepListener``; ``violation`` is the first violation, or None.
 
     Args:
-        expirer_of: Returns the expirer that started last on a host, or None before the first start.
+        expirer_of: Returns the expirer of a host's current member, or None until that member listens.
     """
 
     def __init__(self, expirer_of: Callable[[str], LeaseExpirer | None]) -> None:
         self.violation: Violation | None = None
         self._expirer_of = expirer_of
-        self._previous_expirers: dict[str, LeaseExpirer | None] = {}  # by host
         self._leaders: dict[str, _Leader] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Observe a member's expirer after each step, from the first step at which it exists."""
-        if event is None:  # the member has started, but ``expirer_of`` still returns the previous expirer
-            self._previous_expirers[name] = self._expirer_of(name)
+        if event is None:  # the member has started
             self._leaders.pop(name, None)
         elif name in self._leaders:
             self._leaders[name].observe()
-        else:
-            expirer = self._expirer_of(name)
-            if expirer is not None and expirer is not self._previous_expirers.get(name):
-                self._leaders[name] = _Leader(expirer, partial(self._report, name))
+        elif (expirer := self._expirer_of(name)) is not None:
+            self._leaders[name] = _Leader(expirer, partial(self._report, name))
 
     def _report(self, name: str, rule: str, lease_id: int, detail: str) -> None:
         objects = (ObjectId.lease(lease_id), ObjectId.component(Component.LEASES))

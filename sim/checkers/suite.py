@@ -90,7 +90,7 @@ class _History:
             ServingChecker(self._parts.get),
             self.rules,
             self.driver,
-            LeaseTimingChecker(self._expirers.get),
+            LeaseTimingChecker(lambda name: self._expirers[name] if self.members[name].node else None),
             ResponseMemoryChecker(lambda: sim.now, self._running.get),
         )
         self._listeners: tuple[StepListener, ...] = (self.safety, self.replay, *self._step_checkers)

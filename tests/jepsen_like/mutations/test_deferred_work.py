@@ -62,6 +62,15 @@ def test_planted_bug_is_found_by_its_rule(mutation: str, scan: Scan) -> None:
 
 
 @pytest.mark.costly
+def test_expiries_are_checked_from_the_founding_of_a_cluster_with_peers(scan: Scan) -> None:
+    pauses = tuple(Fault(1500, "pause", 2000, (name,)) for name in ("n1", "n2", "n3"))
+    plan = replace(_LEASES, nodes=3, has_peers=True, schedule=pauses, mutation="paused-leader-expires-leases")
+    outcomes = (run(replace(plan, seed=seed)) for seed in scan(range(1, 4)))
+    rules = (violation.property for outcome in outcomes for violation in outcome.violations)
+    assert "timely renewals keep a lease" in rules
+
+
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "plan",
     [replace(_LEASES, schedule=(*_PAUSE, *_SLOW_APPLY)), replace(_WATCHES, schedule=_STALLED), _ACCESS],
