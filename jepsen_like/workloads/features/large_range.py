@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -20,7 +21,7 @@ from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Delete, Get, Put, RpcClient
+from tercet.net.client.rpc import Compacted, Delete, Get, Put, RpcClient, WatchCancelled
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.values import GetResult, KeyValue, read_get
@@ -28,7 +29,7 @@ from tercet.sim.faults.operator import LOGIN
 from tercet.sim.objects import Component, ObjectId
 
 from ..workload import feature_workload
-from .base import FeatureClient
+from .base import FeatureClient, Indeterminate, retry_if_unknown
 from .kv_model import KvModel
 from .snapshot import save_keys
 
@@ -37,6 +38,8 @@ _ROUNDS: Final = (1, 3)
 _CONCURRENT_READS: Final = (2, 6)  # concurrent reads
 _SLOW_READS: Final = (1, 4)
 _PAUSE_MS: Final = 60  # a reader's pause, during which compacted data is removed
+_UNREAD_CHANGES: Final = 4
+_WATCH_SECONDS: Final = 5.0
 _LIMITS: Final = (0, 0, 0, 1, 7, _KEYS - 1)
 _PADDING: Final = (0, 0, 40, 300)  # padding bytes per value
 _RECENT: Final = 4  # recent revisions to read at; older ones are usually compacted
@@ -53,6 +56,7 @@ _Rows = tuple[KeyValue[bytes], ...]
         "compactions."
     ),
     gateway=False,
+    bursts=("stalled-readers",),
     options={"corrupt_check_time": 0.9, "compact_hash_check_enabled": True, "compact_hash_check_time": 0.7},
     knobs={
         "range.first_batch": (1,),
@@ -64,7 +68,7 @@ _Rows = tuple[KeyValue[bytes], ...]
 async def run_large_range(feature: FeatureClient) -> None:
     """Create the keys, read them in each way while they change, and then save a snapshot."""
     iteration = _Iteration(feature)
-    await iteration.change(_KEYS)
+    await iteration.create_under_slow_watch()
     for _ in range(feature.rng.randrange(*_ROUNDS)):
         await iteration.change(feature.rng.randrange(1, _KEYS // 2))
         await iteration.read_concurrently()
@@ -167,6 +171,21 @@ class _Iteration:
                 self.keys.delete([step.key], response.header.revision)
         self._revisions.append(response.header.revision)
         self._states.append(self.keys.in_order())
+
+    async def create_under_slow_watch(self) -> None:
+        """Create the keys, and compact the unread events of a watch, for ``sim.checkers.shared_limits``."""
+        await self.change(_KEYS)
+        if self.feature.is_final:  # it does not compact
+            return
+        with self.feature.clock.timeout(_WATCH_SECONDS) as scope, suppress(Compacted, WatchCancelled):
+            async with self.client.watch(self.keys.prefix, range_end=self.keys.end) as watch:
+                for _ in range(_UNREAD_CHANGES):
+                    await self.change(_KEYS // 3)
+                await retry_if_unknown(partial(self.feature.compact, self.keys.revision))
+                while watch.next_revision <= self.keys.revision:
+                    await watch.receive()
+        if scope.cancelled_caught:
+            raise Indeterminate("timed out waiting for watch events")
 
     async def change_and_compact(self, *, may_be_physical: bool = True) -> None:
         """Change some keys, then compact revisions that in-flight reads still need.
