@@ -20,6 +20,8 @@ from tercet.sim.engine.seeds import stream
 BLOCK_SEEDS: Final = 200
 #: The first runs of a block are short, and together use every feature workload that is not late.
 OPENING_RUNS: Final = 8
+#: This many runs with a lasting fault follow them. Each costs about half as much as another run.
+EARLY_LASTING_RUNS: Final = 6
 #: The values that the first run prefers: the subsystems that have had the most bugs.
 _SMOKE_TEST: Final = ("watch", "machines", "spread", "auto-compaction", "lock", "tokens", "uniform")
 #: In these factors, a tie goes to the earlier row.
@@ -63,6 +65,8 @@ class CoveringChoices:
         """Return the value that the block has used least for its weight."""
         if self.seed == self.first_seed:
             weights = {value: 1 for value in weights if value in _SMOKE_TEST} or weights
+        if "lasting" in weights and 0 <= self.seed - self.first_seed - OPENING_RUNS < EARLY_LASTING_RUNS:
+            weights = {"lasting": 1}
         if self.is_opening and factor in ("machine", "feature"):
             weights = dict.fromkeys(weights, 1)
         usage = {value: (self._uses[factor, group, value] + 1) / weight for value, weight in weights.items()}

@@ -252,15 +252,16 @@ def _unfit_member(kind: str, amount: int, rng: random.Random, members: tuple[str
     )
 
 
-#: The lasting faults by name, in the order in which a default campaign uses them.
+#: The lasting faults by name, in the order in which a default campaign uses them. The first seven have
+#: effects that a short fault lacks, and the two cheapest of them come first.
 LASTING_FAULTS: Final[Mapping[str, _Generator]] = MappingProxyType({
+    "long-round-trips": _long_round_trips,
+    "slow-backend": _slow_backend,
+    "narrow-links": _narrow_links,
+    "large-packet-loss": partial(_unfit_member, "mtu", 1400),
     "slow-copy": _slow_copy,
     "full-disk": partial(_unfit_member, "small-disk", 200),
-    "large-packet-loss": partial(_unfit_member, "mtu", 1400),
-    "narrow-links": _narrow_links,
-    "long-round-trips": _long_round_trips,
     "small-disk": _small_disk,
-    "slow-backend": _slow_backend,
     "member-down": _member_down,
     "slow-disk": _slow_disk,
     "blocked-direction": _blocked_direction,

@@ -56,6 +56,8 @@ from .scenarios import (
 )
 
 PHASES: Final = 2
+_CALM_MS: Final = 2400
+_BURST_MS: Final = 1200
 _EVENT_PHASE_MS: Final = 4500
 _SCENARIO_PHASE_MS: Final = (3500, 9500)  # bounds
 _RANDOM_PHASE_MS: Final = 8000
@@ -144,12 +146,15 @@ def draw_plan(choices: Choices, constraints: Constraints) -> Plan:
 
     has_fixed_rate = draft.plan.main_workload == FIXED_RATE  # its requests grow with the duration
     has_one_phase = choices.is_opening or constraints.seconds is not None or has_fixed_rate
+    if choices.is_opening and constraints.seconds is None and "workload faults" in draft.weights["extra"]:
+        _add_calm_phase(draft)
+    calm_ms = draft.total_ms
     for _ in range(1 if has_one_phase else pattern.phases):
         draft.add_phase(pattern.phase(draft))
     if has_fixed_rate and constraints.seconds is None and "scenario" not in constraints.only:
         draft.add_phase(_outage_phase(draft))
     if draft.pick("start") == "peers":
-        _use_peers(draft)
+        _use_peers(draft, calm_ms)
     for name, probability in draft.candidates("extra").items():
         if draft.rng.random() < probability:
             draft.add_faults(TABLE["extra"][name].faults(draft, 0))
@@ -284,12 +289,23 @@ class _Draft:
         self.add_faults(replace(fault, at=start_ms + fault.at) for fault in faults)
 
 
-def _use_peers(draft: _Draft) -> None:
+def _add_calm_phase(draft: _Draft) -> None:
+    """If workloads need it, let a short TTL pass without faults. Then add the first burst of each."""
+    workloads = [one for one in WORKLOADS.values() if one.needs_calm and one.name in draft.plan.workloads]
+    kinds = [workload.bursts[0] for workload in workloads if workload.bursts]
+    if workloads:
+        draft.update(seconds=(_CALM_MS + (_BURST_MS if kinds else 0)) / 1000)
+    # A burst hits every member, so that no other member replaces the leader.
+    draft.add_faults(Fault(_CALM_MS, kind, _BURST_MS, (name,)) for kind in kinds for name in draft.members)
+
+
+def _use_peers(draft: _Draft, calm_ms: int) -> None:
     """Let the nodes found their cluster. Add the faults of its life cycle, if the run may have any."""
     draft.update(has_peers=True)
     if draft.weights["extra"]:
         draft.update(founding_fault=draft.pick("founding"))
-        draft.add_faults(draft.pick_faults("membership", draft.rng.randrange(draft.total_ms // 3)))
+        at = calm_ms + draft.rng.randrange((draft.total_ms - calm_ms) // 3)
+        draft.add_faults(draft.pick_faults("membership", at))
     if draft.weights["runbook"] and not draft.plan.runbook:
         draft.update(runbook=draft.pick("peers runbook"))
 
@@ -628,7 +644,7 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "database-full": Row(weight=0.3, is_late=True, faults=partial(_limit, "database-full")),
         "overload": Row(weight=0.15, is_late=True, faults=partial(_limit, "overload")),
         "expire-tokens": Row(weight=0.6, is_late=True, faults=partial(_auth_limit, "expire-tokens")),
-        "revoke-permission": Row(weight=0.4, is_late=True, faults=partial(_auth_limit, "revoke-permission")),
+        "revoke-permission": Row(weight=0.5, is_late=True, faults=partial(_auth_limit, "revoke-permission")),
     },
     "knob": dict.fromkeys(KNOBS, Row()),
 }

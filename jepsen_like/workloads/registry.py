@@ -72,7 +72,8 @@ _MAIN: Final = (
         "lease-expiry",
         lease_client((2, 4), _ON_LEASED_KEYS),
         scenarios=("leader-flap",),
-        bursts=("slow-apply", "pause"),
+        bursts=("pause", "slow-apply"),
+        needs_calm=True,
         summary="Keys attached to leases that are renewed or left to expire. Other clients overwrite some.",
     ),
     Workload(

@@ -44,6 +44,8 @@ class Workload(msgspec.Struct, frozen=True):
         drawn: Whether campaigns select it by default.
         weight: How often they select it, relative to the other main workloads or feature workloads.
             Below 1, the opening runs of a block omit it.
+        needs_calm: Whether it waits for a TTL that an election or a restart would begin again. An opening
+            run then starts with a phase that has only the faults of its workloads.
         needs_final: Whether a feature workload makes most of its checks in its final iteration.
         needs_threads: Whether it runs threads or asyncio, and so needs the simulated operating system.
         summary: What it does or checks, in Markdown, for docs/faults.md.
@@ -67,6 +69,7 @@ class Workload(msgspec.Struct, frozen=True):
     wall_clock: bool = False
     drawn: bool = True
     weight: float = 1
+    needs_calm: bool = False
     needs_final: bool = False
     needs_threads: bool = False
     summary: str = ""

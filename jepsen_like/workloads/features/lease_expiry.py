@@ -44,9 +44,8 @@ async def run_lease_expiry(feature: FeatureClient) -> None:
     name = feature.name()
     races = (partial(_race_expiry, feature, name, number) for number in range(_LEASES))
     timely = (partial(_renew_in_time, feature, name, number) for number in range(_LEASES))
-    await feature.concurrently(
-        *races, *timely, partial(_renew_late, feature, name), partial(_grant_and_revoke, feature)
-    )
+    late = (partial(_renew_late, feature, name, number) for number in range(_LEASES))
+    await feature.concurrently(*races, *timely, *late, partial(_grant_and_revoke, feature))
 
 
 async def _renew_in_time(feature: FeatureClient, name: str, number: int) -> None:
@@ -74,10 +73,11 @@ async def _grant(feature: FeatureClient, key: str) -> _Lease:
     return lease
 
 
-async def _renew_late(feature: FeatureClient, name: str) -> None:
+async def _renew_late(feature: FeatureClient, name: str, number: int) -> None:
     """Renew an overdue lease. The leader may have failed to expire it."""
-    lease = await _grant(feature, f"{name}/overdue")
-    await feature.clock.sleep(lease.ttl + _APART_SECONDS)
+    await feature.clock.sleep((number + 0.5) * _APART_SECONDS)  # its expiry must not delay that of a race
+    lease = await _grant(feature, f"{name}/overdue/{number}")
+    await feature.clock.sleep(lease.ttl + _SETTLED_SECONDS)
     await _renew(feature, lease)
     await _verify(feature, lease)
 

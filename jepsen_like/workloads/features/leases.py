@@ -65,7 +65,8 @@ class _Lease(msgspec.Struct):
         "A lease must have exactly the keys that were attached to it, and must expire neither early nor late."
     ),
     bursts=("overload", "slow-apply"),
-    knobs={"lease.expired_per_sweep": (1,)},
+    needs_calm=True,
+    knobs={"lease.expired_per_sweep": (1,), "limits.peer_calls": (1,)},
     confirmed=("renew", "ttl", "list"),
 )
 async def run_leases(feature: FeatureClient) -> None:

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from tercet.jepsen_like.campaign.choices import BLOCK_SEEDS, OPENING_RUNS
+from tercet.jepsen_like.campaign.choices import BLOCK_SEEDS, EARLY_LASTING_RUNS, OPENING_RUNS
 from tercet.jepsen_like.campaign.constraints import Constraints, parse_constraints
 from tercet.jepsen_like.campaign.event_faults import EVENTS
 from tercet.jepsen_like.campaign.lasting import LASTING_FAULTS
@@ -45,6 +45,13 @@ def kinds_of(plan: Plan) -> set[str]:
 def test_opening_runs_use_every_feature_workload(first: int) -> None:
     opening = plans_from(first)[:OPENING_RUNS]
     assert {name for plan in opening for name in plan.features} == FEATURES - FROZEN
+
+
+@FIRST_SEEDS
+def test_opening_run_pauses_all_members_across_a_lease_deadline_before_any_other_outage(first: int) -> None:
+    plan = next(plan for plan in plans_from(first) if plan.main_workload == "lease-expiry")
+    outages = [fault for fault in plan.schedule if fault.kind in parse_kinds("crash,partition,pause")]
+    assert [(fault.at, fault.kind) for fault in outages[: plan.nodes]] == [(2400, "pause")] * plan.nodes
 
 
 @FIRST_SEEDS
@@ -151,6 +158,7 @@ def test_seed_has_the_same_plan_in_any_range() -> None:
 def test_lasting_faults_follow_the_opening_runs_in_order_and_exclude_everything_else() -> None:
     lasting = [plan for plan in block_from(1) if plan.lasting]
     assert lasting[0].seed == OPENING_RUNS + 1
+    assert lasting[EARLY_LASTING_RUNS - 1].seed == OPENING_RUNS + EARLY_LASTING_RUNS
     assert [plan.lasting for plan in lasting[: len(LASTING_FAULTS)]] == list(LASTING_FAULTS)
     for plan in lasting:
         assert not any((plan.schedule, plan.knobs, plan.features, plan.runbook, plan.mixed_settings))

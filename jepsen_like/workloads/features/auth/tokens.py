@@ -50,6 +50,7 @@ _WATCH_SECONDS: Final = 3.0
     summary="The same with JWTs, which every change to users invalidates.",
     gateway=False,
     faults={"auth": 0},
+    needs_calm=True,
     wall_clock=True,
     options={"auth_token": SIGNED_TOKENS},
     explanation="An expired token must be rejected, and a client must renew its token transparently.",
