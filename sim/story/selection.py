@@ -121,7 +121,7 @@ def tell_story(events: Sequence[TimelineEvent], subjects: Sequence[ObjectId] | N
             omitted_count = 0
         elif is_of_test:  # its report lists all faults above the story
             is_change = may_change_state(event) and _rank_of_kind(event) < _INCIDENTAL
-            omitted_count += is_change or isinstance(event, NoteEvent | CallEvent)
+            omitted_count += is_change or isinstance(event, NoteEvent | CallEvent | CommandEvent)
         elif isinstance(event, FaultEvent):
             other_faults.append(event)
         elif event.is_suspect or (

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tercet.sim import timeline
 from tercet.sim.objects import Component, ObjectId
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.story.text import Labels, format_story
 from tercet.sim.timeline import (
+    CommandEvent,
     DecisionEvent,
     EntryEvent,
     EntryStage,
@@ -88,6 +90,19 @@ def test_early_write_outlasts_a_thousand_later_calls() -> None:
     assert len(story.lines) <= LINES_MAX
     assert set(calls) == {"Put a", "Range a"}
     assert len(calls) + sum(line.omitted_before for line in story.lines) == 501
+
+
+def test_omitted_command_counts_as_a_call_even_if_it_changes_nothing() -> None:
+    objects = (ObjectId.machine("job"),)
+    commands = [
+        CommandEvent(
+            at=at, host="n1", method="job.claim", client="a", client_call=f"claim({at})", objects=objects
+        )
+        for at in range(100)
+    ]
+    story = tell_story([*commands, timeline.TestEndEvent(at=100.0, violation="it is wrong", objects=objects)])
+    shown = [line for line in story.lines if isinstance(line.events[0], CommandEvent)]
+    assert len(shown) < len(commands) == len(shown) + sum(line.omitted_before for line in story.lines)
 
 
 def test_equal_reads_are_folded_but_not_across_a_change() -> None:
