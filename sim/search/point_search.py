@@ -324,9 +324,8 @@ class PointSearch:
             yield from (result for _, result in first_runs)
             if has_early_turn:
                 yield try_random_runs(budget.spent + split.random_runs * _EARLY_RANDOM_SHARE)
-            if budget.runs_max > self._shard.part_of(
-                _OTHER_SEEDS
-            ):  # a shorter search needs its runs for faults
+            # A shorter search needs its runs for faults.
+            if budget.runs_max > self._shard.part_of(_OTHER_SEEDS):
                 yield from self._try_other_seeds(request_allowance)
             yield from self._aim_at_pool(attempts, request_allowance)
 
