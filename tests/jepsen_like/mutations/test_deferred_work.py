@@ -39,6 +39,7 @@ CASES = {
             workloads=("lease-expiry", "leases"),
             schedule=(),
             knobs={"lease.expired_per_sweep": 1},
+            fail_fast=True,
         ),
         "expiry on time",
     ),
