@@ -62,7 +62,8 @@ async def _run_flight(flight: _Flight, operation: Callable[[], Awaitable[None]])
             await operation()
     except Exception as error:
         flight.error = error
-    except trio.Cancelled:
+    except BaseException:
+        # A shielded caller, such as the revocation of a lease, would otherwise dial again without end.
         flight.error = RuntimeError("the client has been closed")
         raise
     finally:
