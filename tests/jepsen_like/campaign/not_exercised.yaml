@@ -16,9 +16,7 @@ It writes with the os module, which a campaign does not simulate: >
   Client.save_snapshot
 
 A campaign can reach it, but the recorded runs did not: >
-  --downgrade-check-time --reported-version SyncClient.sleep SyncTransaction.get SyncTransaction.put
-  /tercetpb.ClusterHealth/Incarnation --peers Client.spread Spread.changes Spread.placement
-  /tercetpb.Machines/TableKeys Job.fenced_call LeaderHandle.fenced_call LockHandle.fenced_call
+  SyncTransaction.get SyncTransaction.put Job.fenced_call
 
 A campaign embeds no member; the state machine in tests/net/lifecycle calls it under faults: >
   Client.leave
@@ -53,7 +51,7 @@ Not exercised yet: >
   /etcdserverpb.Maintenance/Hash /grpc.health.v1.Health/Check /grpc.health.v1.Health/List
   /grpc.health.v1.Health/Watch /grpc.reflection.v1.ServerReflection/ServerReflectionInfo
   /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo /tercetpb.Traffic/Top Job.check
-  LeaderHandle.check SyncClient.close SyncTransaction.delete SyncTransaction.range connect_sync
+  SyncTransaction.delete SyncTransaction.range connect_sync
 
 It only raises TypeError: >
   SyncClient.spread
