@@ -164,7 +164,7 @@ def test_departure_is_not_reported_as_the_end_of_a_lease(seed: int) -> None:
     tercet.SimulatedWorld(seed, members=1).run(test)
 
 
-def test_departure_between_two_reads_is_told_by_the_remaining_claims() -> None:
+def test_departure_between_two_reads_is_recognized_by_the_remaining_claims() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db, db.lease(60) as lease:
             view = View(db._client, "work")
