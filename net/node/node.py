@@ -1065,6 +1065,8 @@ class Node:
         self.leader_id = soft_state.leader_id
         self.term = soft_state.current_term
         self._unreported_soft_state = soft_state
+        if has_stepped_down:
+            self._proposals.on_step_down()
 
     def _on_leader_changed(self, leader_id: int) -> None:
         """Count a new leader, and allow the retry of requests. ``leader_id`` is 0 if the leader is lost."""

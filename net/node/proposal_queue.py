@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from tercet.core.command import HEADER
+from tercet.core.command import HEADER, Command
 from tercet.core.raft.types import (
     ConfChange,
     Event,
@@ -22,9 +22,13 @@ from tercet.core.raft.types import (
     ProposeRequest,
     decode_conf_change,
 )
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import NOT_LEADER, RpcError
 
 from .pending import PendingProposals
+
+#: Commands that state what only the leader knows, and that do not carry its term. They are never forwarded:
+#: a former leader's checkpoint would shorten a lease that its successor has renewed.
+_LEADER_ONLY_COMMANDS: Final = frozenset({Command.LEASE_CHECKPOINT})
 
 
 class ProposalQueue:
@@ -115,6 +119,11 @@ class ProposalQueue:
         Other members are not notified about their proposals, so their clients time out.
         """
         return self._pending.fail(map(self.sequence_of, entries), error)
+
+    def on_step_down(self) -> None:
+        """Fail the queued proposals that are valid only in this member's term as the leader."""
+        self.reject([data for data in self.entries if data[0] in _LEADER_ONLY_COMMANDS], NOT_LEADER)
+        self.drop_completed()
 
     def drop_completed(self) -> None:
         """Remove the queued proposals whose clients already have a response."""

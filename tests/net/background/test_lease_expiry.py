@@ -21,6 +21,10 @@ from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.sim.simulation import Simulation
+
+from tests.support.net.membership import leader_of
+from tests.support.simulated_cluster import run_checked
 
 
 @pytest.mark.parametrize("ends", [True, False])
@@ -257,3 +261,26 @@ def test_expiry_that_fails_once_is_repeated(failure: object, monkeypatch: pytest
 
     monkeypatch.setattr(Leader, "propose", fail_once)
     on_leader(test)
+
+
+def test_former_leader_does_not_forward_its_checkpoint() -> None:
+    """The checkpoint could shorten a lease that the next leader has renewed."""
+    simulation = Simulation(1, members=3)
+    sim = simulation.sim
+    cluster = simulation.cluster
+    request = rpc.LeaseCheckpointRequest(checkpoints=[rpc.LeaseCheckpoint(ID=7, remaining_TTL=1)])
+    outcomes: list[object] = []
+
+    async def test() -> None:
+        async with cluster.client("c1") as client:
+            await client.lease_grant(60, lease_id=7)
+        leader = cluster.nodes[await leader_of(sim, cluster)]
+        successor = next(node for node in cluster.nodes.values() if node is not leader)
+        leader.transfer_leadership(successor.member_id)
+        leader.propose(Command.LEASE_CHECKPOINT, request.SerializeToString(), outcomes.append)
+        await sim.sleep(0.5)
+        assert successor.is_leader
+        assert [lease.remaining for lease in successor.machine.lessor] == [0]
+        assert outcomes == [rpc_errors.NOT_LEADER]
+
+    run_checked(simulation, test)
