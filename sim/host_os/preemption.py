@@ -23,6 +23,7 @@ from __future__ import annotations
 import dis
 import re
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Flag, auto
@@ -34,6 +35,8 @@ from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import trio
+
+from tercet.net.client.bridges.trio_thread import TrioThread
 
 from ..engine.engine import Engine
 from ..engine.escape_guard import is_guarded_thread, shared_module_being_imported
@@ -114,6 +117,7 @@ class Preemptible(Protocol):
     """The part of ``HostThread`` that the preemptor uses."""
 
     process: Process
+    real_thread: threading.Thread
     is_main: bool
     name: str
     key: ThreadKey
@@ -547,7 +551,7 @@ class Preemptor:
         is_stall_allowed = is_call and not is_exempt and self._can_stall(thread)
         if is_stall_allowed and self._chooses_stall(visit):
             self._stalls_left -= 1
-            return self._stall_length(visit, fraction)
+            return self._stall_length(thread, visit, fraction)
         if Preempt.DELAYS in self._mode:
             # Delay the thread, as if the operating system had run something else. The length is log-uniform:
             # as ``fraction`` goes from 0 to 1, it falls from 5 ms to 5 µs.
@@ -560,7 +564,7 @@ class Preemptor:
         # No virtual time passes. The other runnable threads go first, and then get ``rounds`` more turns.
         return _KindAndLength(rounds=int(fraction * _EXTRA_ROUNDS_LIMIT))
 
-    def _stall_length(self, visit: str, fraction: float) -> _KindAndLength:
+    def _stall_length(self, thread: Preemptible, visit: str, fraction: float) -> _KindAndLength:
         """Return a stall of one thread or, with equal probability, of its whole process.
 
         Args:
@@ -568,7 +572,9 @@ class Preemptor:
             fraction: From 0 for the shortest stall to 1 for the longest, on a logarithmic scale.
         """
         stalls_only_thread = self._seeded_fraction(f"whole/{visit}") < _THREAD_STALL_PROBABILITY
-        kind = STALL_THREAD if stalls_only_thread else STALL_PROCESS
+        # If Tercet's thread stalled alone, any line that uses a client could raise ``Stalled``, even
+        # ``connect``. That failure would say nothing about the code under test.
+        kind = STALL_THREAD if stalls_only_thread and not _is_tercets_thread(thread) else STALL_PROCESS
         shortest_ms, longest_ms = _STALL_MS_RANGE
         milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)
         if self.longest_stall_seconds is not None:
@@ -687,6 +693,12 @@ def _loop_starts(code: CodeType) -> frozenset[int]:
 def _is_in_file_call() -> bool:
     """Return whether the caller is inside a stand-in for a file or SQLite call."""
     return any(is_file_stand_in(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
+
+
+def _is_tercets_thread(thread: Preemptible) -> bool:
+    """Return whether a thread starts or runs the background loop of a client or an embedded member."""
+    target = getattr(thread.real_thread, "_target", None)
+    return isinstance(getattr(target, "__self__", None), TrioThread)
 
 
 def _is_safe_to_switch_threads(frame: FrameType, action: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sqlite3
 import threading
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import tercet
+from tercet.sim.host_os import preemption
 from tercet.sim.search.plan import read_plan
 from tercet.sim.testbed.world import SimulatedWorld
 
@@ -63,6 +65,25 @@ def test_no_stall_starts_after_healing() -> None:
 
     schedule = read_plan(f"0,stall-thread:a/1=3000000~{SITE}").schedule
     assert SimulatedWorld(0, schedule=schedule).run(test) == 0
+
+
+def test_thread_of_tercets_client_stalls_only_with_its_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preemption, "_THREAD_STALL_PROBABILITY", 1.0)
+    monkeypatch.setattr(preemption, "_STALL_PROBABILITIES", (1.0,))
+    monkeypatch.setattr(preemption, "_STALLS_MAX", 20)
+
+    async def program() -> None:
+        async with tercet.connect("http://n1:2379", timeout=60):
+            pass
+
+    async def test(world: SimulatedWorld) -> None:
+        await world.host("a").run(lambda: asyncio.run(program()))
+
+    world = SimulatedWorld(0, preempt=preemption.Preempt.CALLS | preemption.Preempt.STALLS)
+    world.run(test)
+    stalls = [fault for fault in world._kernel.preemptor.fired if fault.is_stall]
+    assert {stall.kind for stall in stalls if stall.thread > 1} == {"stall-process"}
+    assert {stall.kind for stall in stalls if stall.thread == 1} == {"stall-thread"}
 
 
 def report_of(worker: Callable[[list[int]], None], faults: str) -> str:
