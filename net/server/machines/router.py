@@ -70,8 +70,8 @@ class _Outcomes(msgspec.Struct, frozen=True, array_like=True):
 
 
 #: Each request has the seconds until its start deadline.
-_decode_requests: Final = msgspec.msgpack.Decoder(list[tuple[Request, float]]).decode
-_decode_outcomes: Final = msgspec.msgpack.Decoder(_Outcomes).decode
+decode_requests: Final = msgspec.msgpack.Decoder(list[tuple[Request, float]]).decode
+decode_outcomes: Final = msgspec.msgpack.Decoder(_Outcomes).decode
 
 
 class _Total(msgspec.Struct):
@@ -236,7 +236,7 @@ class Router:
             encoded_responses = await self._parts.peer_calls.forward(
                 leader_id, _METHOD, payload, self._node.limits.request_timeout
             )
-            decoded = _decode_outcomes(encoded_responses)
+            decoded = decode_outcomes(encoded_responses)
             if any(response is not None for response, _ in decoded.outcomes):
                 await self._wait_until_applied(decoded.applied_index, len(encoded_responses))
             outcomes = [response or _rpc_error(error) for response, error in decoded.outcomes]
@@ -262,7 +262,7 @@ class Router:
     async def _serve(self, payload: bytes) -> bytes:
         """Respond to a follower when all of its requests have an outcome."""
         try:
-            requests = _decode_requests(payload)
+            requests = decode_requests(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise rpc_errors.undecodable("forwarded state machine calls") from None
         outcomes: dict[int, Response | RpcError] = {}

@@ -9,7 +9,8 @@ import msgspec
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.peer_calls import PeerCalls
-from tercet.net.statemachine.requests import Calls, Request
+from tercet.net.server.machines.router import decode_outcomes, decode_requests
+from tercet.net.statemachine.requests import Calls
 
 from ...objects import Component, ObjectId
 from ...timeline import RequestEvent
@@ -54,8 +55,7 @@ def _read_request(log: DecisionLog, method: str, payload: bytes) -> tuple[str, t
         leases = tuple(map(ObjectId.lease, msgspec.msgpack.decode(payload)))
         return f"{method} {listed(leases)}", leases
     if method == "machine_calls":
-        requests = msgspec.msgpack.decode(payload, type=list[Request])
-        groups = [calls for request in requests for calls in request.groups]
+        groups = [calls for request, _seconds in decode_requests(payload) for calls in request.groups]
         return _describe_calls(groups), tuple(objects_of_calls(groups))
     if method.startswith("member/"):
         return method, (ObjectId.component(Component.MEMBERSHIP, log.host),)
@@ -72,8 +72,8 @@ def _describe_outcome(log: DecisionLog, method: str, outcome: Outcome) -> str:
         ttls = msgspec.msgpack.decode(outcome.value)
         return listed("renew it singly" if ttl is None else f"TTL {ttl}" for ttl in ttls)
     if method == "machine_calls":
-        errors = (error for _response, error in msgspec.msgpack.decode(outcome.value))
-        return listed("ok" if error is None else f"error: {error['message']}" for error in errors)
+        errors = (error for _response, error in decode_outcomes(outcome.value).outcomes)
+        return listed("ok" if error is None else f"error: {error.message}" for error in errors)
     return "ok"
 
 

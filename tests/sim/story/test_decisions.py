@@ -15,7 +15,7 @@ from tercet.core.lease.deadlines import Deadlines
 from tercet.core.machine import Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.jepsen_like.campaign.plan import run_plan
+from tercet.jepsen_like.campaign.plan import run_plan, timeline_of
 from tercet.net.client.rpc import open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.objects import Component, ObjectId
@@ -222,3 +222,12 @@ def test_recording_changes_no_digest(monkeypatch: pytest.MonkeyPatch, workloads:
     assert any(
         isinstance(event, DecisionEvent) and event.component == Component.CLIENT for event in recorder.events
     )
+
+
+def test_forwarded_calls_of_a_state_machine_have_their_method_and_outcome() -> None:
+    plan = seeded_plan(seed=1, nodes=3, seconds=0.5, clients=3, workloads=("machine-register",), schedule=())
+    outcome, run = run_plan(plan, explains=True)
+    events = timeline_of(outcome, run.history, run.verdict).events(run.result, run.recorded)
+    assert not [event.text for event in events if isinstance(event, ErrorEvent)]
+    actions = [event.action for event in events if isinstance(event, RequestEvent)]
+    assert any(re.fullmatch(r"forwards \w+\.\w+ .*-> ok", action) for action in actions)
