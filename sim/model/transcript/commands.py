@@ -22,6 +22,7 @@ complete immediately except after ``disk hold``, and messages are delivered only
                                              FROM->TO#2: the second oldest on that link
     go [STEPS]                               deliver the oldest message; if there is none, tick all nodes
                                              until one sends
+    go TIMES ticks                           that many times, deliver all messages and then tick all nodes
     drop FROM->TO | duplicate FROM->TO | late FROM->TO       late moves it to the end of the queue
     lose                                     drop all in-flight messages
     cut LINKS | heal [LINKS]                 other links keep their state; heal alone restores all. LINKS is
@@ -278,10 +279,10 @@ class Transcript:
             self._tick_lease_holders([node_id])
 
     def _do_restart(self, args: list[str]) -> None:
-        """Start a node from its disk. If it is still running, it loses its volatile state."""
+        """Start a node from its disk. If it is still running, it crashes first."""
         node_id = self.env.node(args[0])
         peer = self.env.peers[node_id]
-        if peer.paused or peer.held_components():  # neither outlasts the process
+        if peer.state is not None:
             self._do_crash(args)
         try:
             peer.state = peer.disk.restart(peer.config)
@@ -367,21 +368,29 @@ class Transcript:
         raise BadCommand(f"messages are still in flight after {_MAX_SETTLE_DELIVERIES} deliveries")
 
     def _do_go(self, args: list[str]) -> None:
-        step_count = _parse_repetitions(args[0]) if args else 1
-        for _ in range(step_count):
-            if not self.env.deliver_next():
+        """Run the cluster for a number of deliveries or, if the unit follows the number, of ticks."""
+        count = _parse_repetitions(args[0]) if args else 1
+        counts_ticks = len(args) > 1
+        for _ in range(count):
+            if counts_ticks:
+                self._do_settle([])
+                self._tick_all()
+            elif not self.env.deliver_next():
                 self._tick_until_message()
 
     def _tick_until_message(self) -> None:
         """Tick all running nodes until one sends a message, for at most ``_MAX_SILENT_TICKS``."""
         undeliverable_count = len(self.env.in_flight)  # these messages wait for paused nodes
         for _ in range(_MAX_SILENT_TICKS):
-            for node_id, peer in self.env.peers.items():
-                if peer.is_active:
-                    self._report_lost_snapshots(node_id)
-                    self.env.step(node_id, Tick())
+            self._tick_all()
             if len(self.env.in_flight) > undeliverable_count:
                 return
+
+    def _tick_all(self) -> None:
+        for node_id, peer in self.env.peers.items():
+            if peer.is_active:
+                self._report_lost_snapshots(node_id)
+                self.env.step(node_id, Tick())
 
     def _report_lost_snapshots(self, node_id: int) -> None:
         """Report failed transfers, as a driver does. Until then, a leader sends the follower no entries."""
