@@ -21,6 +21,9 @@ from .yaml_nodes import BadLesson, compose, error_at, fields_of, items_of, numbe
 #: The text version labels the choices of a question with the letters a to h.
 _MAX_CHOICES: Final = 8
 
+#: The parts of the picture that a lesson can hide. docs/reference/lessons.md describes them.
+PARTS: Final = ("role", "timer", "term", "vote", "messages", "no-op", "index", "steps", "commit", "applied")
+
 
 def in_language(text: LocalizedText, language: str = "en") -> str:
     """Return the text in ``language``, falling back to its first language."""
@@ -44,6 +47,7 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
     do: tuple[Line, ...] = ()  # transcript commands
     quiet: bool = False  # show only the resulting state, not each step
     expect: tuple[Line, ...] = ()  # the state after the stage: "1: leader term=2"
+    introduces: tuple[str, ...] = ()  # hidden parts that are shown from this stage on
     question: LocalizedText = ""  # shown before the commands run
     correct: LocalizedText = ""
     incorrect: tuple[LocalizedText, ...] = ()
@@ -57,6 +61,7 @@ class Lesson(msgspec.Struct, frozen=True, kw_only=True):
     title: LocalizedText
     about: LocalizedText  # one-sentence summary for the lesson list
     source: str = ""  # further reading, e.g. "Raft 5.2"
+    hides: tuple[str, ...] = ()  # ``PARTS`` that are not shown until a stage introduces them
     stages: tuple[Stage, ...]
     notes: LocalizedText = ""  # speaker notes
     exercises: tuple[LocalizedText, ...] = ()
@@ -101,11 +106,13 @@ class _Parser:
             if required not in fields:
                 raise error_at(node, f"the lesson has no `{required}`; add `{required}:` without indentation")
         stages = enumerate(items_of(fields["stages"], "`stages`"), 1)
+        hides = _optional_parts(fields, "hides", PARTS)
         lesson = Lesson(
             title=self._optional_text(fields, "title"),
             about=self._optional_text(fields, "about"),
             source=string_of(fields["source"], "`source`") if "source" in fields else "",
-            stages=tuple(self._stage(stage, number) for number, stage in stages),
+            hides=hides,
+            stages=tuple(self._stage(stage, number, hides) for number, stage in stages),
             notes=self._optional_text(fields, "notes"),
             exercises=self._optional_texts(fields, "exercises"),
             name=string_of(fields["name"], "`name`") if "name" in fields else "",
@@ -117,7 +124,7 @@ class _Parser:
         self._check_translations()
         return lesson
 
-    def _stage(self, node: yaml.Node, number: int) -> Stage:
+    def _stage(self, node: yaml.Node, number: int, hides: tuple[str, ...]) -> Stage:
         """Convert an item of ``stages``. ``number`` counts from 1, and names the stage in errors."""
         fields = fields_of(
             node,
@@ -134,6 +141,7 @@ class _Parser:
             do=_optional_lines(fields, "do"),
             quiet=_optional_flag(fields, "quiet"),
             expect=_optional_lines(fields, "expect"),
+            introduces=_optional_parts(fields, "introduces", hides),
             question=self._optional_text(fields, "question"),
             correct=self._optional_text(fields, "correct"),
             incorrect=self._optional_texts(fields, "incorrect"),
@@ -215,6 +223,17 @@ def _optional_flag(fields: dict[str, yaml.Node], name: str) -> bool:
     if value not in ("true", "false"):
         raise error_at(fields[name], f"`{name}` cannot be {value!r}; write true or false")
     return value == "true"
+
+
+def _optional_parts(fields: dict[str, yaml.Node], name: str, allowed: tuple[str, ...]) -> tuple[str, ...]:
+    """Convert a list of ``PARTS``, each of which must be ``allowed``."""
+    lines = _optional_lines(fields, name)
+    for line in lines:
+        if line.text not in PARTS:
+            raise BadLesson(unknown_name_message("part", line.text, PARTS), line.number)
+        if line.text not in allowed:
+            raise BadLesson(f"{line.text!r} is not hidden; add it to the lesson's `hides`", line.number)
+    return tuple(line.text for line in lines)
 
 
 def _optional_lines(fields: dict[str, yaml.Node], name: str) -> tuple[Line, ...]:

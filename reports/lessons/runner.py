@@ -136,8 +136,11 @@ def play_view(lesson_run: LessonRun) -> Play:
     """Convert a lesson run to the player's input."""
     lesson = lesson_run.lesson
     view = view_of(lesson_run.trace, title=in_language(lesson_run.lesson.title))
-    pairs = zip(lesson.stages, lesson_run.spans, strict=True)
-    stages = [_stage_view(stage, span, view.steps) for stage, span in pairs]
+    stages = []
+    hidden = lesson.hides
+    for stage, span in zip(lesson.stages, lesson_run.spans, strict=True):
+        hidden = tuple(part for part in hidden if part not in stage.introduces)
+        stages.append(_stage_view(stage, span, view.steps, hidden))
     return Play(
         name=lesson.name,
         title=lesson.title,
@@ -151,7 +154,7 @@ def play_view(lesson_run: LessonRun) -> Play:
     )
 
 
-def _stage_view(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageView:
+def _stage_view(stage: Stage, span: Span, steps: tuple[StepView, ...], hidden: tuple[str, ...]) -> StageView:
     """Return a stage's texts and the steps at which the player stops. There is at least one stop."""
     stops = [step for step in range(span.first, span.end) if _is_stop(steps, step, span)]
     last = span.end - 1
@@ -169,6 +172,7 @@ def _stage_view(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageV
         first=span.first,
         stops=tuple(stops),
         picture=picture,
+        hidden=hidden,
     )
 
 

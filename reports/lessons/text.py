@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from tercet.reports.i18n import render_phrase
 from tercet.reports.player.page import LocalizedText, Play, StageView
 from tercet.reports.trace.text import step_phrases
+from tercet.reports.trace.view import StepView
 
 from .lesson import in_language
 
@@ -67,17 +68,21 @@ def _single_line(text: LocalizedText, language: str) -> str:
     return " ".join(in_language(text, language).split())
 
 
+def _described_steps(play: Play, stage: StageView) -> list[StepView]:
+    if "steps" in stage.hidden:
+        return []
+    return [play.view.steps[stop] for stop in stage.stops if stop != stage.picture]
+
+
 def _differences(play: Play, stage: StageView) -> list[str]:
     """Return the distinct differences from the paper in the steps that the stage shows."""
-    shown = [play.view.steps[stop] for stop in stage.stops if stop != stage.picture]
+    shown = _described_steps(play, stage)
     return list(dict.fromkeys(sentence for step in shown for sentence in step.differences))
 
 
 def _steps(play: Play, stage: StageView, language: str) -> Iterator[str]:
     """Yield one sentence for each step of the stage at which the player stops."""
-    for stop in stage.stops:
-        if stop != stage.picture:
-            step = play.view.steps[stop]
-            text = "; ".join(render_phrase(phrase, language) for phrase in step_phrases(step))
-            name = play.view.name_at(step)
-            yield text if text.startswith(name) else f"{name}: {text}"
+    for step in _described_steps(play, stage):
+        text = "; ".join(render_phrase(phrase, language) for phrase in step_phrases(step))
+        name = play.view.name_at(step)
+        yield text if text.startswith(name) else f"{name}: {text}"

@@ -58,6 +58,7 @@ class StageView(msgspec.Struct, frozen=True, kw_only=True):
     stops: tuple[int, ...] = ()  # the steps shown; never empty
     picture: int = NO_PICTURE  # the stop that shows the result of hidden steps; it has no step description
     is_marked: bool = False  # its only stop is the first step that differs with and without a rule
+    hidden: tuple[str, ...] = ()  # the parts of the picture that the lesson has not introduced yet
 
 
 class ClientCall(msgspec.Struct, frozen=True):

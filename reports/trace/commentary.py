@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
+from typing import Literal, NamedTuple
 
 from tercet.core.raft import (
     AppendReply,
@@ -221,31 +222,72 @@ def missing_entry(leader: RaftState, states: Mapping[int, RaftState], committed:
             return
 
 
+class ClientRequest(NamedTuple):
+    """A client's request to a member. It has "failed" if the member has rejected it or has crashed."""
+
+    member: int
+    label: str
+    status: Literal["waiting", "ok", "failed"]
+
+
+class _Response(NamedTuple):
+    after_index: int  # the member responds when it has applied this index
+    request: bytes | int  # the data of a write, or the context of a read
+    text: Phrase
+
+
 class ClientResponses:
     """Follows each client's request to the step in which its member can respond.
 
     A member responds to a write when it has applied its entry, and to a read when it has applied the read
-    index. A restart ends the requests at that member without a response.
+    index. A crash ends the requests at that member without a response.
+
+    Attributes:
+        newest: The last request of any client, with the ID of its member; None before the first one.
     """
 
     def __init__(self) -> None:
         self._writes: dict[int, list[bytes]] = {}  # by member, the data of those that are not committed
         self._origins: dict[tuple[int, int], int] = {}  # the client's member, by an entry's index and term
-        self._responses: dict[int, list[tuple[int, Phrase]]] = {}  # by member, with the index to apply first
+        self._responses: dict[int, list[_Response]] = {}  # by member
+        self.newest: ClientRequest | None = None
+        self._newest_request: bytes | int = b""  # as in ``_Response``
 
-    def restart(self, member: int) -> None:
-        """Forget the requests at a member."""
+    def forget(self, member: int) -> None:
+        """Forget the requests at a member that has crashed."""
+        self._end_newest(member, "failed")
         self._writes.pop(member, None)
         self._responses.pop(member, None)
         self._origins = {entry: origin for entry, origin in self._origins.items() if origin != member}
 
     def after(self, step: Step, applied: int) -> list[Phrase]:
         """Return the responses of a step, after which its member has applied the log up to ``applied``."""
+        self._track_newest(step)
         self._track_proposals(step)
         self._queue_responses(step)
         waiting = self._responses[step.node]
-        self._responses[step.node] = [(index, text) for index, text in waiting if index > applied]
-        return [text for index, text in waiting if index <= applied]
+        self._responses[step.node] = [response for response in waiting if response.after_index > applied]
+        due = [response for response in waiting if response.after_index <= applied]
+        if any(response.request == self._newest_request for response in due):
+            self._end_newest(step.node, "ok")
+        return [response.text for response in due]
+
+    def _track_newest(self, step: Step) -> None:
+        """Replace ``newest`` if the step receives a client's request."""
+        match step.event:
+            case Propose(entries=(*_, data)):
+                self._newest_request = data
+                label = proposal_label(data)
+            case ReadIndex(context=context):
+                self._newest_request = context
+                label = "read"
+            case _:
+                return
+        self.newest = ClientRequest(step.node, label, "failed" if step.effects.rejections else "waiting")
+
+    def _end_newest(self, member: int, status: Literal["ok", "failed"]) -> None:
+        if self.newest is not None and (self.newest.member, self.newest.status) == (member, "waiting"):
+            self.newest = self.newest._replace(status=status)
 
     def _track_proposals(self, step: Step) -> None:
         """Record a client's new writes, and the member from whose client the appended entries come."""
@@ -268,9 +310,7 @@ class ClientResponses:
             is_from_own_client = self._origins.get((entry.index, entry.term)) == step.node
             if is_from_own_client and entry.data in uncommitted_writes:
                 uncommitted_writes.remove(entry.data)
-                label = proposal_label(entry.data)
-                waiting.append(
-                    (entry.index, ("responds to its client: the write of {0} has succeeded", label))
-                )
+                text = "responds to its client: the write of {0} has succeeded", proposal_label(entry.data)
+                waiting.append(_Response(entry.index, entry.data, text))
         for read in step.effects.reads:
-            waiting.append((read.read_index, "responds to its client's read"))
+            waiting.append(_Response(read.read_index, read.context, "responds to its client's read"))

@@ -48,6 +48,7 @@ from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD, MessageTracke
 from ..ablations import without
 from ..i18n import Phrase, extract_numbers
 from .commentary import (
+    ClientRequest,
     ClientResponses,
     counts,
     is_awaited_acknowledgment,
@@ -126,6 +127,7 @@ class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: tuple[int, ...] = ()  # the messages in flight in delivery order, if this step reorders them
     differences: tuple[str, ...] = ()  # from the Raft paper
     disabled_rules: tuple[str, ...] | None = None  # after this step; None if unchanged
+    client: ClientRequest | None = None  # a transcript's newest request, by node index; None if unchanged
 
 
 class View(msgspec.Struct, frozen=True):
@@ -263,7 +265,9 @@ class _ViewBuilder:
         """Process all records and return the view. An empty ``title`` is derived from the header."""
         with ExitStack() as self.disabled_rule_contexts:
             for position, record in enumerate(self.trace.records):
-                self.steps.append(self._view_of_record(position, record))
+                request = self.responses.newest
+                step = self._view_of_record(position, record)
+                self.steps.append(self._with_client(step, request))
         names = tuple((self.name_of(node), f"{node:x}") for node in self.node_ids)
         pending = self.messages.pending(self.conditions)
         flights = tuple(
@@ -281,6 +285,15 @@ class _ViewBuilder:
             self._origin_ns(),
             has_gaps,
         )
+
+    def _with_client(self, step: StepView, before: ClientRequest | None) -> StepView:
+        """End the requests at the nodes that crash. Add the newest request, unless it is ``before``."""
+        for index in step.downs:
+            self.responses.forget(self.node_ids[index])
+        request = self.responses.newest
+        if request is None or request is before:
+            return step
+        return replace(step, client=request._replace(member=self._index_of(request.member)))
 
     def _origin_ns(self) -> int:
         """Return the time from which the timeline of the test or the campaign counts, in ns.
@@ -430,6 +443,7 @@ class _ViewBuilder:
     def _forget_cluster(self) -> None:
         """Forget the members' states, so that the starts of a new cluster do not appear to lose them."""
         self.highest_commit_index = 0
+        self.responses = ClientResponses()
         for node in self.nodes.values():
             node.state = None
 
@@ -464,7 +478,7 @@ class _ViewBuilder:
         node.state = self.replay.states.get(record.node)
         node.up = True
         self.lab_steps.started(record)
-        self.responses.restart(record.node)
+        self.responses.forget(record.node)
         facts = self._facts_at_start(record, node.state)
         node.last_facts = facts
         entries = record.entries

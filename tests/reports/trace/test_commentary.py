@@ -9,7 +9,7 @@ import pytest
 from tercet.reports.i18n import render_phrase
 from tercet.reports.player.what_if import Branch, WhatIfRequest, handle_request
 from tercet.reports.trace.text import step_phrases
-from tercet.reports.trace.view import STATE_CHANGE, StepView
+from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
 from tercet.sim.model.transcript import BadCommand
 
 from tests.support.reports.player.transcripts import ELECTED, conditions_of, played
@@ -151,3 +151,26 @@ def test_continue_runs_past_lost_heartbeats(cluster: str) -> None:
 
 def test_continue_ends_if_only_heartbeats_are_ever_lost() -> None:
     assert {step.kind for step in shown_steps(f"{ELECTED}, crash 3", "go 20")} == {"lost", "receive"}
+
+
+@pytest.mark.parametrize(
+    ("commands", "requests"),
+    [
+        ("propose 2 a, settle, crash 2", ["n2 a waiting", "n2 a ok"]),
+        ("read 1 7, settle", ["n1 read waiting", "n1 read ok"]),
+        ("propose 1 a, crash 2, restart 1, go 60", ["n1 a waiting", "n1 a failed"]),
+        ("propose 1 a, propose 1 b, deliver 1->2, deliver 2->1", ["n1 a waiting", "n1 b waiting"]),
+        ("restart 2, propose 2 a", ["n2 a failed"]),
+        ("propose 1 a, cluster 1 2", ["n1 a waiting"]),
+    ],
+)
+def test_steps_follow_the_newest_request_of_a_client(commands: str, requests: list[str]) -> None:
+    clients = [step.client for step in view_of(played(f"{ELECTED}, {commands}")).steps if step.client]
+    assert [f"n{member + 1} {label} {status}" for member, label, status in clients] == requests
+
+
+def test_restart_of_a_running_member_shows_its_crash() -> None:
+    assert [step.kind for step in shown_steps(ELECTED, "restart 2") if step.kind != "applied"] == [
+        "crash",
+        "start",
+    ]
