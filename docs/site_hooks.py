@@ -24,7 +24,7 @@ from mkdocs.structure.pages import Page
 
 import tercet
 import tercet.strategies
-from tercet.__main__ import COMMANDS, SIM_COMMANDS
+from tercet.__main__ import COMMANDS
 from tercet.reports.lessons.commands import TITLE
 from tercet.reports.lessons.lesson import course, in_language
 from tercet.reports.lessons.rule_plays import rule_index
@@ -135,9 +135,8 @@ def _cli_reference() -> str:
         ("tercet", _output("tercet", "--help")),
         ("Flags of a member", _output("tercet", "--help-flags")),
     ]
-    for prefix, commands in (("tercet", COMMANDS), ("tercet sim", SIM_COMMANDS)):
-        for name, (module, attribute) in commands.items():
-            sections += _click_help(f"{prefix} {name}", getattr(import_module(module), attribute))
+    for name, (module, attribute) in COMMANDS.items():
+        sections += _click_help(f"tercet {name}", getattr(import_module(module), attribute))
     sections += [(program, _output(program, "--help")) for program in ("tercetctl", "tercetutl")]
     body = "\n\n".join(f"## {title}\n\n```text\n{text.strip()}\n```" for title, text in sections)
     return f"# Command line\n\nThis page is generated from the output of `--help`.\n\n{body}\n"

@@ -5,7 +5,7 @@ simulated hosts and their faults belong in ``sim``, and HTML reports in ``report
 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
-    campaign_command  check_command  sim_commands
+    campaign_command  check_command  explore_command
     testing
     real
     campaign

@@ -12,7 +12,7 @@ from . import MUTATIONS
 #: The title of each ``Mutation.world``.
 _TITLES: Final = {
     "both": "Bugs in the Raft core:",
-    "simulated": "Bugs in the rest of a member and in the client, which tercet sim explore does not run:",
+    "simulated": "Bugs in the rest of a member and in the client, which tercet explore does not run:",
 }
 _LINE_CHARACTERS: Final = 100
 _INDENT: Final = " " * 6

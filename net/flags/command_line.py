@@ -211,7 +211,7 @@ Learn Raft:
   lab                   implement Raft yourself and test it under faults
   trace                 replay and branch a recorded run in the browser
 Develop Tercet:
-  sim                   simulate a cluster, or model-check the Raft core
+  explore               model-check the Raft core
 
 'tercet --help-flags' lists a member's flags. --version prints the version.
 """

@@ -1,4 +1,4 @@
-"""``tercet sim explore``: search for a schedule that violates an invariant, shrink it and print a replay."""
+"""``tercet explore``: search for a schedule that violates an invariant, shrink it and print a replay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options of ``tercet sim explore``, grouped into help sections."""
+"""The options of ``tercet explore``, grouped into help sections."""
 
 from __future__ import annotations
 

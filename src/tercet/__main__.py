@@ -26,7 +26,7 @@ INTERRUPTED: Final = 130
 #: Modules that only ``pip install '.[testing]'`` provides.
 _TESTING_EXTRA: Final = ("edn_format", "hypothesis", "time_machine")
 
-#: Maps each command to its module and click object. The subcommands of ``sim`` are listed separately.
+#: Maps each command to its module and click object.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "cluster": ("tercet.net.cli.cluster.commands", "cluster"),
     "campaign": ("tercet.jepsen_like.campaign_command", "campaign"),
@@ -40,9 +40,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "top": ("tercet.net.cli.ctl.top", "top"),
     "certs": ("tercet.net.tls.commands", "certs"),
     "openapi": ("tercet.net.server.gateway.openapi", "openapi"),
-}
-SIM_COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
-    "explore": ("tercet.jepsen_like.sim_commands", "explore"),
+    "explore": ("tercet.jepsen_like.explore_command", "explore"),
 }
 
 
@@ -73,8 +71,6 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
     use_utf8_output()
     args = list(sys.argv[1:] if arguments is None else arguments)
     command = args[0] if args else ""
-    if command == "sim":
-        _sim(args[1:])
     # A student's server may iterate over a set of strings, so use the grader's hash seed. Python fixes it at
     # startup. A caller that passes ``arguments`` is another program, which must not be restarted.
     if arguments is None and args[:2] == ["lab", "check"] and os.environ.get("PYTHONHASHSEED") != "0":
@@ -85,7 +81,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
     if command and not command.startswith("-"):
         from tercet.core.suggest import closest_match
 
-        suggestion = closest_match(command, (*COMMANDS, "sim"))
+        suggestion = closest_match(command, COMMANDS)
         hint = f" (did you mean {suggestion}?)" if suggestion else ""
         sys.stderr.write(f"tercet: unknown command {command!r}{hint}; see 'tercet --help'\n")
         sys.exit(1)
@@ -110,20 +106,6 @@ def _live_player() -> LivePlayer:
     from tercet.reports.player.live import LivePlayer
 
     return LivePlayer()
-
-
-def _sim(args: list[str]) -> NoReturn:
-    """Run a subcommand of ``tercet sim``, or print its usage. Exit with 2 for an unknown one."""
-    if args and args[0] in SIM_COMMANDS:
-        module, name = SIM_COMMANDS[args[0]]
-        _click(module, name, args[1:], f"tercet sim {args[0]}")
-    out = sys.stdout if args in ([], ["--help"]) else sys.stderr
-    out.write(
-        "Usage: tercet sim COMMAND [OPTIONS]...\n\n"
-        "  explore  search schedules of the Raft core, randomly or exhaustively in a small scope\n\n"
-        "To simulate a whole cluster with clients and faults: tercet campaign run\n"
-    )
-    sys.exit(0 if out is sys.stdout else 2)
 
 
 def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:

@@ -22,7 +22,7 @@ from typing import Final
 import click
 import pytest
 
-from tercet.__main__ import COMMANDS, SIM_COMMANDS
+from tercet.__main__ import COMMANDS
 
 from tests.support.paths import ROOT
 from tests.tools.__main__ import tools
@@ -197,8 +197,6 @@ def tables(text: str) -> Iterator[tuple[list[str], list[list[str]]]]:
 def command_exists(words: list[str]) -> bool:
     if not words or words[0].startswith("-"):
         return True
-    if words[0] == "sim":
-        return len(words) == 1 or words[1] in SIM_COMMANDS
     if words[0] not in COMMANDS:
         return False
     module, name = COMMANDS[words[0]]
@@ -388,7 +386,7 @@ def test_excerpt_check_detects_a_modified_figure() -> None:
     [
         "net/loops.py", "core/raft/steps/", "stepping.py", "core.raft.step.leap", "tercet.net.nowhere",
         "net.node.node.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
-        "tercet sing", "tercet sim dance", "tercet campaign lose", "make zoo", "python -m tests.tools sing",
+        "tercet sing", "tercet lab dance", "tercet campaign lose", "make zoo", "python -m tests.tools sing",
     ],
 )  # fmt: skip
 def test_name_check_detects_an_unknown_name(word: str) -> None:

@@ -297,7 +297,7 @@ def test_client_tools_work_with_windows_fallbacks(monkeypatch: pytest.MonkeyPatc
         ("--name n1", 1, "use WSL"),
         ("cluster", 2, "use WSL"),
         ("lesson list --language zh", 0, "选举"),
-        ("sim explore --schedules 3 --jobs 2", 0, "3 schedules"),
+        ("explore --schedules 3 --jobs 2", 0, "3 schedules"),
     ],
 )
 def test_commands_with_windows_fallbacks(

@@ -80,5 +80,5 @@ stages:
       1: leader
       2: candidate
 exercises:
-  - en: Find the shortest such run with tercet sim explore --exhaustive and --mutation joint-single-majority.
-    zh: 用 tercet sim explore --exhaustive 和 --mutation joint-single-majority 自己找出最短的这种过程。
+  - en: Find the shortest such run with tercet explore --exhaustive and --mutation joint-single-majority.
+    zh: 用 tercet explore --exhaustive 和 --mutation joint-single-majority 自己找出最短的这种过程。

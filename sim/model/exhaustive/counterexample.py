@@ -76,7 +76,7 @@ class _Cluster:
         self.history = History()
         self.encoder = TraceEncoder()
         members = tuple((node, f"n{node}") for node in range(1, node_count + 1))
-        header = Header(program="tercet sim explore", world="explored", members=members, comment=comment)
+        header = Header(program="tercet explore", world="explored", members=members, comment=comment)
         self.chunks = [self.encoder.begin(header)]
         self.now_ns = 0
         self.nodes: dict[int, NodeModel] = {}

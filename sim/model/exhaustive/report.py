@@ -43,7 +43,7 @@ def parse_changes(text: str) -> tuple[tuple[int, int], ...]:
 
 def command_of(scope: Scope, mutation: str | None = None) -> str:
     """Return the command line that searches ``scope``."""
-    tokens = ["tercet sim explore --exhaustive", f"--nodes {scope.nodes}"]
+    tokens = ["tercet explore --exhaustive", f"--nodes {scope.nodes}"]
     for name in scope.__struct_fields__:
         value = getattr(scope, name)
         has_nonzero_default = name in ("terms", "entries")

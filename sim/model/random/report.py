@@ -111,7 +111,7 @@ def _print_failing_seed(
     if output.mutation:
         options += f" --mutation {output.mutation}"
     click.echo(f"seed {failure.seed} violates {failure.rule}; shrinking it", err=True)
-    click.echo(f"  to find it again: tercet sim explore --random {options}", err=True)
+    click.echo(f"  to find it again: tercet explore --random {options}", err=True)
 
 
 def _shrink_until_interrupted(failure: SearchResult) -> SearchResult:
@@ -161,7 +161,7 @@ def _write_trace(schedule: Schedule, output: Output) -> None:
 
 def _replay_command(schedule: Schedule, output: Output) -> str:
     planted = f"--mutation {output.mutation} " if output.mutation else ""
-    return f"tercet sim explore {planted}--replay {schedule_to_text(schedule)}"
+    return f"tercet explore {planted}--replay {schedule_to_text(schedule)}"
 
 
 @contextmanager

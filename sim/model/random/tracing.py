@@ -128,7 +128,7 @@ def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[SearchResult,
         The result and the encoded trace, which ends at the violation if there is one.
     """
     recorder = ScheduleRecorder(
-        schedule.settings, program="tercet sim explore", world="explored", comment=comment
+        schedule.settings, program="tercet explore", world="explored", comment=comment
     )
     outcome = replay(schedule, recorder)
     if not outcome.valid:

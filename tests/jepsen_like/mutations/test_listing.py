@@ -6,7 +6,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from tercet.jepsen_like import sim_commands
+from tercet.jepsen_like import explore_command
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.mutations import MUTATIONS
 
@@ -15,7 +15,7 @@ from tests.tools.zoo.commands import zoo
 COMMANDS = {
     "campaign run": campaign.commands["run"],
     "zoo": zoo,
-    "sim explore": sim_commands.explore,
+    "explore": explore_command.explore,
 }
 
 

@@ -377,7 +377,7 @@ def test_every_visible_flag_appears_in_help_flags() -> None:
 
 def test_help_lists_every_command_and_refers_to_the_flags_and_simulate() -> None:
     rows = [line.split("  ")[1] for line in HELP.splitlines() if line.startswith("  ")]
-    assert {name for row in rows if row for name in row.split(", ")} == {*COMMANDS, "sim"}
+    assert {name for row in rows if row for name in row.split(", ")} == set(COMMANDS)
     assert "tercet --help-flags" in HELP
     assert "tercet.simulate" in HELP
 

@@ -33,7 +33,7 @@ RUN = (  # the moves as msgpack, found by ``COMMAND``
 )
 BUG = MUTATIONS["joint-single-majority"]
 COMMAND = (
-    "tercet sim explore --exhaustive --nodes 3 --terms 2 --entries 1 --change 'remove 2, remove 3' "
+    "tercet explore --exhaustive --nodes 3 --terms 2 --entries 1 --change 'remove 2, remove 3' "
     "--mutation joint-single-majority"
 )
 

@@ -143,9 +143,9 @@ def test_scope_round_trips_through_command_line() -> None:
     scope = Scope(nodes=3, joining=1, terms=2, entries=1, crashes=1, slow_writes=1, batch=1, lasting=False,
                   strict=False, pre_vote=True, changes=(((1, 2), (0, 4)), ((1, 3),)))  # fmt: skip
     args = shlex.split(command_of(scope, "double-vote"))
-    assert args[:4] == ["tercet", "sim", "explore", "--exhaustive"]
+    assert args[:3] == ["tercet", "explore", "--exhaustive"]
     assert args[-2:] == ["--mutation", "double-vote"]
-    context = command.make_context("explore", args[3:])
+    context = command.make_context("explore", args[2:])
     assert _scope(context.params) == scope
 
 

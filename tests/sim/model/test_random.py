@@ -272,7 +272,7 @@ def test_command_finds_bug_and_prints_replay_command() -> None:
     row = json.loads(result.stdout)
     assert row["verdict"] == "invalid" and row["violation"].startswith("election safety")
     args = row["replay"].split()
-    again = CliRunner().invoke(command, [*args[3:], "--json"])
+    again = CliRunner().invoke(command, [*args[2:], "--json"])
     assert again.exit_code == 1
     assert json.loads(again.stdout)["violation"] == row["violation"]
     shipped = CliRunner().invoke(command, [*args[5:], "--json"])
@@ -298,7 +298,7 @@ def test_command_prints_the_failure_before_shrinking_and_keeps_the_best_after_ct
     assert result.exit_code == 1
     assert f" actions to {lengths[0]}:" in result.stdout
     assert "reproduce with: " in result.stdout
-    _, _, rest = result.stderr.partition("to find it again: tercet sim explore ")
+    _, _, rest = result.stderr.partition("to find it again: tercet explore ")
     again = CliRunner().invoke(command, rest.splitlines()[0].split())
     assert again.stdout.splitlines()[1:] == result.stdout.splitlines()[1:]
 

@@ -27,7 +27,7 @@ class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
     replays: int = 0
     replayed: bool = False  # the shrunk schedule gives the same digest and failure in all ``replays`` runs
     valid_without_mutation: bool = False  # the shrunk schedule passes on the unmodified code
-    schedule: str = ""  # model checker: the shrunk schedule, for ``tercet sim explore --replay``
+    schedule: str = ""  # model checker: the shrunk schedule, for ``tercet explore --replay``
     plan: Plan | None = None  # simulator: the shrunk plan
     is_hypothetical: bool = False  # simulator: the campaign has found no run in which the violation happens
 

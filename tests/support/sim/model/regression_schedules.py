@@ -1,6 +1,6 @@
 """Regression schedules that the random search once reported, each with the bug in the core or the search.
 
-Each schedule is a token for ``tercet sim explore --replay``. ``test_regression_schedules.py`` replays them.
+Each schedule is a token for ``tercet explore --replay``. ``test_regression_schedules.py`` replays them.
 """
 
 from __future__ import annotations

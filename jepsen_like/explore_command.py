@@ -1,4 +1,4 @@
-"""``tercet sim explore``."""
+"""``tercet explore``."""
 
 from __future__ import annotations
 
