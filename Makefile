@@ -21,11 +21,11 @@ PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout
 # `make fast` runs the quickest files of `make test`, until their seconds in tests/durations.json add up to this.
 # Those were recorded with four processes on two cores.
 FAST_SECONDS ?= 140
-# The newest release, on which `make test-ecosystem` checks what differs between releases, such as asyncio's cancellation.
+# The newest release, on which `make test-extended` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast check unit test test-ecosystem nightly docs dist clean
+.PHONY: help install cluster fast check unit test test-extended nightly docs dist clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -34,7 +34,7 @@ help:
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
-	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also the costly tests"
+	@echo "make test-extended  the rest of CI: costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
 	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, the upstream suites and the soak; takes hours"
 	@echo "make docs           build the documentation site into build/site; PYODIDE=1 adds the lessons' what-if branches, and needs npm"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
@@ -69,9 +69,9 @@ test:
 	@$(MAKE) --no-print-directory -j 3 basic-tests quiet-checks
 
 # None of the last four suites keeps two cores busy.
-test-ecosystem: ecosystem
+test-extended: software
 	$(BIN)/python -m tests.tools lint-scripts
-	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=ecosystem $(PYTEST_ARGS)
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=extended $(PYTEST_ARGS)
 	@$(MAKE) --no-print-directory -j 2 --output-sync tool-simulate-packages tool-simulate-drivers tool-test-newest-python \
 		tool-test-newest-hypothesis PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
 

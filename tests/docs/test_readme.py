@@ -132,7 +132,7 @@ def banner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert (MAKE_CLUSTER, MAKE_TEST) == ("make cluster", "make test")
-    assert {"make test", "make test-ecosystem"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
+    assert {"make test", "make test-extended"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
 
 
 @pytest.mark.parametrize("name", ["README.md", "README.zh.md"])

@@ -66,7 +66,7 @@ def test_quickest_files_fit_the_budget_and_include_new_files(tests: Path) -> Non
     for name in ("slow", "costly"):
         (tests / f"test_{name}.py").write_text("raise RuntimeError('imported')\n")
     basic = {"tests/test_slow.py": 3, "tests/test_quick.py": 1, "tests/test_medium.py": 2}
-    durations = {"basic": basic, "ecosystem": {"tests/test_costly.py": 0, "tests/test_quick.py": 99}}
+    durations = {"basic": basic, "extended": {"tests/test_costly.py": 0, "tests/test_quick.py": 99}}
     (tests / "durations.json").write_text(json.dumps(durations))
     output = run(tests, "-v", "--quickest=5")
     assert re.findall(r"test_(\w+)\.py::test_it PASSED", output) == ["medium", "new", "quick"], output
@@ -91,7 +91,7 @@ def test_search(): pass
     ("selection", "names"),
     [
         ("--tier=basic", ["plain", "curl"]),
-        ("--tier=ecosystem", ["browser", "costly"]),
+        ("--tier=extended", ["browser", "costly"]),
         ("--tier=nightly", ["search"]),
         ("-m=not costly", ["plain", "curl", "browser"]),
         ("-m=not needs", ["plain", "costly", "search"]),

@@ -5,7 +5,7 @@ PINS := -c constraints.txt
 # What `make test` needs. Keep the programs equal to BASIC_PROGRAMS in tests/support/plugins/tiers.py.
 BASIC_PACKAGES := etcd-server etcd-client curl iproute2
 BASIC_PROGRAMS := etcd etcdctl curl ip
-# What `make test-ecosystem` needs in addition.
+# What `make test-extended` needs in addition.
 DEBIAN_PACKAGES := nghttp2-client chromium postgresql redis-server gcc libc6-dev golang-go golang-etcd-server-dev prometheus \
 	bind9-dnsutils haproxy dnsperf bind9 unbound dnsmasq-base libnss3-tools prometheus-node-exporter jq fuse3 e2fsprogs
 PROGRAMS := h2load chromium node npm psql redis-server cc prometheus dig haproxy dnsperf named unbound dnsmasq pk12util prometheus-node-exporter jq \
@@ -26,7 +26,7 @@ NEWEST_HYPOTHESIS := 6.179.0
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 
-.PHONY: ecosystem bytecode debian-basic debian tools etcd-tools
+.PHONY: software bytecode debian-basic debian tools etcd-tools
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:
@@ -57,7 +57,7 @@ bytecode: $(VENV)/.dev-installed
 	@$(BIN)/python -m compileall -q src/tercet core net sim jepsen_like reports
 
 # Install the software that the tests of the other tiers need.
-ecosystem:
+software:
 	@$(MAKE) --no-print-directory -j 3 bytecode debian etcd-tools
 	@$(MAKE) --no-print-directory -j 3 tools $(VENV)/python$(NEWEST_PYTHON)/.installed
 

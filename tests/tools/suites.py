@@ -38,7 +38,7 @@ _HYPOTHESIS_TESTS: Final = (
 )
 _PACKAGE_TESTS: Final = ("servers", "clusters", "storage", "survey", "files", "locks")
 _APPLICATION_TESTS: Final = ("web_applications", "task_queues", "django_bugs")
-_INSTALLERS: Final = {"all": "ecosystem", "debian": "debian", "etcd": "etcd-tools"}
+_INSTALLERS: Final = {"all": "software", "debian": "debian", "etcd": "etcd-tools"}
 
 suites = click.Group(help="Install and run a test suite")
 chores = click.Group(help="Maintain the checkout")
@@ -98,7 +98,7 @@ def _pytest_command(group: click.Group) -> Callable[[Callable[..., None]], click
 @_pytest_command(suites)
 def test_nightly(arguments: _Arguments) -> None:
     """The long searches, which CI does not run."""
-    _make("ecosystem")
+    _make("software")
     # A default search with members can take 5 CPU minutes, and a worker may get only half a core.
     timeout = os.environ.get("TEST_TIMEOUT", "1800")
     _pytest(f"{_PARALLEL} --tier=nightly --timeout={timeout}", arguments)
@@ -288,7 +288,7 @@ def kubernetes() -> None:
 @chores.command()
 @click.argument("names", nargs=-1, type=click.Choice(list(_INSTALLERS)))
 def install(names: tuple[str, ...]) -> None:
-    """Install the software of `make test-ecosystem`. Or only its Debian packages, or only etcd 3.7."""
+    """Install the software of `make test-extended`. Or only its Debian packages, or only etcd 3.7."""
     _make(*(_INSTALLERS[name] for name in names or ["all"]))
 
 

@@ -22,7 +22,7 @@ EXAMPLES_IN_CI = {f"examples/test_{name}.py" for name in ("booking", "jobs", "mo
 
 class Tier(StrEnum):
     BASIC = "basic"  # `make test`
-    ECOSYSTEM = "ecosystem"  # `make test-ecosystem`
+    EXTENDED = "extended"  # `make test-extended`
     NIGHTLY = "nightly"  # `python -m tests.tools test-nightly`
 
 
@@ -30,7 +30,7 @@ def tier_of(item: pytest.Item) -> Tier:
     if item.get_closest_marker("nightly"):
         return Tier.NIGHTLY
     if item.get_closest_marker("costly") or not BASIC_PROGRAMS.issuperset(needed_software(item)):
-        return Tier.ECOSYSTEM
+        return Tier.EXTENDED
     return Tier.BASIC
 
 
