@@ -10,8 +10,8 @@ from typing import Final
 
 from .world import World
 
-INITIAL_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
-MAXIMUM_SECONDS: Final = 1.0  # Fixed: likewise.
+PAUSE_SECONDS_INITIAL: Final = 0.05
+PAUSE_SECONDS_MAX: Final = 1.0
 
 
 class Backoff:
@@ -24,7 +24,7 @@ class Backoff:
     """
 
     def __init__(
-        self, world: World, initial: float = INITIAL_SECONDS, maximum: float = MAXIMUM_SECONDS
+        self, world: World, initial: float = PAUSE_SECONDS_INITIAL, maximum: float = PAUSE_SECONDS_MAX
     ) -> None:
         self._world = world
         self._initial = min(initial, maximum)

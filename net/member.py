@@ -82,7 +82,7 @@ from .world import World
 DRAIN_TIMEOUTS: Final = 0.5  # peer timeouts for which requests may finish at shutdown
 # Fixed: the WAL has the entries, and a hung disk must not delay the exit.
 SAVE_SECONDS: Final = 1.0  # maximum wait for the last backend commit at shutdown
-TRANSFER_POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
+TRANSFER_POLL_SECONDS: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)

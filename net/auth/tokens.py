@@ -17,7 +17,7 @@ from tercet.core.auth.values import Identity
 from ..world import World
 
 #: The interval for removing expired tokens.
-SWEEP_SECONDS = 1.0  # Fixed: only schedules background work.
+SWEEP_SECONDS = 1.0
 
 _ALPHABET = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 

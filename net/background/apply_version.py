@@ -24,9 +24,9 @@ from .version_monitor import call_other_members
 
 _METHOD: Final = "apply_versions"
 #: Seconds between two checks of this member's own state.
-CHECK_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+POLL_SECONDS: Final = 0.1
 #: Additional seconds that a leader waits after a poll that activated nothing.
-RETRY_SECONDS: Final = 0.5  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 0.5
 
 
 class ApplyVersionMonitor:
@@ -65,7 +65,7 @@ class ApplyVersionMonitor:
                 has_activated = await self._activate(active)
                 if not has_activated:
                     await self._world.clock.sleep(RETRY_SECONDS)
-            await self._world.clock.sleep(CHECK_SECONDS)
+            await self._world.clock.sleep(POLL_SECONDS)
 
     async def _announce(self, payload: bytes) -> bytes:
         return msgspec.msgpack.encode((self._own_versions[0], self._own_versions[-1]))

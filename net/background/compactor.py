@@ -34,13 +34,13 @@ from tercet.net.node.node import Node
 from ..common.wakeup import Waker
 from ..world import World
 
-_REVISION_SECONDS: Final = 300.0  # Fixed: only schedules background work.
-_INTERVAL_MAX: Final = 3600.0  # Fixed: only schedules background work.
+_REVISION_INTERVAL_SECONDS: Final = 300.0
+_INTERVAL_MAX: Final = 3600.0
 _SAMPLES_PER_INTERVAL: Final = 10
 #: Near the quota, a compaction follows each growth by the quota divided by this.
 _GROWTH_DIVISOR: Final = 16
 #: The shortest interval between two writes of the samples.
-_SAVE_SECONDS: Final = 0.5  # Fixed: only schedules background work.
+_SAVE_INTERVAL_SECONDS: Final = 0.5
 _CHECKSUM: Final = Layout(">I")  # of the rest of the file
 _STORED_SAMPLE: Final = Layout(">dq")  # the age in seconds, and the revision
 
@@ -99,7 +99,7 @@ class Compactor:
 
     async def _by_revision(self) -> None:
         """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""
-        samples = _Samples(self._world, self._node, self._path, step=_REVISION_SECONDS, period=0.0)
+        samples = _Samples(self._world, self._node, self._path, step=_REVISION_INTERVAL_SECONDS, period=0.0)
         await samples.load()
         compacted_revision = 0
         while True:
@@ -200,7 +200,7 @@ class _Samples:
         seconds_until_sample = max(0.0, self._samples[-1].time + self._step_seconds - now)
         # Sleep no longer than this member has run, so that it saves the ages even if it restarts
         # before a whole step has passed. The sleeps therefore double after a start.
-        sleep_seconds_max = max(_SAVE_SECONDS, now - self._started_at)
+        sleep_seconds_max = max(_SAVE_INTERVAL_SECONDS, now - self._started_at)
         is_sample_due = seconds_until_sample <= sleep_seconds_max
         await clock.sleep(min(seconds_until_sample, sleep_seconds_max))
         now = clock.monotonic()
@@ -209,7 +209,7 @@ class _Samples:
             self._samples.append(_Sample(now, machine.revision))
         self._drop_superseded(now)
         has_history_to_expire = machine.revision > machine.store.compacted
-        if has_history_to_expire and now - self._saved_at >= _SAVE_SECONDS:
+        if has_history_to_expire and now - self._saved_at >= _SAVE_INTERVAL_SECONDS:
             await self._save(now)
         return is_sample_due
 

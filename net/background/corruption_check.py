@@ -40,7 +40,7 @@ from ..world import World
 T = TypeVar("T")
 
 #: The default interval of the periodic check on a member that has state machines.
-DEFAULT_SECONDS: Final = 10.0  # Fixed: only schedules background work.
+DEFAULT_SECONDS: Final = 10.0  # Fixed: it grows if a check is slow.
 #: The default interval grows to this multiple of the time that the leader spent hashing in the last check.
 PAUSE_FACTOR: Final = 20
 
@@ -51,7 +51,7 @@ _CATCH_UP_TIMEOUTS = 5  # peer timeouts for a lagging member to apply the entry 
 # Fixed: the time to hash tens of millions of rows. A call also gets the time to reach the member.
 _STATE_HASH_SECONDS = 300.0
 _KEY_HASH_SECONDS = 30.0  # Fixed: likewise, for millions of records
-_POLL_SECONDS = 0.05  # Fixed: only the interval of a poll.
+_POLL_SECONDS = 0.05
 _NEWEST = 0  # as a revision
 _WHOLE_CLUSTER = 0  # as the member ID of an alarm
 _AHEAD = -1  # placeholder hash: the member reports a revision that the leader has not seen

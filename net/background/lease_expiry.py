@@ -48,8 +48,8 @@ from ..world import World
 
 RENEWALS_PER_BATCH: Final = 1000
 _Batch: TypeAlias = Annotated[list[int], msgspec.Meta(max_length=RENEWALS_PER_BATCH)]
-_SWEEP_SECONDS = 0.5  # Fixed: only schedules background work.
-_SWEEP_SECONDS_MIN = 0.05  # Fixed: only schedules background work.
+_SWEEP_SECONDS = 0.5
+_SWEEP_SECONDS_MIN = 0.05
 _EXPIRED_PER_SWEEP = 500  # also the limit on expiries in flight
 #: A sweep that is this late means that the leader was paused.
 _PAUSE_SECONDS: Final = 0.25  # Fixed: it only extends leases.

@@ -30,8 +30,8 @@ _EXPIRED_PER_ENTRY: Final = 500  # keys per entry
 #: Tolerated number of stale deadlines (keys deleted with their directory); the leader drops them when due.
 _STALE_MAX: Final = 1000
 _PATH_OVERHEAD_BYTES: Final = 16  # at most, in the encoded entry
-_RETRY_SECONDS: Final = 0.1  # Fixed: only a pause between attempts.
-_IDLE_SECONDS: Final = 3600.0  # Fixed: only schedules background work.
+_RETRY_SECONDS: Final = 0.1
+_IDLE_POLL_SECONDS: Final = 3600.0
 
 
 class V2Expiry:
@@ -77,13 +77,13 @@ class V2Expiry:
     def _seconds_until_check(self) -> float:
         """Return how long ``run`` waits if nothing changes. Only a leader waits for the next deadline."""
         if not self._node.is_leader:
-            return _IDLE_SECONDS
+            return _IDLE_POLL_SECONDS
         if self._expiring or self._has_last_expiry_failed or not self._is_ready_leader():
             return _RETRY_SECONDS
         self._ensure_old_keys_tracked()
         deadline = self._deadlines.next_deadline()
         if deadline is None:
-            return _IDLE_SECONDS
+            return _IDLE_POLL_SECONDS
         return max(0.0, deadline - self._clock.monotonic())
 
     def _track_by_wall_clock(self) -> None:

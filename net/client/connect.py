@@ -21,7 +21,7 @@ DEFAULT_ENDPOINT = "localhost:2379"
 
 def connect(
     *endpoints: str | Iterable[str],
-    timeout: float = 5.0,  # Fixed: a default that the caller can change.
+    timeout: float = 5.0,
     user: str = "",
     password: str = "",
     tls: str | PurePath | None = None,

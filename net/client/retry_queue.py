@@ -22,8 +22,8 @@ from ..common.tasks import in_background
 from .encoding import Span
 from .rpc.client import RpcClient
 
-PAUSE_SECONDS_MIN: Final = 0.001  # Fixed: only a pause between attempts.
-PAUSE_SECONDS_MAX: Final = 1.0  # Fixed: likewise.
+PAUSE_SECONDS_MIN: Final = 0.001
+PAUSE_SECONDS_MAX: Final = 1.0
 #: The next retry starts after this time at the latest. A function may be slow, or wait for that very retry.
 EXCLUSIVE_SECONDS: Final = 1.0  # Fixed: a longer attempt continues, and can still commit.
 

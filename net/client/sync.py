@@ -251,8 +251,8 @@ if TYPE_CHECKING:
             weight: int = 1,
             tags: Sequence[str] = (),
             check: str | HealthCheck | Callable[[], object] | None = None,
-            interval: float = 1.0,  # Fixed: a default that the caller can change.
-            check_timeout: float = 1.0,  # Fixed: a default that the caller can change.
+            interval: float = 1.0,
+            check_timeout: float = 1.0,
             rise: int = 1,
             fall: int = 2,
             report: Callable[[str], object] = lambda status: None,

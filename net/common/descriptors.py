@@ -18,7 +18,7 @@ from weakref import WeakSet
 from .portable import after_fork
 
 _FORK_WAIT_SECONDS: Final = 1.0  # Fixed: a hung disk must not block the program's fork.
-_FORK_POLL_SECONDS: Final = 0.001  # Fixed: only the interval of a poll.
+_FORK_POLL_SECONDS: Final = 0.001
 
 
 class _Owner(Protocol):

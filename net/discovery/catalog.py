@@ -19,7 +19,7 @@ from ..world import World
 from .instance import Instance, parse_instance
 
 RESYNC_SECONDS: Final = 5.0  # Fixed: the next watch continues from the next listing.
-RETRY_SECONDS: Final = 0.5  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 0.5
 
 
 class Unavailable(Exception):

@@ -11,7 +11,7 @@ from ..real.bind_errors import LockedByThisProcess
 from ..storage.wal import DirectoryLocked, failure
 from ..world import World
 
-_POLL_SECONDS: Final = 0.25  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.25
 
 
 async def wait_for_directory(world: World, config: MemberConfig, resources: ExitStack) -> None:

@@ -44,7 +44,7 @@ from .options import MemberOptions
 
 _Ping = Callable[[], Awaitable[None]]
 #: The default retention. The API server of Kubernetes compacts at the same interval.
-RETENTION_SECONDS = 300.0  # Fixed: a default that the caller can change.
+RETENTION_SECONDS = 300.0  # Fixed: the default of an option.
 
 
 class MemberStopped(TercetError):
@@ -69,7 +69,7 @@ def member(
     peers: Mapping[str, str] | None = None,
     machines: Iterable[type[StateMachine]] = (),
     tls: str | PurePath | None = None,
-    timeout: float = 5.0,  # Fixed: a default that the caller can change.
+    timeout: float = 5.0,
     user: str = "",
     password: str = "",
     **flags: Unpack[MemberOptions],

@@ -137,7 +137,7 @@ class Persister:
 
 
 #: Interval at which to check whether the WAL writer is idle.
-POLL_SECONDS: Final = 0.001  # Fixed: only the interval of a poll.
+POLL_SECONDS: Final = 0.001
 
 
 class SnapshotInstaller:

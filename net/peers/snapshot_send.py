@@ -50,7 +50,7 @@ TRANSFERS_MAX: Final = 2
 BYTES_PER_SECOND: Final = 64 << 20
 #: Give up after this many consecutive connections without progress.
 ATTEMPTS_MAX: Final = 5
-RETRY_SECONDS: Final = 0.2  # Fixed: a pause between attempts, which limits none of them
+RETRY_SECONDS: Final = 0.2
 #: A receiver that has lost its chunks this often in one transfer probably has no room for them.
 RESTARTS_MAX: Final = 2
 #: The pause after such a transfer has failed. It frees the link, and lets the leader defragment, which it

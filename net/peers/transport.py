@@ -750,8 +750,8 @@ def _opening(peer: Peer, purpose: Purpose) -> Iterator[Opening]:
 
 
 #: Initial and maximum retry delay in seconds. The delay doubles after each failure.
-BACKOFF_INITIAL: Final = 0.05  # Fixed: a pause between attempts, which limits none of them
-BACKOFF_MAX: Final = 1.0  # Fixed: likewise
+BACKOFF_INITIAL: Final = 0.05
+BACKOFF_MAX: Final = 1.0
 #: Warn after an outage of this many seconds; members rarely start simultaneously.
 WARN_SECONDS: Final = 5.0  # Fixed: affects only the log
 #: A shorter connection does not reset the backoff, so a peer that hangs up is not redialed in a tight loop.

@@ -43,7 +43,7 @@ class TcpProxy:
         world: World,
         endpoints: Sequence[Address],
         *,
-        retry_seconds: float = 60.0,  # Fixed: a default that the caller can change.
+        retry_seconds: float = 60.0,
         max_clients: int = CLIENTS_MAX,
     ) -> None:
         if not endpoints:

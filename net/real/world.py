@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 #: Linux reports a socket as writable only once a third of its buffer is free, which can be a megabyte. It
 #: accepts bytes earlier, so retrying shows that a slow client is still reading.
-_SEND_RETRY_SECONDS = 0.5  # Fixed: only a pause between attempts.
+_SEND_RETRY_SECONDS = 0.5
 
 #: How long a DNS query waits for each name server, in successive rounds, in seconds.
 _QUERY_SECONDS: Final = (2.0, 10.0)  # Fixed: the timers say nothing about the name server.
@@ -203,7 +203,7 @@ class RealListener:
                 await trio.lowlevel.wait_readable(self._descriptor)
             except OSError as problem:
                 if problem.errno in _OUT_OF_RESOURCES:
-                    await trio.sleep(0.1)  # Fixed: only a pause between attempts.
+                    await trio.sleep(0.1)
                 elif problem.errno not in portable.ACCEPT_AGAIN:
                     raise
                 await trio.lowlevel.checkpoint()

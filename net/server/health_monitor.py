@@ -26,7 +26,7 @@ from .report_timeout import report_timeout
 
 #: The name of the peer call. Its request is a JSON list of the members whose reports the peer should relay.
 _REPORTS: Final = "health/reports"
-_CACHE_SECONDS: Final = 0.9  # Fixed: only the age of a cached result.
+_CACHE_SECONDS: Final = 0.9
 
 
 class HealthMonitor:

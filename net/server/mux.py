@@ -33,8 +33,8 @@ from .state import ServerState
 
 _HTTP2_MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
 _FIRST_BYTES = 4096  # the connection keeps this buffer until it ends
-_SWEEP_SECONDS = 0.1  # Fixed: only the interval of a poll.
-_KEEPALIVE_CHECK_SECONDS = 10.0  # Fixed: only the interval of a poll.
+_SWEEP_SECONDS = 0.1
+_KEEPALIVE_POLL_SECONDS = 10.0
 
 
 class ClientServer(ServerState):
@@ -126,7 +126,7 @@ class ClientServer(ServerState):
             await clock.sleep(min(0.1, seconds / 2))  # Fixed: the drain continues afterward.
             while self._connections:
                 self._finish_drain()
-                await clock.sleep(0.02)  # Fixed: only the interval of a poll.
+                await clock.sleep(0.02)
         self._finish_drain()  # even after a timeout, tell clients which calls were accepted
         for connection in list(self._connections):
             connection.abort()
@@ -232,7 +232,7 @@ class ClientServer(ServerState):
         interval = self.limits.keepalive_seconds
         timeout = self.limits.keepalive_timeout
         while True:
-            await clock.sleep(min(_KEEPALIVE_CHECK_SECONDS, interval, timeout))
+            await clock.sleep(min(_KEEPALIVE_POLL_SECONDS, interval, timeout))
             now = clock.monotonic()
             for connection in list(self._connections):
                 idle_seconds = now - connection.last_received

@@ -19,7 +19,7 @@ ResultT = TypeVar("ResultT")
 #: Fixed: it doubles after each timeout, because the timers say nothing about the distance to the service.
 REQUEST_SECONDS: Final = (5.0, 60.0)
 #: Initial and maximum delay of the exponential retry backoff, in seconds.
-BACKOFF_SECONDS: Final = (1.0, 60.0)  # Fixed: only a pause between attempts.
+BACKOFF_SECONDS: Final = (1.0, 60.0)
 
 
 class DiscoveryState(NamedTuple):

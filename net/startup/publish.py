@@ -18,8 +18,8 @@ from ..node.node import Node
 from ..peers.snapshot_receive import SnapshotReceiver
 from ..world import World
 
-PUBLISH_RETRY_SECONDS: Final = 0.5  # Fixed: only a pause between attempts.
-VERSION_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+PUBLISH_RETRY_SECONDS: Final = 0.5
+VERSION_POLL_SECONDS: Final = 0.1
 
 
 async def publish(world: World, config: MemberConfig, node: Node, receiver: SnapshotReceiver) -> None:

@@ -44,7 +44,7 @@ from .replay import REPLAY_BYTES
 
 #: With TLS, these errors mean that a server listens, but that one side does not accept the other.
 _HANDSHAKE_ERRORS: Final = (ssl.SSLError, ConnectionAbortedError, ConnectionResetError, BrokenPipeError)
-_RETRY_SECONDS: Final = 0.25  # Fixed: only the interval of a poll.
+_RETRY_SECONDS: Final = 0.25
 
 
 class RecoveryRejected(Rejected):

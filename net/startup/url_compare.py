@@ -16,7 +16,7 @@ from ..common.address import Address, read_url
 from ..world import World
 
 LOOKUP_SECONDS: Final = 30.0  # Fixed: as in etcd. The timers say nothing about the name server.
-RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 1.0
 
 
 class UnknownHost(Rejected):

@@ -55,7 +55,7 @@ _FIRST_BATCH_VALUES: Final = 16
 #: A batch scans at most this many times ``VALUES_MAX`` rows, including those that need no conversion.
 _SCANNED_ROWS_PER_VALUE: Final = 8
 #: After a pass in which conversions have failed, the next one starts after this many seconds.
-RETRY_SECONDS: Final = 60.0  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 60.0
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):

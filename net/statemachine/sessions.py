@@ -41,7 +41,7 @@ RESULT_BYTES_MAX: Final = 64 << 20
 ROW_BYTES_MAX: Final = 2 << 20
 #: Sessions of one user that expire in one second, to bound the size of an entry.
 _EXPIRED_PER_CHECK_MAX: Final = 100
-_EXPIRY_INTERVAL_SECONDS: Final = 1  # Fixed: only schedules background work.
+_EXPIRY_INTERVAL_SECONDS: Final = 1
 _SEQUENCE_MAX: Final = 2**64 - 1
 
 _MISNUMBERED: Final = Failure(

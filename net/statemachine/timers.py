@@ -17,7 +17,7 @@ from .layout import DUE, TIMER_COUNTS, TIMERS, PendingRows, Rows, Timer, short_k
 
 #: A timer is suspended after this many failures, which take about four minutes.
 TIMER_FAILURES_MAX: Final = 20
-_BACKOFF_SECONDS: Final = 0.5  # after the first failure. Fixed: only a pause between attempts.
+_BACKOFF_SECONDS: Final = 0.5  # after the first failure
 _BACKOFF_FACTOR: Final = 1.3
 _ERROR_CHARACTERS_MAX: Final = 300
 _DUE_TIME: Final = struct.Struct(">d")  # the bytes of numbers >= 0 sort as the numbers do

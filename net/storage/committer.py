@@ -60,11 +60,11 @@ from .views import OpenViews
 from .wal import Storage, failure
 
 #: Interval between backend commits.
-COMMIT_SECONDS: Final = 0.1  # Fixed: only schedules background work.
+COMMIT_SECONDS: Final = 0.1  # Fixed: a slow commit only delays the next one.
 #: The interval while writes wait for the next commit.
-_URGENT_SECONDS: Final = 0.02  # Fixed: only schedules background work.
+_URGENT_INTERVAL_SECONDS: Final = 0.02
 #: The interval while only a few small entries are unsaved.
-QUIET_COMMIT_SECONDS: Final = 1.0  # Fixed: only schedules background work.
+QUIET_COMMIT_SECONDS: Final = 1.0  # Fixed: the WAL has the entries.
 #: Entries are few below ``snapshot_count`` divided by this. The log is truncated only at a commit.
 _QUIET_ENTRIES_DIVISOR: Final = 50
 _QUIET_BYTES: Final = 256 << 10
@@ -77,7 +77,7 @@ _LOG_DISK_DIVISOR: Final = 8
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
 #: The same for followers that have paused (``net.node.backlog``). It includes the overhead of each entry.
 PAUSE_RETENTION_BYTES: Final = 64 << 20
-_POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.01
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
 #: A commit repacks at least this much, even if the file has no free pages.
 _REPACK_BYTES_MIN: Final = 96 << 10
@@ -92,7 +92,7 @@ class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_count: int = 10_000  # entries
     catchup_entries: int = 5_000  # retained after truncation
     purge_records: int = 1_000  # dropped per compaction step
-    purge_seconds: float = 0.01  # between steps. Fixed: only schedules background work.
+    purge_seconds: float = 0.01  # between steps. Fixed: a slow step only delays the next one.
     value_cache_bytes: int = VALUE_CACHE_BYTES  # size of the in-memory value cache
     quota_bytes: int = 0  # as in ``Quota``; limits the space that views may retain
 
@@ -266,7 +266,7 @@ class Committer:
         return unsaved_entries < entries_max and self.unsaved_bytes() < _QUIET_BYTES
 
     def _commit_interval(self) -> float:
-        return _URGENT_SECONDS if self.is_urgent else COMMIT_SECONDS
+        return _URGENT_INTERVAL_SECONDS if self.is_urgent else COMMIT_SECONDS
 
     def _is_idle(self, machine: Machine) -> bool:
         """Return whether there is no work until the next entry is applied or a snapshot is installed."""

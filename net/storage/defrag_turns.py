@@ -39,7 +39,7 @@ _BUSY: Final = b"busy"
 _QUERY_SHARE: Final = 0.5
 #: The share of the request timeout for which a member may try to catch up before it responds.
 _CATCH_UP_SHARE: Final = 0.25
-_POLL_SECONDS: Final = 0.05  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.05
 
 
 class _Survey(msgspec.Struct, frozen=True):

@@ -30,9 +30,9 @@ _CLEANUP_DIVISOR: Final = 4
 #: A full member resumes when it has room for its reserve divided by this.
 _RESUME_DIVISOR: Final = 8
 #: The interval between measurements. It only has to follow other programs, so it depends on no timer.
-_POLL_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 1.0
 #: The interval while the room is below ``NEAR_FULL_BYTES``.
-_NEAR_FULL_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+_NEAR_FULL_POLL_SECONDS: Final = 0.1
 
 
 def disk_room(

@@ -23,7 +23,6 @@ from ..common.wakeup import Waker
 from ..world import Probe, World
 
 _UNWRITTEN_BYTES_MAX = 64 << 20
-# Fixed: only schedules background work.
 _PAUSE_SECONDS = 0.005  # between two writes, so that a burst of records shares one
 
 

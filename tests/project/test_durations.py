@@ -1,4 +1,4 @@
-"""Every constant duration in the server and the client says why it need not follow from the timers.
+"""Every constant duration in ``net`` that could end an attempt says why it need not follow from the timers.
 
 A duration that follows from the timers or from a deadline is not a constant, so the search does not find it.
 """
@@ -19,8 +19,14 @@ DURATION = re.compile(
     r"(?i)(?!.*_per_).*((\b|_)seconds|(move_on|fail|ping)_after|^dial$"
     r"|(\b|_)(ms|ticks|timeout|interval|delay|backoff|sleep|wait|pause)(_max|_min|_initial)?$)"
 )
+#: The name of a duration that only delays the next attempt or the next round of periodic work.
+PAUSE = re.compile(
+    r"(?i)(.*_)?(poll|retry|pause|backoff|sweep|interval|cache|sleep)(_seconds|_ms)?(_max|_min|_initial)?"
+)
 #: These hold the defaults of flags, which the operator can change.
 FLAG_DEFAULTS = {"config.py", "cli/ctl/settings.py"}
+#: In these packages, the user can replace the default of a parameter.
+API_PACKAGES = {"client", "embed"}
 
 
 def is_constant(value: ast.expr | None) -> bool:
@@ -59,13 +65,15 @@ def has_reason(lines: list[str], index: int) -> bool:
     return True
 
 
-def unexplained_durations(source: str) -> list[int]:
-    """Return the numbers of the lines that have a constant duration without a reason."""
+def unexplained_durations(source: str, *, is_api: bool = False) -> list[int]:
+    """Return the numbers of the lines with a constant duration that needs a reason and has none."""
     lines = source.splitlines()
     numbers = set()
     for node in ast.walk(ast.parse(source)):
+        if is_api and isinstance(node, ast.arguments):
+            continue
         for name, value in named_values(node):
-            if value and is_constant(value) and DURATION.match(name):
+            if value and is_constant(value) and DURATION.match(name) and not PAUSE.fullmatch(name):
                 numbers.add(value.lineno)
     return sorted(number for number in numbers if not has_reason(lines, number - 1))
 
@@ -76,7 +84,9 @@ def test_constant_durations_have_a_reason() -> None:
         f"net/{path.relative_to(NET)}:{number}"
         for path in sorted(NET.rglob("*.py"))
         if path.relative_to(NET).as_posix() not in FLAG_DEFAULTS
-        for number in unexplained_durations(path.read_text())
+        for number in unexplained_durations(
+            path.read_text(), is_api=path.relative_to(NET).parts[0] in API_PACKAGES
+        )
     ]
     assert not places, (
         "derive these durations from the timers or a deadline, or add a comment 'Fixed: REASON'; "
@@ -89,6 +99,7 @@ def test_constant_durations_have_a_reason() -> None:
     [
         "CALL_SECONDS: Final = 2 * 60",
         "RETRY_TICKS = 3",
+        "POLL_TIMEOUT_SECONDS = 3",
         "clock.timeout(min(left, 0.5))",
         "call(timeout=1)",
         "def call(request, timeout=1.0): ...",
@@ -97,3 +108,12 @@ def test_constant_durations_have_a_reason() -> None:
 def test_search_finds_a_constant_duration_unless_it_has_a_reason(line: str) -> None:
     assert unexplained_durations(f"# A comment.\n{line}") == [2]
     assert unexplained_durations(f"# Fixed: a reason.\n{line}") == []
+
+
+@pytest.mark.parametrize("line", ["_POLL_SECONDS = 0.1", "SEND_RETRY_SECONDS_MAX = 1", "clock.sleep(0.1)"])
+def test_pause_needs_no_reason(line: str) -> None:
+    assert unexplained_durations(line) == []
+
+
+def test_api_needs_a_reason_except_for_the_default_of_a_parameter() -> None:
+    assert unexplained_durations("def connect(timeout=5.0):\n    call(timeout=1)", is_api=True) == [2]

@@ -29,7 +29,7 @@ from .member_process import Json, MemberProcess, request_json
 from .messages import describe_exit
 
 READY_SECONDS: Final = 20.0  # Fixed: all members run on this host.
-POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+POLL_SECONDS: Final = 0.1
 # Fixed: all members run on this host.
 LEADER_SECONDS: Final = 2.0  # for a restarted member to find the leader; there may be none
 # Fixed: all members run on this host.

@@ -25,7 +25,7 @@ from .errors import ERROR, Failure
 from .files import opened, reason
 
 CHUNK_BYTES: Final = 1 << 20
-POLL_SECONDS: Final = 0.05  # Fixed: only the interval of a poll.
+POLL_SECONDS: Final = 0.05
 #: The storage versions that ``migrate`` knows. They differ only in the recorded version number.
 STORAGE_VERSIONS: Final = ((3, 5), (3, 6), (3, 7))
 #: The version of a database that records none.

@@ -13,7 +13,7 @@ from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.client import RpcClient
 
 PATH = "/etcdserverpb.Watch/Watch"
-RETRY_SECONDS = 0.1  # Fixed: only a pause between attempts.
+RETRY_SECONDS = 0.1
 _PROGRESS = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
 
 

@@ -28,7 +28,7 @@ from .run import HELD_SIGNALS
 _FORWARDED: Final = ("HUP", "QUIT", "ABRT", "USR1", "USR2", "ALRM", "CONT", "WINCH", "PWR", "RT")
 #: gunicorn uses these to change its number of workers. On a terminal, they are needed for job control.
 _FORWARDED_WITHOUT_TERMINAL: Final = ("TTIN", "TTOU")
-POLL_SECONDS: Final = 0.02  # Fixed: only the interval of a poll.
+POLL_SECONDS: Final = 0.02
 #: The wait for the exit after SIGKILL, which does not end an uninterruptible sleep.
 KILL_SECONDS: Final = 5.0  # Fixed: a wait for a process or thread on this host.
 #: The exit statuses of a shell.

@@ -39,7 +39,7 @@ DEFAULT_ENDPOINTS = ("127.0.0.1:2379", *LOCAL_FALLBACKS)
 TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
 # Fixed: a longer --interval replaces it.
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
-_RETRY_SECONDS = 0.2  # Fixed: only the interval of a poll.
+_RETRY_SECONDS = 0.2
 #: An etcd member that is this many entries behind does not keep up. At that lag, it rejects writes itself.
 _ETCD_LAG_MAX = 5000
 #: A member that is more entries behind than this shows its lag instead of its applied index.

@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 #: always miss the short wait of a loop that suppresses the cancellation of its long wait.
 CANCELLATIONS_PER_BURST: Final = 16
 #: The pause, in seconds. Without it, a task that waits again after each cancellation would occupy the CPU.
-PAUSE_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
+PAUSE_SECONDS: Final = 0.05
 
 #: Act as if AnyIO were not imported. A campaign sets this, so that a seed gives the same run under pytest.
 IGNORES_ANYIO: Final = ContextVar("ignores_anyio", default=False)

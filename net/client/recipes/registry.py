@@ -25,7 +25,7 @@ from .health import HealthCheck, HealthMonitor
 from .ownership import watch_while
 
 #: The delay before a lost entry is written again.
-PAUSE_SECONDS: Final = 0.5  # Fixed: only a pause between attempts.
+PAUSE_SECONDS: Final = 0.5
 #: The largest weight that fits into an SRV record after ``tercet dns`` has scaled it.
 WEIGHT_MAX: Final = 255
 
@@ -54,8 +54,8 @@ class Registry(Generic[AnyStr]):
         weight: int = 1,
         tags: Sequence[str] = (),
         check: str | HealthCheck | Callable[[], Awaitable[object]] | None = None,
-        interval: float = 1.0,  # Fixed: a default that the caller can change.
-        check_timeout: float = 1.0,  # Fixed: a default that the caller can change.
+        interval: float = 1.0,
+        check_timeout: float = 1.0,
         rise: int = 1,
         fall: int = 2,
         report: Callable[[str], object] = lambda status: None,

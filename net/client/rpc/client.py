@@ -114,7 +114,7 @@ def open_client(
     world: World,
     endpoints: Sequence[str],
     *,
-    request_timeout: float = 5.0,  # Fixed: a default that the caller can change.
+    request_timeout: float = 5.0,
     tls: ClientTls | None = None,
     login: tuple[str, str] | None = None,
     keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
@@ -152,7 +152,7 @@ class RpcClient(LeaseCalls):
         world: World,
         endpoints: Sequence[str],
         *,
-        request_timeout: float = 5.0,  # Fixed: a default that the caller can change.
+        request_timeout: float = 5.0,
         tls: ClientTls | None = None,
         login: tuple[str, str] | None = None,
         keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,

@@ -38,7 +38,7 @@ PENDING_BYTES_MAX: Final = 64 << 20
 #: Seconds of silence after a PING, after which the retryable calls leave a retired connection.
 RETIRED_PING_TIMEOUT: Final = 1.0  # Fixed: a lower bound for two measured round trips.
 #: Seconds between that check and the next PING. Go servers allow one per 5 s.
-RETIRED_PING_PAUSE: Final = 5.0  # Fixed: only the interval of a poll.
+RETIRED_PING_PAUSE: Final = 5.0
 #: ``KeepaliveParams.probe`` as a fraction of the request timeout. It leaves half of the timeout for a retry.
 PROBE_FRACTION: Final = 0.25
 
@@ -49,7 +49,7 @@ class KeepaliveParams:
 
     # Fixed: the first attempt continues.
     dial: float = 2.0  # without a connection before the next endpoint is dialed too
-    # Fixed: only the interval of a poll.
+    # Fixed: an early PING ends no call.
     ping_after: float = 10.0  # silence with open calls before a PING (Go servers allow one per 5 s)
     # Fixed: far above any round trip, and any received byte counts as a response.
     ping_timeout: float = 10.0  # further silence before the connection is closed

@@ -11,7 +11,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.backoff import INITIAL_SECONDS, Backoff
+from tercet.net.backoff import PAUSE_SECONDS_INITIAL, Backoff
 
 from .channel import GrpcChannel
 from .errors import ClusterMismatch, RequestTimedOut
@@ -24,7 +24,7 @@ KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 #: The fraction of a TTL that the holder relies on. The rest covers clock drift and the holder's last steps.
 TRUSTED_FRACTION: Final = 0.9
 #: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
-RENEWAL_SECONDS_MAX: Final = 2.0  # Fixed: only the interval of a poll.
+RENEWAL_SECONDS_MAX: Final = 2.0  # Fixed: it ends no renewal.
 _HEDGE_SECONDS_MIN: Final = 0.25  # Fixed: it only limits the rate of renewals, and ends none
 
 
@@ -253,7 +253,7 @@ class KeepAlive:
                     if hedge_timeout.cancelled_caught:
                         self._client.rotate_from(connection)
                     # The pauses shrink again near the deadline, or one could outlast both outage and lease.
-                    pause_max = max(INITIAL_SECONDS, (self.alive_until - clock.monotonic()) / 8)
+                    pause_max = max(PAUSE_SECONDS_INITIAL, (self.alive_until - clock.monotonic()) / 8)
                     await clock.sleep(min(backoff.next_delay(), pause_max))
         return self._ttl > 0
 

@@ -23,9 +23,9 @@ from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 from .errors import NotProcessed, RequestTimedOut
 
 #: The delay before a retry that needs no new token.
-RETRY_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 0.05
 #: The limit of that delay where it grows. A call must notice the end of an outage well within its timeout.
-RETRY_SECONDS_MAX: Final = 0.5  # Fixed: likewise.
+RETRY_SECONDS_MAX: Final = 0.5
 #: The largest request that a probe may end. On a slow link, a PING would wait behind a larger one.
 PROBED_BYTES_MAX: Final = 16 << 10
 INVALID_TOKEN: Final = "etcdserver: invalid auth token"

@@ -34,9 +34,9 @@ from .protocols import Caller
 from .values import Event, KeyValue, WatchBatch, event_of
 
 PATH = "/etcdserverpb.Watch/Watch"
-RETRY_SECONDS = 0.1  # Fixed: only a pause between attempts.
+RETRY_SECONDS = 0.1
 #: An idle watch with ``track_progress`` requests a progress notification at this interval.
-PROGRESS_SECONDS: Final = 5.0  # Fixed: only the interval of a poll.
+PROGRESS_SECONDS: Final = 5.0  # Fixed: a late notification ends no watch.
 #: The start of the reason with which a member rejects a watch if it has no quorum to check the token.
 _UNAVAILABLE: Final = "rpc error: code = Unavailable "
 _RENEWALS_MAX = 5  # token renewals before an auth error is raised

@@ -18,7 +18,7 @@ from tercet.net.client.recipes.registry import Registry
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.world import World
 
-RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 1.0
 
 
 class _Entry(msgspec.Struct):

@@ -20,7 +20,7 @@ from ...tls.context import peer_client_tls
 from ...world import World
 
 #: The refresh interval while no member is known.
-EMPTY_REFRESH_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
+EMPTY_POLL_SECONDS: Final = 1.0
 
 
 class _ClusterFile(msgspec.Struct):
@@ -80,7 +80,7 @@ class Endpoints:
         while True:
             interval = self._mode.refresh_interval
             if not self._client_urls:
-                interval = min(interval, EMPTY_REFRESH_SECONDS)
+                interval = min(interval, EMPTY_POLL_SECONDS)
             await self._world.clock.sleep(interval)
             await self.refresh()
 

@@ -26,7 +26,7 @@ from ..report_timeout import report_timeout
 
 #: The name of the peer call.
 OVERVIEW: Final = "console/overview"
-CACHE_SECONDS: Final = 0.9  # Fixed: only the age of a cached result.
+CACHE_SECONDS: Final = 0.9
 
 
 class Buckets(msgspec.Struct):

@@ -44,10 +44,10 @@ _OMITTED_SECONDS: Final = 1.0  # between two counts of omitted requests. Fixed: 
 _LINES_PER_STEP: Final = 512
 #: A write takes no further lines once it has this size.
 _WRITE_BYTES: Final = 256 << 10
-_PAUSE_SECONDS: Final = 0.1  # between two batches. Fixed: only schedules background work.
-_RETRY_SECONDS: Final = 1.0  # after a failed write. Fixed: only a pause between attempts.
+_PAUSE_SECONDS: Final = 0.1  # between two batches
+_RETRY_SECONDS: Final = 1.0  # after a failed write
 FLUSH_SECONDS: Final = 3.0  # the longest wait at shutdown. Fixed: a hung disk must not prevent the exit.
-_POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.01
 
 
 class Line(msgspec.Struct, omit_defaults=True, gc=False):

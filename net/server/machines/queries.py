@@ -42,7 +42,7 @@ from ...world import World
 _EMPTY: Final = Group()
 _QUERIES_PER_JOB: Final = 64
 _RESULT_BYTES_PER_JOB: Final = 1 << 20
-_POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog. Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog
 
 
 class _Query(msgspec.Struct):

@@ -38,10 +38,10 @@ from ...world import World
 
 _METHOD: Final = "machines"
 #: Seconds between polls, normally and while a call or the time is waiting for one.
-POLL_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
-_URGENT_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+POLL_SECONDS: Final = 1.0
+_URGENT_POLL_SECONDS: Final = 0.1
 #: A leader runs an ``upgrade`` that has failed again after this many seconds.
-RETRY_SECONDS: Final = 10.0  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 10.0
 _TRANSFER_TIMEOUTS: Final = 2  # peer timeouts between transfers, each of which pauses all writes
 _LAG_ENTRIES_MAX: Final = 1000  # entries by which the target of a transfer may lag
 _REASON_CHARACTERS_MAX: Final = 1500  # a gRPC status travels in a header
@@ -320,7 +320,7 @@ class Rollout:
         clock = self._world.clock
         next_poll_at = clock.monotonic() + POLL_SECONDS
         while self._node.term == term and clock.monotonic() < next_poll_at:
-            await clock.sleep(_URGENT_SECONDS)
+            await clock.sleep(_URGENT_POLL_SECONDS)
             has_agreed_time = self.clock.offset is not None
             if self._is_urgent or not has_agreed_time:
                 return

@@ -35,7 +35,7 @@ from ...world import Clock
 from .leader import BACKLOG, Leader
 
 _METHOD: Final = "machine_calls"
-_RETRY_SECONDS: Final = 0.02  # Fixed: only a pause between attempts.
+_RETRY_SECONDS: Final = 0.02
 _SEND_AGAIN: Final = (rpc_errors.NOT_LEADER, rpc_errors.NO_LEADER, BACKLOG)
 _FORWARDS_MAX: Final = 128  # in flight, or queued by the transport
 _DEADLINE_RATIO: Final = 1.2  # the most by which the remaining times in one forwarded batch differ

@@ -42,7 +42,7 @@ HEALTHY_SECONDS: Final = 5.0 - BACKOFF_MAX  # Fixed: it is the age of a connecti
 #: Fraction of the leader's log that a learner needs for promotion.
 READY_FRACTION: Final = 0.9
 
-STEP_DOWN_POLL_SECONDS: Final = 0.005  # Fixed: only the interval of a poll.
+STEP_DOWN_POLL_SECONDS: Final = 0.005
 STEPPED_DOWN: Final = rpc_errors.NOT_LEADER
 
 #: The responses of this service have a header without a revision.

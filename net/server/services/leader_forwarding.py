@@ -20,7 +20,7 @@ from tercet.net.common.tasks import Tasks
 from tercet.net.node.peer_calls import PeerCalls
 from tercet.net.world import World
 
-_RETRY_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
+_RETRY_SECONDS: Final = 0.05
 _RETRIED_CODES: Final = (Status.UNAVAILABLE, Status.FAILED_PRECONDITION)
 #: The leader has rejected the proposal that a renewal needs, or the call has timed out in the queue.
 _OVERLOAD_ERRORS: Final = (rpc_errors.TOO_MANY_REQUESTS, rpc_errors.NOT_PROPOSED)

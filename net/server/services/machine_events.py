@@ -32,7 +32,7 @@ from .declare import Access, unary
 
 WAIT_MS_MAX: Final = 10_000  # Fixed: the limit of a long poll, which the client repeats.
 #: The delay of a request whose next event waits for its conversion.
-_CONVERSION_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
+_CONVERSION_PAUSE_SECONDS: Final = 0.05
 
 
 class _Cursor(NamedTuple):
@@ -71,7 +71,7 @@ class MachineEventService:
         # An event that awaits its conversion is left out of the response. Without a delay, the client would
         # repeat the request in a busy loop.
         if wants_events and _is_converting(self._node.machine, request.machine, request.after):
-            await self._clock.sleep(_CONVERSION_SECONDS)
+            await self._clock.sleep(_CONVERSION_PAUSE_SECONDS)
         return await caller.read(partial(_read_events, request))
 
     def _require_available(self, machine_name: str) -> None:

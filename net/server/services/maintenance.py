@@ -34,7 +34,7 @@ from .declare import Access, unary
 
 _SERVICE = "/etcdserverpb.Maintenance/"
 _EXHAUSTED: Final = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE)
-TRANSFER_POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
+TRANSFER_POLL_SECONDS: Final = 0.01
 TRANSFER_TOO_LONG: Final = RpcUnknown(
     Status.UNKNOWN, "etcdserver: request timed out, leader transfer took too long"
 )

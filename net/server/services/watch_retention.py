@@ -25,7 +25,7 @@ from ...world import World
 from .watch_hub import HubStream, WatchHub
 
 #: The interval between two checks. Time is counted in checks, so that no client is blamed for a pause.
-_CHECK_MS: Final = 50  # Fixed: only the interval of a poll.
+_POLL_MS: Final = 50
 
 
 class _Pin(NamedTuple):
@@ -98,15 +98,15 @@ class WatchRetention:
         """Wait until only slow streams have yet to send events of these revisions, or the time is up."""
         streams = list(self._hub.streams)
         stalled_ms: Counter[HubStream] = Counter()
-        for _ in range(0, self._limits.watch_retention_ms, _CHECK_MS):
+        for _ in range(0, self._limits.watch_retention_ms, _POLL_MS):
             behind = await self._world.budget.run(_streams_behind(streams, revisions))
             streams = [stream for stream in behind if stalled_ms[stream] < self._limits.watch_stall_ms]
             if not streams or self._hub.store() is not store:
                 return
             for stream in streams:
                 if stream.waits_for_client:
-                    stalled_ms[stream] += _CHECK_MS
-            await self._world.clock.sleep(_CHECK_MS / 1000)
+                    stalled_ms[stream] += _POLL_MS
+            await self._world.clock.sleep(_POLL_MS / 1000)
 
     def report_work(self, report: WorkReport) -> None:
         """Report a pinned revision."""

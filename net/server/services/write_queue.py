@@ -46,7 +46,7 @@ _CREDIT_DIVISOR: Final = 32
 #: After a commit, the limit divided by this is admitted even if the writes of other members fill it.
 _COMMIT_DIVISOR: Final = 8
 _WRITES_PER_STEP: Final = 256
-_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.1
 
 
 class _Write(NamedTuple):

@@ -30,7 +30,7 @@ RESPONSE_BYTES_MAX: Final = 64 << 20
 #: A response that delays a compaction for this long is discarded.
 #: Fixed: a slow reader must not delay a compaction. The retention decides how long it may take.
 PIN_SECONDS: Final = 10.0
-_CHECK_SECONDS: Final = 0.5  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.5
 
 
 class WriteResponses:
@@ -94,7 +94,7 @@ class WriteResponses:
         while True:
             if not self._pinned:
                 await self._waker.sleep()
-            await self._clock.sleep(_CHECK_SECONDS)
+            await self._clock.sleep(_POLL_SECONDS)
             for job in list(self._pinned):
                 job.check()
             self._reads.flush()
@@ -143,10 +143,10 @@ class _Job:
     def check(self) -> None:
         """End the job if its client has given up, or if it has delayed a compaction for ``PIN_SECONDS``.
 
-        Call this every ``_CHECK_SECONDS``.
+        Call this every ``_POLL_SECONDS``.
         """
         if self._store.compacted > self._references.oldest_revision:
-            self._blocked_seconds += _CHECK_SECONDS
+            self._blocked_seconds += _POLL_SECONDS
         if self.responded:
             self.unpin()
         elif self._blocked_seconds >= PIN_SECONDS:

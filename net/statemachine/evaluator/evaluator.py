@@ -33,7 +33,7 @@ from .entry import EntryBuilder
 from .rewrite_runner import RewriteRunner
 from .timer_runner import TimerRunner
 
-_KEY_EXPIRY_INTERVAL_SECONDS: Final = 1  # Fixed: only schedules background work.
+_KEY_EXPIRY_INTERVAL_SECONDS: Final = 1
 _IMMEDIATELY: Final = 0.0  # a due time that has always passed
 _TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
 

@@ -16,7 +16,7 @@ from .entry import EntryBuilder
 
 #: A batch of values that has failed, or that needs space in a full database, is retried after this many
 #: seconds.
-_RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
+_RETRY_SECONDS: Final = 1.0
 
 
 class RewriteRunner:

@@ -16,7 +16,7 @@ from .lease import lease_argument
 
 #: Timeout for the first response, in addition to the dial timeout.
 FIRST_SECONDS = 1.0  # Fixed: checked only after a renewal has failed.
-RETRY_SECONDS = 0.5  # Fixed: only a pause between attempts.
+RETRY_SECONDS = 0.5
 LEASE_NOT_FOUND = "etcdserver: requested lease not found"
 
 

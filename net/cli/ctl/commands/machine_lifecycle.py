@@ -34,7 +34,7 @@ from .machine import is_json
 
 #: For how long a command that has started repeats a failing request, for example during an election.
 RETRY_SECONDS: Final = 30.0  # Fixed: it ends no attempt, and each attempt has --command-timeout.
-_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.1
 _PART_BYTES_MAX: Final = 256 << 10
 #: Every command calls this first, so that it gives up on an unreachable cluster after ``--command-timeout``.
 _LIST: Final = "/tercetpb.Machines/List"

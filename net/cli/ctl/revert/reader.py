@@ -18,7 +18,7 @@ from ..errors import ERROR, Failure
 
 #: The command gives up after this many request timeouts without progress.
 OUTAGE_TIMEOUTS: Final = 6
-RETRY_SECONDS: Final = 0.2  # Fixed: only a pause between attempts.
+RETRY_SECONDS: Final = 0.2
 #: A range request cannot limit its response in bytes, so each page is sized by the values of the last one.
 PAGE_BYTES: Final = 4 << 20
 PAGE_KEYS_FIRST: Final = 8

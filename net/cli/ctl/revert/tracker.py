@@ -20,7 +20,7 @@ from tercet.net.client.rpc.watch import orders_requested_progress
 from .plan import Plan
 from .reader import OUTAGE_TIMEOUTS, Reader
 
-PROGRESS_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+PROGRESS_POLL_SECONDS: Final = 0.1
 #: Without progress notifications, a watch that is silent for this long is assumed to have caught up.
 SILENCE_SECONDS: Final = 1.0  # Fixed: etcd sends past events every 0.1 s.
 
@@ -92,10 +92,10 @@ class Tracker:
         while self._received_through < revision and silent_seconds < silence_max:
             if can_request_progress:
                 await self._watch.request_progress()
-            if await self._wait_for_advance(PROGRESS_SECONDS):
+            if await self._wait_for_advance(PROGRESS_POLL_SECONDS):
                 silent_seconds = 0.0
             else:
-                silent_seconds += PROGRESS_SECONDS
+                silent_seconds += PROGRESS_POLL_SECONDS
 
     async def _can_request_progress(self) -> bool:
         """Return whether the server is known to send a requested notification only after earlier events."""

@@ -47,7 +47,7 @@ DECLINE_FACTOR: Final = 8
 _FAILURE_MEMORY_SECONDS: Final = 4 * DECLINE_FACTOR * BACKOFF_SECONDS_MAX  # Fixed: it only resets a backoff.
 #: A cleanup that takes longer is reported, and does not delay a node that joins again.
 SLOW_CLEANUP_SECONDS: Final = 1.0  # Fixed: it ends no cleanup.
-_TICK_SECONDS: Final = 0.5  # Fixed: only the interval of a poll.
+_POLL_SECONDS: Final = 0.5
 #: A node collects changes for this long per other node before it computes the assignment. So the whole block
 #: computes it at a bounded rate, and nodes that start together do not pass each key along.
 _COLLECT_SECONDS: Final = 0.01  # Fixed: it only limits a rate.
@@ -209,7 +209,7 @@ class Participant:
     async def _tick(self) -> None:
         """Notice a paused member, slow cleanups and the passing of time, until the last task has ended."""
         with trio.CancelScope(shield=True):
-            while not await self._wait_until(lambda: self._is_leaving and not self._serving, _TICK_SECONDS):
+            while not await self._wait_until(lambda: self._is_leaving and not self._serving, _POLL_SECONDS):
                 if self._client.is_member_paused():
                     self._withdraw(Reason.PAUSED)
                 if not self._has_access():

@@ -23,8 +23,8 @@ _DEFAULT_LOGGER: Final = logging.getLogger("tercet.spread")
 LOGGER: Final = ContextVar("spread_logger", default=_DEFAULT_LOGGER)
 
 #: The pause before the first restart of a task, which then doubles up to the maximum.
-PAUSE_SECONDS: Final = 0.25  # Fixed: only a pause between attempts.
-BACKOFF_SECONDS_MAX: Final = 4.0  # Fixed: only a pause between attempts.
+PAUSE_SECONDS: Final = 0.25
+BACKOFF_SECONDS_MAX: Final = 4.0
 _COUNTERS: Final = {
     "start": "tercet_spread_task_starts_total",
     "end": "tercet_spread_task_ends_total",

@@ -26,7 +26,7 @@ TABLE_KEYS: Final = "/tercetpb.Machines/TableKeys"
 BUCKETS: Final = 256
 _KEYS_PER_ITERATION: Final = 512
 #: How long ``catch_up`` lets a long poll continue, so that many callers share the next request.
-_GATHER_SECONDS: Final = 0.01  # Fixed: only a pause between attempts.
+_GATHER_PAUSE_SECONDS: Final = 0.01
 
 
 def bucket_names() -> list[str]:
@@ -127,7 +127,7 @@ class TableView:
         async def interrupt() -> None:
             if may_wait:
                 await self._is_needed.wait()
-                await self._client.world.clock.sleep(_GATHER_SECONDS)
+                await self._client.world.clock.sleep(_GATHER_PAUSE_SECONDS)
                 poll.cancel()
 
         with trio.CancelScope() as poll:
