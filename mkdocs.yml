@@ -5,8 +5,6 @@ use_directory_urls: false
 strict: true
 exclude_docs: |
   site_hooks.py
-  update_outputs.py
-  update_tables.py
   __pycache__/
 validation:
   omitted_files: warn

@@ -2,7 +2,7 @@
 
 To add a feature workload, add a module to ``workloads.features`` with a function that has the decorator
 ``feature_workload``. To add a main workload, add a record to ``workloads.registry``. Then run
-``docs/update_tables.py``.
+``python -m tests.tools generate``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The rules that a student can disable, and for each a recorded run that shows what breaks without it.
 
 ``rules.yaml`` has the texts and the scope of each search. ``rule_runs.yaml`` has the runs that the searches
-have found; ``python -m tests.tools rule-runs`` writes it.
+have found; ``python -m tests.tools generate rule-runs`` writes it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 #
 # `rule` states the rule, and `without` explains what its switch changes and why that is harmful. The search
 # chooses the members' parts in a run, so `without` names no member. `scope` has the fields of
-# `sim.model.harm.Scope`. After changing a scope, a switch or the core, run `python -m tests.tools rule-runs`.
+# `sim.model.harm.Scope`. After changing a scope, a switch or the core, run `python -m tests.tools generate rule-runs`.
 # `action` completes "With the rule, n1 ..." for the first step in which the rule changes the run.
 groups:
   - title: {en: Persistent state, zh: 持久状态}

@@ -4,8 +4,8 @@ An injector takes the fault context, the fault and the target hosts. It injects 
 function that heals exactly that fault, or None if the fault did not apply. The context is a
 ``FaultContext[Hosts]`` if the kind has ``Trait.REAL``, and a ``FaultContext[SimWorld]`` otherwise.
 
-To add a kind, add a function here and run ``docs/update_tables.py``. The order of the functions determines
-which faults a seed generates, and Hypothesis shrinks toward the first ones.
+To add a kind, add a function here and run ``python -m tests.tools generate``. The order of the
+functions determines which faults a seed generates, and Hypothesis shrinks toward the first ones.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ from __future__ import annotations
 import ast
 import operator
 import re
-import runpy
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -26,6 +25,7 @@ from tercet.__main__ import COMMANDS
 
 from tests.support.paths import ROOT
 from tests.tools.__main__ import tools
+from tests.tools.generate.tables import RULE_PAGES, updated, updated_rules
 
 PACKAGES = ("core", "jepsen_like", "net", "reports", "sim")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -351,19 +351,16 @@ def test_every_finding_is_listed() -> None:
 
 
 def test_fault_and_workload_tables_are_up_to_date() -> None:
-    updated, text = runpy.run_path(str(ROOT / "docs" / "update_tables.py"))["updated"], FAULTS.read_text()
-    assert updated(text) == text, "run: python docs/update_tables.py"
+    text = FAULTS.read_text()
+    assert updated(text) == text, "run: python -m tests.tools generate"
     assert updated(text.replace("1..100 ms", "1..99 ms")) == text != text.replace("1..100 ms", "1..99 ms")
 
 
 @pytest.mark.parametrize("language", ["en", "zh"])
 def test_list_of_rules_is_up_to_date(language: str) -> None:
-    script = runpy.run_path(str(ROOT / "docs" / "update_tables.py"))
-    text = script["RULE_PAGES"][language].read_text(encoding="utf-8")
+    text = RULE_PAGES[language].read_text(encoding="utf-8")
     outdated = text.replace("without-heartbeats", "without-pulse")
-    assert script["updated_rules"](outdated, language) == text != outdated, (
-        "run: python docs/update_tables.py"
-    )
+    assert updated_rules(outdated, language) == text != outdated, "run: python -m tests.tools generate"
 
 
 def test_raft_guide_figures_match_the_transcripts() -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 import click
 
+from .generate.command import generate
 from .suites import chores, suites
 from tests.support.paths import TOOLS
 
@@ -30,11 +31,10 @@ _SEARCHES: Final = {
     "simulate-zoo": ("zoo.simulate_search:main", "Let tercet.simulate find the bugs of small systems."),
     "stories": ("zoo.grading:stories", "Grade the stories of planted bugs."),
     "coverage": ("branch_coverage:main", "Report the branches that the default campaign reaches."),
-    "inventory": ("inventory:main", "Record the flags, RPCs and methods that it exercises."),
-    "rule-runs": ("rule_runs.command:main", "Record what breaks without each rule of Raft."),
     "lab-matrix": ("lab_matrix:main", "Run the lab on known mistakes and correct solutions."),
     "lab-mutants": ("lab_mutants:main", "Run the lab on every mutant of its solutions."),
 }
+chores.add_command(generate)
 
 
 class _Tools(click.Group):

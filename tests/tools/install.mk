@@ -179,6 +179,12 @@ $(VENV)/hypothesis/.installed: pyproject.toml | $(VENV)/.dev-installed
 		hypothesis==$(NEWEST_HYPOTHESIS)
 	@touch $@
 
+# The compiler has its own environment, so that an update of constraints.txt does not change its output.
+$(VENV)/protoc/.installed: tests/tools/generate/requirements.txt
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps -r $<
+	@touch $@
+
 $(VENV)/windows/.installed: pyproject.toml constraints.txt tests/tools/windows/install.sh tests/tools/windows/python | $(VENV)/.dev-installed
 	@$(call apt-install,wine x86_64-w64-mingw32-ld,wine wine64 binutils-mingw-w64-x86-64)
 	rm -rf $(@D)

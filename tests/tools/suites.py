@@ -1,4 +1,4 @@
-"""Tools that only run other programs: test suites with their own environment, and generators of files.
+"""Tools that only run other programs: test suites with their own environment, and chores.
 
 Each first asks make for the software that it needs (``install.mk``). The environment variables ``VENV``,
 ``WORKERS`` and ``TEST_TIMEOUT`` mean the same as in the Makefile.
@@ -7,22 +7,19 @@ Each first asks make for the software that it needs (``install.mk``). The enviro
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import click
 
+from .programs import VENV, Arguments, make, run, run_pytest
 from tests.support.paths import ROOT, TOOLS
 
-_Arguments: TypeAlias = tuple[str, ...]
-
-_VENV: Final = os.environ.get("VENV", ".venv")
-_BIN: Final = ROOT / _VENV / "bin"
+_BIN: Final = ROOT / VENV / "bin"
 _PARALLEL: Final = f"-n {os.environ.get('WORKERS', '4')} --dist loadgroup --no-loadscope-reorder"
 _PUBLISHED: Final = "tests/sim/host_os/published"
 _SERVERS: Final = "tests/sim/host_os/servers"
@@ -44,42 +41,19 @@ suites = click.Group(help="Install and run a test suite")
 chores = click.Group(help="Maintain the checkout")
 
 
-def _run(*command: str | Path, **variables: str) -> None:
-    """Print and run a command with further environment variables. Raise ``ClickException`` if it fails."""
-    words = [str(word) for word in command]
-    click.echo(shlex.join(words), err=True)
-    try:
-        status = subprocess.call(words, cwd=ROOT, env=os.environ | variables)
-    except OSError as error:
-        raise click.ClickException(f"cannot run {words[0]}: {error.strerror}") from error
-    if status:
-        raise click.ClickException(f"{words[0]} exited with status {status}")
-
-
-def _make(*arguments: str, venv: str = _VENV) -> None:
-    """Install the test dependencies into ``venv``, and make the given targets."""
-    # A parallel make that has started this tool does not pass on the descriptors that its flags name.
-    _run("make", "--silent", f"VENV={venv}", f"{venv}/.dev-installed", *arguments, MAKEFLAGS="")
-
-
-def _pytest(options: str, arguments: _Arguments, venv: str = _VENV, **variables: str) -> None:
-    timeout = f"--timeout={os.environ.get('TEST_TIMEOUT', '600')}"
-    _run(f"{venv}/bin/pytest", "-q", timeout, *shlex.split(options), *arguments, **variables)
-
-
 def _pip_install(venv: str, *arguments: str) -> None:
-    _run(f"{venv}/bin/python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *arguments)
+    run(f"{venv}/bin/python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *arguments)
 
 
 def _install_packages(name: str) -> str:
     """Install a set of published packages, and return their directory."""
-    _make(f"{_VENV}/{name}/.installed")
-    return str(ROOT / _VENV / name / "site-packages")
+    make(f"{VENV}/{name}/.installed")
+    return str(ROOT / VENV / name / "site-packages")
 
 
 def _install_or_skip(directory: str, installer: str) -> bool:
     """Install software. Return False if its installer is missing. As for a test, that fails only in CI."""
-    _make(f"{directory}/.installed")
+    make(f"{directory}/.installed")
     if (ROOT / directory / ".installed").exists():
         return True
     if os.environ.get("CI") == "true":
@@ -96,47 +70,47 @@ def _pytest_command(group: click.Group) -> Callable[[Callable[..., None]], click
 
 
 @_pytest_command(suites)
-def test_nightly(arguments: _Arguments) -> None:
+def test_nightly(arguments: Arguments) -> None:
     """The long searches, which CI does not run."""
-    _make("software")
+    make("software")
     # A default search with members can take 5 CPU minutes, and a worker may get only half a core.
     timeout = os.environ.get("TEST_TIMEOUT", "1800")
-    _pytest(f"{_PARALLEL} --tier=nightly --timeout={timeout}", arguments)
+    run_pytest(f"{_PARALLEL} --tier=nightly --timeout={timeout}", arguments)
 
 
 @_pytest_command(suites)
-def test_wheel(arguments: _Arguments) -> None:
+def test_wheel(arguments: Arguments) -> None:
     """CI's tests on the installed wheel. It is built from the sdist, and both stay in dist."""
-    _make("dist")
+    make("dist")
     (wheel,) = (ROOT / "dist").glob("*.whl")
     _pip_install("build/wheel", "-c", "constraints.txt", f"{wheel}[dev]")
-    _pytest(f"{_PARALLEL} -o pythonpath=examples -m 'not nightly'", arguments, "build/wheel")
+    run_pytest(f"{_PARALLEL} -o pythonpath=examples -m 'not nightly'", arguments, "build/wheel")
 
 
 @_pytest_command(suites)
-def test_windows(arguments: _Arguments) -> None:
+def test_windows(arguments: Arguments) -> None:
     """The wheel on Windows CPython under Wine. Needs micromamba and x86-64."""
-    _make("dist", f"{_VENV}/windows/.installed")
-    python = ROOT / _VENV / "windows" / "python"
-    _run(python, "-m", "pip", "uninstall", "--quiet", "--yes", "tercet")
-    _run(python, "-m", "pip", "install", "--quiet", "--no-index", "--find-links=dist", "tercet[testing]")
-    _pytest("tests/tools/windows/checks.py", arguments, WINDOWS_PYTHON=str(python))
+    make("dist", f"{VENV}/windows/.installed")
+    python = ROOT / VENV / "windows" / "python"
+    run(python, "-m", "pip", "uninstall", "--quiet", "--yes", "tercet")
+    run(python, "-m", "pip", "install", "--quiet", "--no-index", "--find-links=dist", "tercet[testing]")
+    run_pytest("tests/tools/windows/checks.py", arguments, WINDOWS_PYTHON=str(python))
 
 
 @_pytest_command(suites)
-def test_unpinned(arguments: _Arguments) -> None:
+def test_unpinned(arguments: Arguments) -> None:
     """CI's tests with the newest allowed dependencies."""
     # The environment is new each time, because pip keeps an installed version that satisfies the range.
-    _run("rm", "-rf", "build/unpinned")
-    _make("PINS=--upgrade", "bytecode", "debian", "tools", venv="build/unpinned")
-    _pytest(f"{_PARALLEL} -m 'not nightly'", arguments, "build/unpinned")
+    run("rm", "-rf", "build/unpinned")
+    make("PINS=--upgrade", "bytecode", "debian", "tools", venv="build/unpinned")
+    run_pytest(f"{_PARALLEL} -m 'not nightly'", arguments, "build/unpinned")
 
 
 @_pytest_command(suites)
-def test_blocks(arguments: _Arguments) -> None:
+def test_blocks(arguments: Arguments) -> None:
     """Cancel the client's blocks at every point. CI checks each point in only one way for each client."""
-    _make()
-    _pytest(f"-n 2 {_BLOCKS}", arguments, EVERY_POINT="1")
+    make()
+    run_pytest(f"-n 2 {_BLOCKS}", arguments, EVERY_POINT="1")
 
 
 def _supported_pythons() -> list[str]:
@@ -146,23 +120,23 @@ def _supported_pythons() -> list[str]:
 
 
 @_pytest_command(suites)
-def test_newest_python(arguments: _Arguments) -> None:
+def test_newest_python(arguments: Arguments) -> None:
     """Version-dependent tests on the newest Python. Needs micromamba."""
-    venv = f"{_VENV}/{_supported_pythons()[-1]}"
+    venv = f"{VENV}/{_supported_pythons()[-1]}"
     if _install_or_skip(venv, "micromamba"):
-        _pytest(f"-n 2 --tier=basic {_BLOCKS}", arguments, venv)
-        _pytest(f"{_NEW_PYTHON_TESTS} -k 'new_python or not differential'", arguments, venv)
+        run_pytest(f"-n 2 --tier=basic {_BLOCKS}", arguments, venv)
+        run_pytest(f"{_NEW_PYTHON_TESTS} -k 'new_python or not differential'", arguments, venv)
 
 
 @_pytest_command(suites)
-def test_newest_hypothesis(arguments: _Arguments) -> None:
+def test_newest_hypothesis(arguments: Arguments) -> None:
     """Uses of Hypothesis's internals on its newest release."""
-    _pytest(_HYPOTHESIS_TESTS, arguments, PYTHONPATH=_install_packages("hypothesis"))
+    run_pytest(_HYPOTHESIS_TESTS, arguments, PYTHONPATH=_install_packages("hypothesis"))
 
 
 @_pytest_command(suites)
 @click.option("--python", "pythons", multiple=True, help="An interpreter, such as python3.12; repeatable.")
-def test_pythons(pythons: tuple[str, ...], arguments: _Arguments) -> None:
+def test_pythons(pythons: tuple[str, ...], arguments: Arguments) -> None:
     """Members and simulated hosts on each Python. Needs micromamba for those that are not on PATH."""
     results = {}
     for python in pythons or _supported_pythons():
@@ -176,98 +150,100 @@ def test_pythons(pythons: tuple[str, ...], arguments: _Arguments) -> None:
     sys.exit(0 if set(results.values()) == {"passed"} else 1)
 
 
-def _test_on(python: str, arguments: _Arguments) -> None:
+def _test_on(python: str, arguments: Arguments) -> None:
     venv = f"build/{Path(python).name}"
     if not shutil.which(python) or subprocess.call(
         [python, "-c", "import ensurepip"], stderr=subprocess.DEVNULL
     ):
         python = f".tools/{python}/bin/python"
-        _make(python)
-    _make(f"PYTHON={python}", venv=venv)
-    _pytest(f"-n 2 {_BLOCKS}", arguments, venv, EVERY_POINT="1")
-    _pytest(f"{_PARALLEL} --tier=basic tests/core tests/net", arguments, venv)
-    _pytest(f"{_PARALLEL} tests/sim/host_os", arguments, venv)
-    _pytest("tests/e2e/test_crash.py", arguments, venv)
+        make(python)
+    make(f"PYTHON={python}", venv=venv)
+    run_pytest(f"-n 2 {_BLOCKS}", arguments, venv, EVERY_POINT="1")
+    run_pytest(f"{_PARALLEL} --tier=basic tests/core tests/net", arguments, venv)
+    run_pytest(f"{_PARALLEL} tests/sim/host_os", arguments, venv)
+    run_pytest("tests/e2e/test_crash.py", arguments, venv)
 
 
 @_pytest_command(suites)
 @click.option("--only", multiple=True, type=click.Choice(_PACKAGE_TESTS), default=_PACKAGE_TESTS)
-def simulate_packages(only: tuple[str, ...], arguments: _Arguments) -> None:
+def simulate_packages(only: tuple[str, ...], arguments: Arguments) -> None:
     """Published packages in the simulator."""
     # These packages configure logging when they are imported, so they get their own process.
     files = " ".join(f"{_PUBLISHED}/{name}.py" for name in only)
-    _pytest(
+    run_pytest(
         f"-n 2 -W ignore {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("published")
     )
 
 
 @_pytest_command(suites)
 @click.option("--only", multiple=True, type=click.Choice(_APPLICATION_TESTS), default=_APPLICATION_TESTS)
-def simulate_applications(only: tuple[str, ...], arguments: _Arguments) -> None:
+def simulate_applications(only: tuple[str, ...], arguments: Arguments) -> None:
     """Published applications in the simulator. Needs PostgreSQL, Redis and a C compiler."""
     files = " ".join(f"{_PUBLISHED}/{name}.py" for name in only)
-    _pytest(f"-W ignore {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("applications"))
+    run_pytest(
+        f"-W ignore {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("applications")
+    )
 
 
 @_pytest_command(suites)
-def simulate_drivers(arguments: _Arguments) -> None:
+def simulate_drivers(arguments: Arguments) -> None:
     """Drivers of PostgreSQL and Redis in the simulator. Needs both servers and a C compiler."""
     _test_drivers(arguments)
 
 
-def _test_drivers(arguments: _Arguments, **variables: str) -> None:
-    _pytest(f"{_SERVERS}/drivers.py", arguments, PYTHONPATH=_install_packages("applications"), **variables)
+def _test_drivers(arguments: Arguments, **variables: str) -> None:
+    run_pytest(f"{_SERVERS}/drivers.py", arguments, PYTHONPATH=_install_packages("applications"), **variables)
 
 
 @_pytest_command(suites)
 @click.option("--newest", is_flag=True, help="Use and test conda-forge's newest servers; needs micromamba.")
-def simulate_servers(newest: bool, arguments: _Arguments) -> None:
+def simulate_servers(newest: bool, arguments: Arguments) -> None:
     """The drivers, and also psycopg in pure Python. That implementation uses the system's libpq."""
     if newest:
-        _make(".tools/servers/bin/postgres")
+        make(".tools/servers/bin/postgres")
         os.environ["PATH"] = f"{TOOLS}/servers/bin:{os.environ['PATH']}"
-        _pytest(_SERVERS, arguments)
+        run_pytest(_SERVERS, arguments)
     _test_drivers(arguments)
     _test_drivers(("-k", "not (psycopg2 or pg8000 or redis or faults)", *arguments), PSYCOPG_IMPL="python")
 
 
 @_pytest_command(suites)
-def client_matrix(arguments: _Arguments) -> None:
+def client_matrix(arguments: Arguments) -> None:
     """The client and revert against etcd 3.4 to 3.7. Needs Go 1.26 or later."""
-    _make("debian", ".tools/bin/etcd35", ".tools/bin/etcd36", ".tools/bin/etcd37")
-    _pytest("-rs tests/e2e/test_client_library.py tests/e2e/test_revert.py", arguments)
+    make("debian", ".tools/bin/etcd35", ".tools/bin/etcd36", ".tools/bin/etcd37")
+    run_pytest("-rs tests/e2e/test_client_library.py tests/e2e/test_revert.py", arguments)
 
 
 @_pytest_command(suites)
-def discovery_acceptance(arguments: _Arguments) -> None:
+def discovery_acceptance(arguments: Arguments) -> None:
     """DNS with nginx, in outages, and against CoreDNS. Takes 15 minutes; needs micromamba and Go."""
-    _make("debian", ".tools/bin/etcd37", ".tools/discovery/bin/coredns")
+    make("debian", ".tools/bin/etcd37", ".tools/discovery/bin/coredns")
     files = "tests/e2e/discovery_acceptance.py tests/net/discovery/test_simulated.py"
-    _pytest(f"-s --timeout=0 {files}", arguments, DISCOVERY_SEEDS="20")
+    run_pytest(f"-s --timeout=0 {files}", arguments, DISCOVERY_SEEDS="20")
 
 
 @_pytest_command(suites)
-def lab_grading(arguments: _Arguments) -> None:
+def lab_grading(arguments: Arguments) -> None:
     """Grade 100 lab submissions in three orders. Takes 4 CPU minutes."""
-    _make()
-    _pytest("--timeout=0 tests/reports/lab/test_grader.py -k 100_submissions", arguments, LAB_GRADING="1")
+    make()
+    run_pytest("--timeout=0 tests/reports/lab/test_grader.py -k 100_submissions", arguments, LAB_GRADING="1")
 
 
 @suites.command(add_help_option=False, context_settings={"ignore_unknown_options": True})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def upstream(arguments: _Arguments) -> None:
+def upstream(arguments: Arguments) -> None:
     """etcd's and Kubernetes' own tests against Tercet."""
     if "--help" not in arguments:
-        _make("debian", "etcd-tools")
+        make("debian", "etcd-tools")
     # The script has its own exit statuses, and stops its tests after Ctrl-C.
     os.execv(sys.executable, [sys.executable, str(ROOT / "tests/upstream/suite.py"), *arguments])
 
 
 def _run_isolated(*arguments: str) -> None:
     """Run Python in new namespaces, with Kubernetes on its path."""
-    _make(".tools/kubernetes/bin/kubectl")
+    make(".tools/kubernetes/bin/kubectl")
     unshare = ("unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
-    _run(
+    run(
         *unshare, "python", *arguments, PATH=f"{_BIN}:{TOOLS}/kubernetes/bin:{TOOLS}/bin:{os.environ['PATH']}"
     )
 
@@ -281,7 +257,7 @@ def statefulset() -> None:
 @suites.command()
 def kubernetes() -> None:
     """Execute docs/kubernetes.md. Needs micromamba, ip, user namespaces and Go 1.26 or later."""
-    _make(".tools/bin/etcd37")
+    make(".tools/bin/etcd37")
     _run_isolated("tests/kubernetes/run_guide.py", "build/kubernetes")
 
 
@@ -289,14 +265,7 @@ def kubernetes() -> None:
 @click.argument("names", nargs=-1, type=click.Choice(list(_INSTALLERS)))
 def install(names: tuple[str, ...]) -> None:
     """Install the software of `make test-extended`. Or only its Debian packages, or only etcd 3.7."""
-    _make(*(_INSTALLERS[name] for name in names or ["all"]))
-
-
-@_pytest_command(chores)
-def seeds(arguments: _Arguments) -> None:
-    """Store the seeds that find planted bugs in tests/seeds.json."""
-    _make()
-    _pytest("-n 2 --timeout=0 -m scan --store-seeds", arguments)
+    make(*(_INSTALLERS[name] for name in names or ["all"]))
 
 
 @chores.command()
@@ -305,26 +274,16 @@ def lint_scripts(fix: bool) -> None:
     """Check the pages' JavaScript with Biome. Needs npm."""
     if _install_or_skip(".tools/biome", "npm"):
         options = ("check", "--write") if fix else ("ci", "--error-on-warnings")
-        _run(".tools/biome/node_modules/.bin/biome", *options)
+        run(".tools/biome/node_modules/.bin/biome", *options)
 
 
 @chores.command()
 def pins() -> None:
     """Update constraints.txt to the newest allowed versions. Run it with Python 3.11."""
-    _run(sys.executable, "-m", "venv", "--clear", "build/pins")
+    run(sys.executable, "-m", "venv", "--clear", "build/pins")
     _pip_install("build/pins", "--no-compile", "--upgrade", "pip", "-e", ".[dev]")
     listing = "build/pins/bin/python -m pip list --format freeze --exclude-editable --exclude setuptools"
     versions = subprocess.check_output(listing.split(), cwd=ROOT, text=True)
     constraints = ROOT / "constraints.txt"
     comments = [line for line in constraints.read_text().splitlines() if line.startswith("#")]
     constraints.write_text("\n".join([*comments, versions]))
-
-
-@chores.command()
-def proto() -> None:
-    """Regenerate the protobuf modules."""
-    _make()
-    _pip_install(_VENV, "grpcio-tools", "mypy-protobuf")
-    files = sorted(path.relative_to(ROOT) for path in (ROOT / "src/tercet/core/wire/proto").glob("*.proto"))
-    options = ("-I", "src", "--python_out=src", "--mypy_out=src")
-    _run(_BIN / "python", "-m", "grpc_tools.protoc", *options, *files, PATH=f"{_BIN}:{os.environ['PATH']}")

@@ -4,15 +4,18 @@
 # source: tercet/core/wire/proto/machines.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 7, 35, 1, "", "tercet/core/wire/proto/machines.proto"
+    _runtime_version.Domain.PUBLIC,
+    7,
+    35,
+    1,
+    '',
+    'tercet/core/wire/proto/machines.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -22,101 +25,99 @@ _sym_db = _symbol_database.Default()
 from tercet.core.wire.proto import rpc_pb2 as tercet_dot_core_dot_wire_dot_proto_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n%tercet/core/wire/proto/machines.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto"\xd0\x01\n\x0b\x43\x61llRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\x12\x14\n\x0cserializable\x18\x04 \x01(\x08\x12"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\x12\x16\n\x0einline_failure\x18\x06 \x01(\x08\x12\x1c\n\x04held\x18\x08 \x01(\x0b\x32\x0e.tercetpb.Held\x12\x17\n\x0fidempotency_key\x18\t \x01(\tJ\x04\x08\x07\x10\x08";\n\x04Held\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x02 \x01(\x03\x12\r\n\x05lease\x18\x03 \x01(\x03"?\n\x07Session\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tsequences\x18\x02 \x03(\x04\x12\x15\n\rfirst_pending\x18\x03 \x01(\x04"t\n\x0c\x43\x61llResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06result\x18\x02 \x01(\t\x12&\n\x07\x66\x61ilure\x18\x03 \x01(\x0b\x32\x15.tercetpb.CallFailure"1\n\x0f\x43\x61llManyRequest\x12\x1e\n\x05\x63\x61lls\x18\x02 \x03(\x0b\x32\x0f.tercetpb.Calls"_\n\x05\x43\x61lls\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\t\x12"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session"g\n\x10\x43\x61llManyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12%\n\x06groups\x18\x03 \x03(\x0b\x32\x15.tercetpb.CallResults"G\n\x0b\x43\x61llResults\x12\x0f\n\x07results\x18\x01 \x03(\t\x12\'\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x15.tercetpb.CallFailure"\xdb\x01\n\x0b\x43\x61llFailure\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\x0f\n\x07message\x18\x03 \x01(\t\x12*\n\x05\x63\x61use\x18\x04 \x01(\x0e\x32\x1b.tercetpb.CallFailure.Cause\x12\x11\n\texception\x18\x05 \x01(\t"\\\n\x05\x43\x61use\x12\x0c\n\x08REJECTED\x10\x00\x12\x0e\n\nUNEXPECTED\x10\x01\x12\x13\n\x0fSESSION_EXPIRED\x10\x02\x12\x12\n\x0eRESULT_DROPPED\x10\x03\x12\x0c\n\x08NOT_HELD\x10\x04"O\n\x13OpenSessionResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\n\n\x02id\x18\x02 \x01(\x04"S\n\rEventsRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x04\x12\x11\n\tonly_last\x18\x03 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r"\x83\x01\n\x0e\x45ventsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\x04\x12&\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x16.tercetpb.MachineEvent"\xe0\x01\n\x13SubscriptionRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x34\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32$.tercetpb.SubscriptionRequest.Action\x12\x1c\n\x04held\x18\x04 \x01(\x0b\x32\x0e.tercetpb.Held\x12\x10\n\x08position\x18\x05 \x01(\x04\x12\x13\n\x0b\x66rom_oldest\x18\x06 \x01(\x08"/\n\x06\x41\x63tion\x12\x08\n\x04OPEN\x10\x00\x12\x0f\n\x0b\x41\x43KNOWLEDGE\x10\x01\x12\n\n\x06REMOVE\x10\x02"V\n\x14SubscriptionResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08position\x18\x02 \x01(\x04"9\n\x0cMachineEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t"|\n\x10TableKeysRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05\x66ield\x18\x02 \x01(\t\x12\x10\n\x08\x66ormerly\x18\x03 \x01(\t\x12%\n\x06\x63ursor\x18\x04 \x01(\x0b\x32\x15.tercetpb.TableCursor\x12\x0f\n\x07wait_ms\x18\x05 \x01(\r"?\n\x0bTableCursor\x12\x0c\n\x04\x66\x65\x65\x64\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x10\n\x08next_key\x18\x03 \x01(\x0c"\xb1\x01\n\x11TableKeysResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12%\n\x06\x63ursor\x18\x02 \x01(\x0b\x32\x15.tercetpb.TableCursor\x12\x15\n\ris_first_page\x18\x03 \x01(\x08\x12\x0f\n\x07present\x18\x04 \x03(\x0c\x12\x0e\n\x06\x61\x62sent\x18\x05 \x03(\x0c\x12\x0f\n\x07problem\x18\x06 \x01(\t"\xb7\x01\n\x0eInspectRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12+\n\x04part\x18\x02 \x01(\x0e\x32\x1d.tercetpb.InspectRequest.Part\x12\r\n\x05\x66ield\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x05 \x01(\t\x12\x0e\n\x06prefix\x18\x06 \x01(\t"*\n\x04Part\x12\n\n\x06\x46IELDS\x10\x00\x12\n\n\x06TIMERS\x10\x01\x12\n\n\x06\x45VENTS\x10\x02"\xb0\x03\n\x0fInspectResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x04\x12\x0c\n\x04size\x18\x04 \x01(\x04\x12\x13\n\x0btimer_count\x18\x05 \x01(\x04\x12\x13\n\x0b\x65vent_count\x18\x06 \x01(\x04\x12(\n\x06\x66ields\x18\x07 \x03(\x0b\x32\x18.tercetpb.InspectedField\x12&\n\x05items\x18\x08 \x03(\x0b\x32\x17.tercetpb.InspectedItem\x12(\n\x06timers\x18\t \x03(\x0b\x32\x18.tercetpb.InspectedTimer\x12(\n\x06\x65vents\x18\n \x03(\x0b\x32\x18.tercetpb.InspectedEvent\x12\x0c\n\x04next\x18\x0b \x01(\t\x12\x36\n\rsubscriptions\x18\x1e \x03(\x0b\x32\x1f.tercetpb.InspectedSubscription\x12,\n\x08rewrites\x18\x14 \x03(\x0b\x32\x1a.tercetpb.InspectedRewrite"_\n\x10InspectedRewrite\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07visited\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\r\n\x05\x65rror\x18\x05 \x01(\t"v\n\x0eInspectedField\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0e\n\x06is_cut\x18\x03 \x01(\x08\x12\x10\n\x08is_table\x18\x04 \x01(\x08\x12\x12\n\nitem_count\x18\x05 \x01(\x04\x12\x11\n\tis_hidden\x18\x06 \x01(\x08";\n\rInspectedItem\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0e\n\x06is_cut\x18\x03 \x01(\x08"\x9d\x01\n\x0eInspectedTimer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64ue_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x11\n\targuments\x18\x04 \x01(\t\x12\x0e\n\x06is_cut\x18\x05 \x01(\x08\x12\x10\n\x08\x66\x61ilures\x18\x06 \x01(\r\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x14\n\x0cis_suspended\x18\x08 \x01(\x08"E\n\x13\x43hangeTimersRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x0e\n\x06\x63\x61ncel\x18\x03 \x01(\x08"m\n\x14\x43hangeTimersResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x15.tercetpb.CallFailure"D\n\x15InspectedSubscription\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x0b\n\x03lag\x18\x03 \x01(\x04"<\n\x0eInspectedEvent\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04type\x18\x02 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\t"\x15\n\x13ListMachinesRequest"m\n\x14ListMachinesResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x08machines\x18\x02 \x03(\x0b\x32\x15.tercetpb.MachineInfo"\xa4\x01\n\x0bMachineInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x16\n\x0e\x61\x63tive_version\x18\x03 \x01(\r\x12\x11\n\tis_active\x18\x04 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x05 \x01(\t\x12%\n\x07methods\x18\x06 \x03(\x0b\x32\x14.tercetpb.MethodInfo\x12\x0f\n\x07problem\x18\x07 \x01(\t"Q\n\nMethodInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\t\x12\r\n\x05query\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t"7\n\nMachineRow\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05value\x18\x03 \x01(\x0c" \n\rExportRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t"k\n\x0e\x45xportResponse\x12\x0e\n\x06schema\x18\x01 \x01(\x0c\x12\x11\n\trow_count\x18\x02 \x01(\x04\x12\x12\n\ntime_shift\x18\x03 \x01(\x01\x12"\n\x04rows\x18\x04 \x03(\x0b\x32\x14.tercetpb.MachineRow"\xe7\x02\n\rManageRequest\x12*\n\x04kind\x18\x01 \x01(\x0e\x32\x1c.tercetpb.ManageRequest.Kind\x12\n\n\x02id\x18\x02 \x01(\x04\x12\x13\n\x0bhas_started\x18\x03 \x01(\x08\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x0f\n\x07replace\x18\x06 \x01(\x08\x12\x0e\n\x06schema\x18\x07 \x01(\x0c\x12\x11\n\trow_count\x18\x08 \x01(\x04\x12\x12\n\ntime_shift\x18\t \x01(\x01\x12\x10\n\x08\x63hecksum\x18\n \x01(\t\x12\x0c\n\x04size\x18\x0b \x01(\x04\x12\x0e\n\x06offset\x18\x0c \x01(\x04\x12"\n\x04rows\x18\r \x03(\x0b\x32\x14.tercetpb.MachineRow\x12\x0f\n\x07is_last\x18\x0e \x01(\x08";\n\x04Kind\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\n\n\x06IMPORT\x10\x01\x12\n\n\x06RENAME\x10\x02\x12\n\n\x06\x44\x45LETE\x10\x03"\x9d\x01\n\x0eManageResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07is_done\x18\x02 \x01(\x08\x12\x13\n\x0bis_deleting\x18\x03 \x01(\x08\x12\x11\n\trows_left\x18\x04 \x01(\x04\x12\x13\n\x0brows_stored\x18\x05 \x01(\x04\x12\x0f\n\x07members\x18\x06 \x03(\x04"\x12\n\x10ResetTimeRequest"A\n\x11ResetTimeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader2\xcb\x06\n\x08Machines\x12\x37\n\x04\x43\x61ll\x12\x15.tercetpb.CallRequest\x1a\x16.tercetpb.CallResponse"\x00\x12\x43\n\x08\x43\x61llMany\x12\x19.tercetpb.CallManyRequest\x1a\x1a.tercetpb.CallManyResponse"\x00\x12G\n\x04List\x12\x1d.tercetpb.ListMachinesRequest\x1a\x1e.tercetpb.ListMachinesResponse"\x00\x12\x45\n\x0bOpenSession\x12\x15.tercetpb.CallRequest\x1a\x1d.tercetpb.OpenSessionResponse"\x00\x12=\n\x06\x45vents\x12\x17.tercetpb.EventsRequest\x1a\x18.tercetpb.EventsResponse"\x00\x12O\n\x0cSubscription\x12\x1d.tercetpb.SubscriptionRequest\x1a\x1e.tercetpb.SubscriptionResponse"\x00\x12@\n\x07Inspect\x12\x18.tercetpb.InspectRequest\x1a\x19.tercetpb.InspectResponse"\x00\x12\x46\n\tTableKeys\x12\x1a.tercetpb.TableKeysRequest\x1a\x1b.tercetpb.TableKeysResponse"\x00\x12O\n\x0c\x43hangeTimers\x12\x1d.tercetpb.ChangeTimersRequest\x1a\x1e.tercetpb.ChangeTimersResponse"\x00\x12\x46\n\tResetTime\x12\x1a.tercetpb.ResetTimeRequest\x1a\x1b.tercetpb.ResetTimeResponse"\x00\x12?\n\x06\x45xport\x12\x17.tercetpb.ExportRequest\x1a\x18.tercetpb.ExportResponse"\x00\x30\x01\x12=\n\x06Manage\x12\x17.tercetpb.ManageRequest\x1a\x18.tercetpb.ManageResponse"\x00\x62\x06proto3'
-)
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%tercet/core/wire/proto/machines.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\xd0\x01\n\x0b\x43\x61llRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\x12\x14\n\x0cserializable\x18\x04 \x01(\x08\x12\"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\x12\x16\n\x0einline_failure\x18\x06 \x01(\x08\x12\x1c\n\x04held\x18\x08 \x01(\x0b\x32\x0e.tercetpb.Held\x12\x17\n\x0fidempotency_key\x18\t \x01(\tJ\x04\x08\x07\x10\x08\";\n\x04Held\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x02 \x01(\x03\x12\r\n\x05lease\x18\x03 \x01(\x03\"?\n\x07Session\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tsequences\x18\x02 \x03(\x04\x12\x15\n\rfirst_pending\x18\x03 \x01(\x04\"t\n\x0c\x43\x61llResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06result\x18\x02 \x01(\t\x12&\n\x07\x66\x61ilure\x18\x03 \x01(\x0b\x32\x15.tercetpb.CallFailure\"1\n\x0f\x43\x61llManyRequest\x12\x1e\n\x05\x63\x61lls\x18\x02 \x03(\x0b\x32\x0f.tercetpb.Calls\"_\n\x05\x43\x61lls\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\t\x12\"\n\x07session\x18\x05 \x01(\x0b\x32\x11.tercetpb.Session\"g\n\x10\x43\x61llManyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12%\n\x06groups\x18\x03 \x03(\x0b\x32\x15.tercetpb.CallResults\"G\n\x0b\x43\x61llResults\x12\x0f\n\x07results\x18\x01 \x03(\t\x12\'\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x15.tercetpb.CallFailure\"\xdb\x01\n\x0b\x43\x61llFailure\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\x0f\n\x07message\x18\x03 \x01(\t\x12*\n\x05\x63\x61use\x18\x04 \x01(\x0e\x32\x1b.tercetpb.CallFailure.Cause\x12\x11\n\texception\x18\x05 \x01(\t\"\\\n\x05\x43\x61use\x12\x0c\n\x08REJECTED\x10\x00\x12\x0e\n\nUNEXPECTED\x10\x01\x12\x13\n\x0fSESSION_EXPIRED\x10\x02\x12\x12\n\x0eRESULT_DROPPED\x10\x03\x12\x0c\n\x08NOT_HELD\x10\x04\"O\n\x13OpenSessionResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\n\n\x02id\x18\x02 \x01(\x04\"S\n\rEventsRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x04\x12\x11\n\tonly_last\x18\x03 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"\x83\x01\n\x0e\x45ventsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\x04\x12&\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x16.tercetpb.MachineEvent\"\xe0\x01\n\x13SubscriptionRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x34\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32$.tercetpb.SubscriptionRequest.Action\x12\x1c\n\x04held\x18\x04 \x01(\x0b\x32\x0e.tercetpb.Held\x12\x10\n\x08position\x18\x05 \x01(\x04\x12\x13\n\x0b\x66rom_oldest\x18\x06 \x01(\x08\"/\n\x06\x41\x63tion\x12\x08\n\x04OPEN\x10\x00\x12\x0f\n\x0b\x41\x43KNOWLEDGE\x10\x01\x12\n\n\x06REMOVE\x10\x02\"V\n\x14SubscriptionResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08position\x18\x02 \x01(\x04\"9\n\x0cMachineEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"|\n\x10TableKeysRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05\x66ield\x18\x02 \x01(\t\x12\x10\n\x08\x66ormerly\x18\x03 \x01(\t\x12%\n\x06\x63ursor\x18\x04 \x01(\x0b\x32\x15.tercetpb.TableCursor\x12\x0f\n\x07wait_ms\x18\x05 \x01(\r\"?\n\x0bTableCursor\x12\x0c\n\x04\x66\x65\x65\x64\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x10\n\x08next_key\x18\x03 \x01(\x0c\"\xb1\x01\n\x11TableKeysResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12%\n\x06\x63ursor\x18\x02 \x01(\x0b\x32\x15.tercetpb.TableCursor\x12\x15\n\ris_first_page\x18\x03 \x01(\x08\x12\x0f\n\x07present\x18\x04 \x03(\x0c\x12\x0e\n\x06\x61\x62sent\x18\x05 \x03(\x0c\x12\x0f\n\x07problem\x18\x06 \x01(\t\"\xb7\x01\n\x0eInspectRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12+\n\x04part\x18\x02 \x01(\x0e\x32\x1d.tercetpb.InspectRequest.Part\x12\r\n\x05\x66ield\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x05 \x01(\t\x12\x0e\n\x06prefix\x18\x06 \x01(\t\"*\n\x04Part\x12\n\n\x06\x46IELDS\x10\x00\x12\n\n\x06TIMERS\x10\x01\x12\n\n\x06\x45VENTS\x10\x02\"\xb0\x03\n\x0fInspectResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x04\x12\x0c\n\x04size\x18\x04 \x01(\x04\x12\x13\n\x0btimer_count\x18\x05 \x01(\x04\x12\x13\n\x0b\x65vent_count\x18\x06 \x01(\x04\x12(\n\x06\x66ields\x18\x07 \x03(\x0b\x32\x18.tercetpb.InspectedField\x12&\n\x05items\x18\x08 \x03(\x0b\x32\x17.tercetpb.InspectedItem\x12(\n\x06timers\x18\t \x03(\x0b\x32\x18.tercetpb.InspectedTimer\x12(\n\x06\x65vents\x18\n \x03(\x0b\x32\x18.tercetpb.InspectedEvent\x12\x0c\n\x04next\x18\x0b \x01(\t\x12\x36\n\rsubscriptions\x18\x1e \x03(\x0b\x32\x1f.tercetpb.InspectedSubscription\x12,\n\x08rewrites\x18\x14 \x03(\x0b\x32\x1a.tercetpb.InspectedRewrite\"_\n\x10InspectedRewrite\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07visited\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\r\n\x05\x65rror\x18\x05 \x01(\t\"v\n\x0eInspectedField\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0e\n\x06is_cut\x18\x03 \x01(\x08\x12\x10\n\x08is_table\x18\x04 \x01(\x08\x12\x12\n\nitem_count\x18\x05 \x01(\x04\x12\x11\n\tis_hidden\x18\x06 \x01(\x08\";\n\rInspectedItem\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0e\n\x06is_cut\x18\x03 \x01(\x08\"\x9d\x01\n\x0eInspectedTimer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64ue_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x11\n\targuments\x18\x04 \x01(\t\x12\x0e\n\x06is_cut\x18\x05 \x01(\x08\x12\x10\n\x08\x66\x61ilures\x18\x06 \x01(\r\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x14\n\x0cis_suspended\x18\x08 \x01(\x08\"E\n\x13\x43hangeTimersRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x0e\n\x06\x63\x61ncel\x18\x03 \x01(\x08\"m\n\x14\x43hangeTimersResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x15.tercetpb.CallFailure\"D\n\x15InspectedSubscription\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x0b\n\x03lag\x18\x03 \x01(\x04\"<\n\x0eInspectedEvent\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04type\x18\x02 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\t\"\x15\n\x13ListMachinesRequest\"m\n\x14ListMachinesResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x08machines\x18\x02 \x03(\x0b\x32\x15.tercetpb.MachineInfo\"\xa4\x01\n\x0bMachineInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x16\n\x0e\x61\x63tive_version\x18\x03 \x01(\r\x12\x11\n\tis_active\x18\x04 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x05 \x01(\t\x12%\n\x07methods\x18\x06 \x03(\x0b\x32\x14.tercetpb.MethodInfo\x12\x0f\n\x07problem\x18\x07 \x01(\t\"Q\n\nMethodInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\t\x12\r\n\x05query\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\"7\n\nMachineRow\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05value\x18\x03 \x01(\x0c\" \n\rExportRequest\x12\x0f\n\x07machine\x18\x01 \x01(\t\"k\n\x0e\x45xportResponse\x12\x0e\n\x06schema\x18\x01 \x01(\x0c\x12\x11\n\trow_count\x18\x02 \x01(\x04\x12\x12\n\ntime_shift\x18\x03 \x01(\x01\x12\"\n\x04rows\x18\x04 \x03(\x0b\x32\x14.tercetpb.MachineRow\"\xe7\x02\n\rManageRequest\x12*\n\x04kind\x18\x01 \x01(\x0e\x32\x1c.tercetpb.ManageRequest.Kind\x12\n\n\x02id\x18\x02 \x01(\x04\x12\x13\n\x0bhas_started\x18\x03 \x01(\x08\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x0f\n\x07replace\x18\x06 \x01(\x08\x12\x0e\n\x06schema\x18\x07 \x01(\x0c\x12\x11\n\trow_count\x18\x08 \x01(\x04\x12\x12\n\ntime_shift\x18\t \x01(\x01\x12\x10\n\x08\x63hecksum\x18\n \x01(\t\x12\x0c\n\x04size\x18\x0b \x01(\x04\x12\x0e\n\x06offset\x18\x0c \x01(\x04\x12\"\n\x04rows\x18\r \x03(\x0b\x32\x14.tercetpb.MachineRow\x12\x0f\n\x07is_last\x18\x0e \x01(\x08\";\n\x04Kind\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\n\n\x06IMPORT\x10\x01\x12\n\n\x06RENAME\x10\x02\x12\n\n\x06\x44\x45LETE\x10\x03\"\x9d\x01\n\x0eManageResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07is_done\x18\x02 \x01(\x08\x12\x13\n\x0bis_deleting\x18\x03 \x01(\x08\x12\x11\n\trows_left\x18\x04 \x01(\x04\x12\x13\n\x0brows_stored\x18\x05 \x01(\x04\x12\x0f\n\x07members\x18\x06 \x03(\x04\"\x12\n\x10ResetTimeRequest\"A\n\x11ResetTimeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader2\xcb\x06\n\x08Machines\x12\x37\n\x04\x43\x61ll\x12\x15.tercetpb.CallRequest\x1a\x16.tercetpb.CallResponse\"\x00\x12\x43\n\x08\x43\x61llMany\x12\x19.tercetpb.CallManyRequest\x1a\x1a.tercetpb.CallManyResponse\"\x00\x12G\n\x04List\x12\x1d.tercetpb.ListMachinesRequest\x1a\x1e.tercetpb.ListMachinesResponse\"\x00\x12\x45\n\x0bOpenSession\x12\x15.tercetpb.CallRequest\x1a\x1d.tercetpb.OpenSessionResponse\"\x00\x12=\n\x06\x45vents\x12\x17.tercetpb.EventsRequest\x1a\x18.tercetpb.EventsResponse\"\x00\x12O\n\x0cSubscription\x12\x1d.tercetpb.SubscriptionRequest\x1a\x1e.tercetpb.SubscriptionResponse\"\x00\x12@\n\x07Inspect\x12\x18.tercetpb.InspectRequest\x1a\x19.tercetpb.InspectResponse\"\x00\x12\x46\n\tTableKeys\x12\x1a.tercetpb.TableKeysRequest\x1a\x1b.tercetpb.TableKeysResponse\"\x00\x12O\n\x0c\x43hangeTimers\x12\x1d.tercetpb.ChangeTimersRequest\x1a\x1e.tercetpb.ChangeTimersResponse\"\x00\x12\x46\n\tResetTime\x12\x1a.tercetpb.ResetTimeRequest\x1a\x1b.tercetpb.ResetTimeResponse\"\x00\x12?\n\x06\x45xport\x12\x17.tercetpb.ExportRequest\x1a\x18.tercetpb.ExportResponse\"\x00\x30\x01\x12=\n\x06Manage\x12\x17.tercetpb.ManageRequest\x1a\x18.tercetpb.ManageResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "tercet.core.wire.proto.machines_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tercet.core.wire.proto.machines_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    DESCRIPTOR._loaded_options = None
-    _globals["_CALLREQUEST"]._serialized_start = 86
-    _globals["_CALLREQUEST"]._serialized_end = 294
-    _globals["_HELD"]._serialized_start = 296
-    _globals["_HELD"]._serialized_end = 355
-    _globals["_SESSION"]._serialized_start = 357
-    _globals["_SESSION"]._serialized_end = 420
-    _globals["_CALLRESPONSE"]._serialized_start = 422
-    _globals["_CALLRESPONSE"]._serialized_end = 538
-    _globals["_CALLMANYREQUEST"]._serialized_start = 540
-    _globals["_CALLMANYREQUEST"]._serialized_end = 589
-    _globals["_CALLS"]._serialized_start = 591
-    _globals["_CALLS"]._serialized_end = 686
-    _globals["_CALLMANYRESPONSE"]._serialized_start = 688
-    _globals["_CALLMANYRESPONSE"]._serialized_end = 791
-    _globals["_CALLRESULTS"]._serialized_start = 793
-    _globals["_CALLRESULTS"]._serialized_end = 864
-    _globals["_CALLFAILURE"]._serialized_start = 867
-    _globals["_CALLFAILURE"]._serialized_end = 1086
-    _globals["_CALLFAILURE_CAUSE"]._serialized_start = 994
-    _globals["_CALLFAILURE_CAUSE"]._serialized_end = 1086
-    _globals["_OPENSESSIONRESPONSE"]._serialized_start = 1088
-    _globals["_OPENSESSIONRESPONSE"]._serialized_end = 1167
-    _globals["_EVENTSREQUEST"]._serialized_start = 1169
-    _globals["_EVENTSREQUEST"]._serialized_end = 1252
-    _globals["_EVENTSRESPONSE"]._serialized_start = 1255
-    _globals["_EVENTSRESPONSE"]._serialized_end = 1386
-    _globals["_SUBSCRIPTIONREQUEST"]._serialized_start = 1389
-    _globals["_SUBSCRIPTIONREQUEST"]._serialized_end = 1613
-    _globals["_SUBSCRIPTIONREQUEST_ACTION"]._serialized_start = 1566
-    _globals["_SUBSCRIPTIONREQUEST_ACTION"]._serialized_end = 1613
-    _globals["_SUBSCRIPTIONRESPONSE"]._serialized_start = 1615
-    _globals["_SUBSCRIPTIONRESPONSE"]._serialized_end = 1701
-    _globals["_MACHINEEVENT"]._serialized_start = 1703
-    _globals["_MACHINEEVENT"]._serialized_end = 1760
-    _globals["_TABLEKEYSREQUEST"]._serialized_start = 1762
-    _globals["_TABLEKEYSREQUEST"]._serialized_end = 1886
-    _globals["_TABLECURSOR"]._serialized_start = 1888
-    _globals["_TABLECURSOR"]._serialized_end = 1951
-    _globals["_TABLEKEYSRESPONSE"]._serialized_start = 1954
-    _globals["_TABLEKEYSRESPONSE"]._serialized_end = 2131
-    _globals["_INSPECTREQUEST"]._serialized_start = 2134
-    _globals["_INSPECTREQUEST"]._serialized_end = 2317
-    _globals["_INSPECTREQUEST_PART"]._serialized_start = 2275
-    _globals["_INSPECTREQUEST_PART"]._serialized_end = 2317
-    _globals["_INSPECTRESPONSE"]._serialized_start = 2320
-    _globals["_INSPECTRESPONSE"]._serialized_end = 2752
-    _globals["_INSPECTEDREWRITE"]._serialized_start = 2754
-    _globals["_INSPECTEDREWRITE"]._serialized_end = 2849
-    _globals["_INSPECTEDFIELD"]._serialized_start = 2851
-    _globals["_INSPECTEDFIELD"]._serialized_end = 2969
-    _globals["_INSPECTEDITEM"]._serialized_start = 2971
-    _globals["_INSPECTEDITEM"]._serialized_end = 3030
-    _globals["_INSPECTEDTIMER"]._serialized_start = 3033
-    _globals["_INSPECTEDTIMER"]._serialized_end = 3190
-    _globals["_CHANGETIMERSREQUEST"]._serialized_start = 3192
-    _globals["_CHANGETIMERSREQUEST"]._serialized_end = 3261
-    _globals["_CHANGETIMERSRESPONSE"]._serialized_start = 3263
-    _globals["_CHANGETIMERSRESPONSE"]._serialized_end = 3372
-    _globals["_INSPECTEDSUBSCRIPTION"]._serialized_start = 3374
-    _globals["_INSPECTEDSUBSCRIPTION"]._serialized_end = 3442
-    _globals["_INSPECTEDEVENT"]._serialized_start = 3444
-    _globals["_INSPECTEDEVENT"]._serialized_end = 3504
-    _globals["_LISTMACHINESREQUEST"]._serialized_start = 3506
-    _globals["_LISTMACHINESREQUEST"]._serialized_end = 3527
-    _globals["_LISTMACHINESRESPONSE"]._serialized_start = 3529
-    _globals["_LISTMACHINESRESPONSE"]._serialized_end = 3638
-    _globals["_MACHINEINFO"]._serialized_start = 3641
-    _globals["_MACHINEINFO"]._serialized_end = 3805
-    _globals["_METHODINFO"]._serialized_start = 3807
-    _globals["_METHODINFO"]._serialized_end = 3888
-    _globals["_MACHINEROW"]._serialized_start = 3890
-    _globals["_MACHINEROW"]._serialized_end = 3945
-    _globals["_EXPORTREQUEST"]._serialized_start = 3947
-    _globals["_EXPORTREQUEST"]._serialized_end = 3979
-    _globals["_EXPORTRESPONSE"]._serialized_start = 3981
-    _globals["_EXPORTRESPONSE"]._serialized_end = 4088
-    _globals["_MANAGEREQUEST"]._serialized_start = 4091
-    _globals["_MANAGEREQUEST"]._serialized_end = 4450
-    _globals["_MANAGEREQUEST_KIND"]._serialized_start = 4391
-    _globals["_MANAGEREQUEST_KIND"]._serialized_end = 4450
-    _globals["_MANAGERESPONSE"]._serialized_start = 4453
-    _globals["_MANAGERESPONSE"]._serialized_end = 4610
-    _globals["_RESETTIMEREQUEST"]._serialized_start = 4612
-    _globals["_RESETTIMEREQUEST"]._serialized_end = 4630
-    _globals["_RESETTIMERESPONSE"]._serialized_start = 4632
-    _globals["_RESETTIMERESPONSE"]._serialized_end = 4697
-    _globals["_MACHINES"]._serialized_start = 4700
-    _globals["_MACHINES"]._serialized_end = 5543
+  DESCRIPTOR._loaded_options = None
+  _globals['_CALLREQUEST']._serialized_start=86
+  _globals['_CALLREQUEST']._serialized_end=294
+  _globals['_HELD']._serialized_start=296
+  _globals['_HELD']._serialized_end=355
+  _globals['_SESSION']._serialized_start=357
+  _globals['_SESSION']._serialized_end=420
+  _globals['_CALLRESPONSE']._serialized_start=422
+  _globals['_CALLRESPONSE']._serialized_end=538
+  _globals['_CALLMANYREQUEST']._serialized_start=540
+  _globals['_CALLMANYREQUEST']._serialized_end=589
+  _globals['_CALLS']._serialized_start=591
+  _globals['_CALLS']._serialized_end=686
+  _globals['_CALLMANYRESPONSE']._serialized_start=688
+  _globals['_CALLMANYRESPONSE']._serialized_end=791
+  _globals['_CALLRESULTS']._serialized_start=793
+  _globals['_CALLRESULTS']._serialized_end=864
+  _globals['_CALLFAILURE']._serialized_start=867
+  _globals['_CALLFAILURE']._serialized_end=1086
+  _globals['_CALLFAILURE_CAUSE']._serialized_start=994
+  _globals['_CALLFAILURE_CAUSE']._serialized_end=1086
+  _globals['_OPENSESSIONRESPONSE']._serialized_start=1088
+  _globals['_OPENSESSIONRESPONSE']._serialized_end=1167
+  _globals['_EVENTSREQUEST']._serialized_start=1169
+  _globals['_EVENTSREQUEST']._serialized_end=1252
+  _globals['_EVENTSRESPONSE']._serialized_start=1255
+  _globals['_EVENTSRESPONSE']._serialized_end=1386
+  _globals['_SUBSCRIPTIONREQUEST']._serialized_start=1389
+  _globals['_SUBSCRIPTIONREQUEST']._serialized_end=1613
+  _globals['_SUBSCRIPTIONREQUEST_ACTION']._serialized_start=1566
+  _globals['_SUBSCRIPTIONREQUEST_ACTION']._serialized_end=1613
+  _globals['_SUBSCRIPTIONRESPONSE']._serialized_start=1615
+  _globals['_SUBSCRIPTIONRESPONSE']._serialized_end=1701
+  _globals['_MACHINEEVENT']._serialized_start=1703
+  _globals['_MACHINEEVENT']._serialized_end=1760
+  _globals['_TABLEKEYSREQUEST']._serialized_start=1762
+  _globals['_TABLEKEYSREQUEST']._serialized_end=1886
+  _globals['_TABLECURSOR']._serialized_start=1888
+  _globals['_TABLECURSOR']._serialized_end=1951
+  _globals['_TABLEKEYSRESPONSE']._serialized_start=1954
+  _globals['_TABLEKEYSRESPONSE']._serialized_end=2131
+  _globals['_INSPECTREQUEST']._serialized_start=2134
+  _globals['_INSPECTREQUEST']._serialized_end=2317
+  _globals['_INSPECTREQUEST_PART']._serialized_start=2275
+  _globals['_INSPECTREQUEST_PART']._serialized_end=2317
+  _globals['_INSPECTRESPONSE']._serialized_start=2320
+  _globals['_INSPECTRESPONSE']._serialized_end=2752
+  _globals['_INSPECTEDREWRITE']._serialized_start=2754
+  _globals['_INSPECTEDREWRITE']._serialized_end=2849
+  _globals['_INSPECTEDFIELD']._serialized_start=2851
+  _globals['_INSPECTEDFIELD']._serialized_end=2969
+  _globals['_INSPECTEDITEM']._serialized_start=2971
+  _globals['_INSPECTEDITEM']._serialized_end=3030
+  _globals['_INSPECTEDTIMER']._serialized_start=3033
+  _globals['_INSPECTEDTIMER']._serialized_end=3190
+  _globals['_CHANGETIMERSREQUEST']._serialized_start=3192
+  _globals['_CHANGETIMERSREQUEST']._serialized_end=3261
+  _globals['_CHANGETIMERSRESPONSE']._serialized_start=3263
+  _globals['_CHANGETIMERSRESPONSE']._serialized_end=3372
+  _globals['_INSPECTEDSUBSCRIPTION']._serialized_start=3374
+  _globals['_INSPECTEDSUBSCRIPTION']._serialized_end=3442
+  _globals['_INSPECTEDEVENT']._serialized_start=3444
+  _globals['_INSPECTEDEVENT']._serialized_end=3504
+  _globals['_LISTMACHINESREQUEST']._serialized_start=3506
+  _globals['_LISTMACHINESREQUEST']._serialized_end=3527
+  _globals['_LISTMACHINESRESPONSE']._serialized_start=3529
+  _globals['_LISTMACHINESRESPONSE']._serialized_end=3638
+  _globals['_MACHINEINFO']._serialized_start=3641
+  _globals['_MACHINEINFO']._serialized_end=3805
+  _globals['_METHODINFO']._serialized_start=3807
+  _globals['_METHODINFO']._serialized_end=3888
+  _globals['_MACHINEROW']._serialized_start=3890
+  _globals['_MACHINEROW']._serialized_end=3945
+  _globals['_EXPORTREQUEST']._serialized_start=3947
+  _globals['_EXPORTREQUEST']._serialized_end=3979
+  _globals['_EXPORTRESPONSE']._serialized_start=3981
+  _globals['_EXPORTRESPONSE']._serialized_end=4088
+  _globals['_MANAGEREQUEST']._serialized_start=4091
+  _globals['_MANAGEREQUEST']._serialized_end=4450
+  _globals['_MANAGEREQUEST_KIND']._serialized_start=4391
+  _globals['_MANAGEREQUEST_KIND']._serialized_end=4450
+  _globals['_MANAGERESPONSE']._serialized_start=4453
+  _globals['_MANAGERESPONSE']._serialized_end=4610
+  _globals['_RESETTIMEREQUEST']._serialized_start=4612
+  _globals['_RESETTIMEREQUEST']._serialized_end=4630
+  _globals['_RESETTIMERESPONSE']._serialized_start=4632
+  _globals['_RESETTIMERESPONSE']._serialized_end=4697
+  _globals['_MACHINES']._serialized_start=4700
+  _globals['_MACHINES']._serialized_end=5543
 # @@protoc_insertion_point(module_scope)

@@ -1,7 +1,6 @@
 """A campaign reports a run in which the violation happens, or else labels the failure as hypothetical."""
 
 import re
-import runpy
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from tercet.sim.violation import Violation
 
 from tests.support.paths import DOCS
 from tests.support.plans import seeded_plan
+from tests.tools.generate.outputs import updated
 from tests.tools.zoo.results import MutationResult
 
 #: A probe finds this bug before the first election.
@@ -139,7 +139,6 @@ def test_zoo_accepts_a_hypothetical_failure_only_with_a_reason() -> None:
 
 @pytest.mark.costly
 def test_guide_shows_the_outputs_of_its_commands() -> None:
-    updated = runpy.run_path(str(DOCS / "update_outputs.py"))["updated"]
     text = (DOCS / "campaigns.md").read_text()
     emptied = re.sub(r"```text\n.*?```", "```text\n```", text, flags=re.DOTALL)
-    assert updated(emptied) == text, "run: python docs/update_outputs.py"
+    assert updated(emptied) == text, "run: python -m tests.tools generate"

@@ -21,7 +21,8 @@ EXCUSED = [item for items in REASONS.values() for item in items.split()]
 def test_everything_is_exercised_or_has_a_reason() -> None:
     missing = sorted(inventory() - EXERCISED - set(EXCUSED))
     assert not missing, (
-        "exercise these and run `python -m tests.tools inventory`, or give a reason in not_exercised.yaml"
+        "exercise these and run `python -m tests.tools generate inventory`, "
+        "or give a reason in not_exercised.yaml"
     )
 
 

@@ -19,9 +19,8 @@ DOCUMENT = Path(__file__).parents[3] / "docs" / "openapi.json"
 
 
 def test_checked_in_document_matches_the_command_output() -> None:
-    """After an API change, run ``tercet openapi > docs/openapi.json``."""
     printed = CliRunner().invoke(openapi, [], catch_exceptions=False)
-    assert printed.output == DOCUMENT.read_text()
+    assert printed.output == DOCUMENT.read_text(), "run: python -m tests.tools generate"
     assert json.loads(printed.output) == document()
 
 

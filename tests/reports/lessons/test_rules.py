@@ -26,7 +26,7 @@ from tests.support.reports.phrases import untranslated, view_templates
 from tests.tools.rule_runs.search import find_run
 
 MAX_STEPS = 40
-STALE = "the core or a switch has changed; run: python -m tests.tools rule-runs"
+STALE = "the core or a switch has changed; run: python -m tests.tools generate rule-runs"
 
 each_rule = pytest.mark.parametrize("rule", catalog().rules, ids=lambda rule: rule.name)
 

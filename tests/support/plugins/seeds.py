@@ -2,7 +2,7 @@
 
 ``for seed in scan(range(1, 20))`` yields the seed stored in ``tests/seeds.json`` first, and then the others.
 A change to simulated code can invalidate a stored seed. That costs time, but fails no test.
-``python -m tests.tools seeds`` stores the last seed that each passing test took from its scan.
+``python -m tests.tools generate seeds`` stores the last seed that each passing test took from its scan.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class StoredSeeds:
 
     def pytest_configure(self, config: pytest.Config) -> None:
         config.addinivalue_line(
-            "markers", "scan: set on each test with that fixture, for `python -m tests.tools seeds`"
+            "markers", "scan: set on each test with that fixture, for `python -m tests.tools generate seeds`"
         )
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
@@ -63,7 +63,7 @@ class StoredSeeds:
             self._file.write_text(json.dumps(seeds | self._successful, indent=0, sort_keys=True) + "\n")
         elif stale := len(self._successful.items() - self._stored.items()):
             terminalreporter.line(
-                f"missing or outdated stored seeds: {stale}; `python -m tests.tools seeds` updates them"
+                f"missing or outdated stored seeds: {stale}; run `python -m tests.tools generate seeds`"
             )
 
     def _exists(self, test: str) -> bool:

@@ -9,14 +9,16 @@ import pytest
 from click.testing import CliRunner
 
 from tests.tools.__main__ import tools
+from tests.tools.generate.command import generate
 
 
-def test_help_lists_every_tool_and_each_has_its_own() -> None:
-    listing = CliRunner().invoke(tools, ["--help"]).stdout
-    context = click.Context(tools)
-    for name in tools.list_commands(context):
+@pytest.mark.parametrize("group", [tools, generate], ids=["tools", "generate"])
+def test_help_lists_every_tool_and_each_has_its_own(group: click.Group) -> None:
+    listing = CliRunner().invoke(group, ["--help"]).stdout
+    context = click.Context(group)
+    for name in group.list_commands(context):
         assert f"\n  {name} " in listing
-        assert tools.get_command(context, name).help
+        assert group.get_command(context, name).help
 
 
 def test_suite_stops_if_its_installation_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
+
+import click
 
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.reports.i18n import render_phrase
@@ -11,8 +12,10 @@ from tercet.reports.lessons.rule_plays import harm_summary, source_text
 from tercet.reports.lessons.rules import Rule, catalog
 from tercet.sim.faults.catalog import KINDS, Environment, Kind, Trait, needs_of
 
-PAGE = Path(__file__).with_name("faults.md")
-RULE_PAGES = {"en": PAGE.parent / "course/rules.md", "zh": PAGE.parent / "zh/course/rules.md"}
+from tests.support.paths import DOCS
+
+PAGE = DOCS / "faults.md"
+RULE_PAGES = {"en": DOCS / "course/rules.md", "zh": DOCS / "zh/course/rules.md"}
 _RULE_COLUMNS = {
     "en": "| Switch | Rule | Source | Without it | Harm | Run |",
     "zh": "| 开关 | 规则 | 出处 | 缺少它时 | 危害 | 运行 |",
@@ -84,7 +87,9 @@ def updated_rules(text: str, language: str) -> str:
     return introduction + marker + "\n".join(lines) + "\n"
 
 
-if __name__ == "__main__":
+@click.command()
+def main() -> None:
+    """Rewrite the tables of faults, workloads and rules."""
     for page_language, rule_page in RULE_PAGES.items():
         rule_page.write_text(updated_rules(rule_page.read_text("utf-8"), page_language), encoding="utf-8")
     PAGE.write_text(updated(PAGE.read_text(encoding="utf-8")), encoding="utf-8")

@@ -9,7 +9,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-PAGE = Path(__file__).with_name("campaigns.md")
+import click
+
+from tests.support.paths import DOCS
+
+PAGE = DOCS / "campaigns.md"
 #: The first and the last line of each excerpt, by the name in its marker.
 _EXCERPTS = {
     "failure": r"^seed \d+: invalid .*?^  report: [^\n]*",
@@ -59,5 +63,7 @@ def updated(text: str) -> str:
     return re.sub(r"<!-- output: (\w+) -->\n\n```text\n.*?```", block, text, flags=re.DOTALL)
 
 
-if __name__ == "__main__":
+@click.command()
+def main() -> None:
+    """Run the commands of docs/campaigns.md, and store their outputs there."""
     PAGE.write_text(updated(PAGE.read_text(encoding="utf-8")), encoding="utf-8")

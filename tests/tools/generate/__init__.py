@@ -1,0 +1,1 @@
+"""The generators of checked-in files. ``command.py`` lists them."""
