@@ -1,4 +1,4 @@
-/** The picture of one run: the ring and the logs. A what-if branch shows two boards side by side. */
+/** The picture of one run: the ring and the logs. A what-if branch has a second board. */
 
 import { element } from "./dom.js";
 import { drawLogs } from "./logs.js";
@@ -18,6 +18,7 @@ export class Board {
     this.heading = element(section, "h2", { hidden: "" });
     this.ring = new Ring(element(section, "div", { class: "diagram" }), this.timeline, onSelect);
     this.logs = element(section, "div", { class: "logs" });
+    this.drawnStep = null;
   }
 
   setHeading(text) {
@@ -32,5 +33,22 @@ export class Board {
     // The logs come first, because the ring gets the height that they leave.
     drawLogs(this.logs, this.timeline, states, step);
     this.ring.draw(states, step);
+    this.section.classList.remove("moving");
+    this.drawnStep = step;
+  }
+
+  /** Draw the moment at `fraction` of the time between two steps. */
+  drawBetween(from, to, fraction) {
+    const { times } = this.timeline;
+    const time = times[from] + (times[to] - times[from]) * fraction;
+    let step = from;
+    while (step + 1 < to && times[step + 1] <= time) {
+      step++;
+    }
+    if (step !== this.drawnStep) {
+      this.draw(step);
+    }
+    this.section.classList.add("moving");
+    this.ring.drawMessages(step, time, false);
   }
 }

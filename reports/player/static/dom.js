@@ -46,6 +46,10 @@ export function setVisible(target, isVisible) {
   target.style.display = isVisible ? "" : "none";
 }
 
+export function prefersReducedMotion() {
+  return matchMedia("(prefers-reduced-motion: reduce)").matches;
+}
+
 /** Return the color that the current theme gives to a variable of the style sheet, such as "leader". */
 export function themeColor(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();

@@ -41,6 +41,7 @@ export function drawControls(play) {
   byId("forward").textContent = translate("next ▶");
   byId("speed-label").firstElementChild.textContent = translate("speed");
   byId("filter-label").firstElementChild.textContent = translate("show");
+  byId("all-fields-label").lastElementChild.textContent = translate("show all details");
   byId("keys").textContent = translate("← → step · space play · B black · F full screen · N notes");
   const filters = ["milestones", "state changes", "all messages", "every step"];
   filters.forEach((name, position) => {

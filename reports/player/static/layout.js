@@ -129,6 +129,13 @@ export class Layout {
     return { ...labels, y: Math.min(shape.y, labels.y), height: shape.height + labels.height };
   }
 
+  /** Return whether a box is inside the diagram, and meets none of the boxes `occupied`. */
+  isFree(box, occupied) {
+    const fitsInX = box.x > 0 && box.x + box.width < this.width;
+    const fitsInY = box.y > 0 && box.y + box.height < this.height;
+    return fitsInX && fitsInY && !occupied.some((other) => boxesMeet(box, other, 1));
+  }
+
   /** Return the boxes of all shapes and labels. */
   occupiedBoxes() {
     return this.places.filter(Boolean).flatMap((place) => [this.shapeBox(place), this.labelsBox(place)]);

@@ -1,6 +1,7 @@
 /** The legend. Its samples are drawn by the functions and styles that draw the player. */
 
 import { button, byId, element } from "./dom.js";
+import { isHidden } from "./fields.js";
 import { translate } from "./i18n.js";
 import { drawEntry, drawSnapshot } from "./logs.js";
 import { MemberShape } from "./member.js";
@@ -54,19 +55,19 @@ function text(content) {
   return (parent) => element(parent, "b", {}, translate(content));
 }
 
-/** Return the sections in the current language, each as a heading and rows of a sample and its meaning. */
+/** Return each section as a heading and rows. A row has a sample, its meaning and any field that it needs. */
 function sections() {
   const members = [
-    [role("follower"), translate("follower")],
-    [role("pre-candidate"), translate("pre-candidate")],
-    [role("candidate"), translate("candidate")],
-    [role("leader"), translate("leader")],
-    [member({ seat: MEMBERSHIP.indexOf("learner") }), translate("A learner, which does not vote")],
+    [role("follower"), translate("follower"), "role"],
+    [role("pre-candidate"), translate("pre-candidate"), "role"],
+    [role("candidate"), translate("candidate"), "role"],
+    [role("leader"), translate("leader"), "role"],
+    [member({ seat: MEMBERSHIP.indexOf("learner") }), translate("A learner, which does not vote"), "role"],
     [member({ up: false }), translate("Down. Its term and its faded log are the last known ones.")],
-    [text("? unknown"), translate("In a live trace: no steps are recorded. It may be down, or running.")],
-    [member({ clock: [7, 10] }), translate("The election timer. It expires when the ring is full.")],
+    [text("? unknown"), translate("In a live trace: no steps are recorded. It may be down, or running."), "role"],
+    [member({ clock: [7, 10] }), translate("The election timer. It expires when the ring is full."), "timer"],
     [member({}, true), translate("The member that takes this step")],
-    [text("joint"), translate("It needs majorities of the old and the new voters.")],
+    [text("joint"), translate("It needs majorities of the old and the new voters."), "role"],
   ];
   const messages = [
     [message("append", "flying"), translate("A request in flight")],
@@ -74,21 +75,21 @@ function sections() {
     [message("append", "held"), translate("A message that is delayed")],
     [message("append", "arrived"), translate("The message that arrives in this step")],
     [message("append", "lost"), translate("A message that is lost, or never arrives in this trace")],
-    [text("♥"), translate("A heartbeat, or its response")],
+    [text("♥"), translate("A heartbeat, or its response"), "messages"],
     [link(2), translate("A link that is cut")],
     [link(1), translate("A link that is cut in the direction of the red arrow")],
   ];
   const logs = [
     [entry({}), translate("Entry 3, of term 2. This member does not know it to be committed.")],
     [entry({ isCommitted: true }), translate("Filled: committed")],
-    [entry({ isCommitted: true, isApplied: true }), translate("Check mark: applied to the state machine")],
+    [entry({ isCommitted: true, isApplied: true }), translate("Check mark: applied to the state machine"), "applied"],
     [entry({ isUnsynced: true }), translate("Stripes: only in memory, because the disk is stalled")],
     [entry({ isNew: true }), translate("Outline: written in this step")],
-    [entry({ isInConflict: true }), translate("Underline: another log has a different term at this index")],
-    [snapshot(), translate(["a snapshot replaces the entries up to index {0}", 6])],
-    [text("no-op"), translate("The empty entry of a new leader")],
-    [text("+n4 -n4"), translate("Add n4 as a voter; remove n4")],
-    [text("~n4"), translate("Add n4 as a learner")],
+    [entry({ isInConflict: true }), translate("Underline: another log has a different term at this index"), "term"],
+    [snapshot(), translate(["a snapshot replaces the entries up to index {0}", 6]), "index"],
+    [text("no-op"), translate("The empty entry of a new leader"), "no-op"],
+    [text("+n4 -n4"), translate("Add n4 as a voter; remove n4"), "role"],
+    [text("~n4"), translate("Add n4 as a learner"), "role"],
   ];
   return [
     [translate("Members"), members],
@@ -109,7 +110,7 @@ export function openLegend() {
     const section = element(columns, "section");
     element(section, "h3", {}, title);
     const list = element(section, "dl");
-    for (const [drawSample, meaning] of rows) {
+    for (const [drawSample, meaning] of rows.filter(([, , field]) => !isHidden(field))) {
       drawSample(element(list, "dt"));
       element(list, "dd", {}, meaning);
     }

@@ -1,6 +1,7 @@
 /** The members' logs, aligned by index so that conflicts are visible. A position is an index minus 1. */
 
 import { classes, element } from "./dom.js";
+import { isHidden } from "./fields.js";
 import { clamp } from "./geometry.js";
 import { translate } from "./i18n.js";
 
@@ -123,7 +124,8 @@ export function drawEntry(row, entry) {
     differs: isInConflict,
     empty: label === "no-op",
   };
-  const cell = element(row, "div", { class: classes("cell", looks), style: termStyle(term), title });
+  const attributes = isHidden("term") ? { style: termStyle(1) } : { style: termStyle(term), title };
+  const cell = element(row, "div", { class: classes("cell", looks), ...attributes });
   element(cell, "span", { class: "at" }, index);
   element(cell, "span", { class: "of" }, `t${term}`);
   element(cell, "span", { class: "what" }, translate(label));

@@ -71,7 +71,7 @@ function toggleFullScreen() {
 
 /** Return whether a key belongs to the browser, a dialog or the focused control. */
 function isForeignKey({ key, target, ctrlKey, metaKey, altKey }) {
-  const pressesButton = target.tagName === "BUTTON" && (key === " " || key === "Enter");
+  const pressesButton = target.matches?.("button, [type=checkbox]") && (key === " " || key === "Enter");
   const hasDialog = document.querySelector("dialog[open]") !== null;
   return ctrlKey || metaKey || altKey || pressesButton || target.tagName === "SELECT" || hasDialog;
 }
@@ -101,6 +101,7 @@ function connectControls() {
     byId(id).addEventListener("click", action);
   }
   byId("scrub").addEventListener("input", (event) => player.jumpTo(Number(event.target.value)));
+  byId("all-fields").addEventListener("change", () => player.redraw());
   byId("filter").addEventListener("change", () => player.applyFilter());
   byId("overview").addEventListener("pointerdown", (event) => {
     event.target.setPointerCapture(event.pointerId);

@@ -1,6 +1,7 @@
 /** One member in the ring: a shape for its role, its election timer, its labels and a badge. */
 
 import { classes, element, setAttributes, setVisible } from "./dom.js";
+import { isHidden } from "./fields.js";
 import { circlePath, coordinates, polygonPath, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
 import { FOLLOWER, LEADER, MEMBERSHIP, ROLES } from "./timeline.js";
@@ -8,7 +9,7 @@ import { FOLLOWER, LEADER, MEMBERSHIP, ROLES } from "./timeline.js";
 const CROWN = "M-11 0L-13 -11L-6 -5L0 -14L6 -5L13 -11L11 0Z";
 /** In multiples of the shape's radius. */
 const TIMER_RADIUS = 1.25;
-const HALO_RADIUS = 1.37;
+const HIGHLIGHT_RADIUS = 1.37;
 
 /** The badge of each kind of stall. */
 const STALL_BADGES = {
@@ -18,11 +19,11 @@ const STALL_BADGES = {
   install: "slow install",
 };
 
-function shapePath(state, radius) {
-  if (!state.up || state.role === FOLLOWER) {
+function shapePath(role, radius) {
+  if (role === FOLLOWER) {
     return circlePath(radius);
   }
-  if (state.role === LEADER) {
+  if (role === LEADER) {
     return polygonPath(6, radius * 1.12, Math.PI / 6);
   }
   return polygonPath(4, radius * 1.16, 0);
@@ -30,7 +31,7 @@ function shapePath(state, radius) {
 
 function roleText(state, hasGaps) {
   if (state.up) {
-    return ROLES[state.role];
+    return isHidden("role") ? "" : ROLES[state.role];
   }
   if (hasGaps) {
     return "? unknown";
@@ -61,32 +62,32 @@ export class MemberShape {
   /** @param {SVGElement} group An empty group, whose origin is the center of the shape. */
   constructor(group) {
     this.group = group;
-    this.halo = element(group, "circle", { class: "halo" });
+    this.highlight = element(group, "rect", { class: "highlight", rx: 6 });
     this.timerTrack = element(group, "circle", { class: "clock-back" });
-    this.timer = element(group, "circle", { class: "clock", transform: "rotate(-90)" });
+    this.timer = element(group, "circle", { class: "clock", transform: "rotate(-90)", pathLength: 1 });
     this.outline = element(group, "path", { class: "shape" });
     this.crown = element(group, "path", { class: "crown" });
   }
 
   /** `isActive` marks the member that takes the current step. */
   draw(state, radius, isActive) {
-    const look = state.up ? `role-${state.role} seat-${state.seat}` : "down";
+    const role = state.up && !isHidden("role") ? state.role : FOLLOWER;
+    const look = state.up ? `role-${role} seat-${state.seat}` : "down";
     this.group.setAttribute("class", classes(`node ${look}`, { active: isActive }));
-    this.halo.setAttribute("r", radius * HALO_RADIUS);
-    this.outline.setAttribute("d", shapePath(state, radius));
+    const half = radius * HIGHLIGHT_RADIUS;
+    setAttributes(this.highlight, { x: -half, y: -half, width: 2 * half, height: 2 * half });
+    this.outline.setAttribute("d", shapePath(role, radius));
     setAttributes(this.crown, {
-      d: state.up && state.role === LEADER ? CROWN : "",
+      d: role === LEADER ? CROWN : "",
       transform: `translate(0 ${-0.42 * radius}) scale(${radius / 62})`,
     });
     for (const circle of [this.timerTrack, this.timer]) {
       circle.setAttribute("r", radius * TIMER_RADIUS);
-      circle.style.strokeWidth = Math.max(2.5, radius * 0.075);
+      circle.style.strokeWidth = Math.max(2.5, radius * 0.13);
     }
     const [elapsed, timeout] = state.clock;
     const fraction = timeout ? Math.min(1, elapsed / timeout) : 0;
-    const circumference = 2 * Math.PI * TIMER_RADIUS * radius;
-    setVisible(this.timer, elapsed > 0);
-    this.timer.setAttribute("stroke-dasharray", `${fraction * circumference} ${circumference}`);
+    this.timer.setAttribute("stroke-dasharray", `${fraction} 1`);
   }
 }
 
@@ -150,9 +151,10 @@ export class Member {
       seat: MEMBERSHIP[state.seat],
       joint: state.joint,
     });
-    const term = translate(["term {0}", state.term]);
+    const term = isHidden("term") ? "" : translate(["term {0}", state.term]);
     const vote = translate(state.vote >= 0 ? ["voted {0}", this.timeline.nameOf(state.vote)] : "no vote");
     const detail = layout.isSlim ? term : vote;
+    setVisible(this.detail, layout.isSlim || !isHidden("vote"));
     this.term.textContent = state.crashed && !state.started ? "" : term;
     this.role.textContent = translate(roleText(state, this.timeline.hasGaps));
     this.detail.textContent = state.started ? detail : "";

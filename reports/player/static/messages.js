@@ -1,7 +1,8 @@
 /** The messages in the ring. Each has a trail, an arrowhead or a cross, and a label if there is space. */
 
 import { classes, element } from "./dom.js";
-import { boxesMeet, clamp, coordinates, direction, textWidth } from "./geometry.js";
+import { isHidden } from "./fields.js";
+import { clamp, coordinates, direction, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
 
 export const ARROWHEAD = "M10 0L-8 -8L-4 0L-8 8Z";
@@ -10,8 +11,12 @@ export const CROSS = "M-7 -7L7 7M-7 7L7 -7";
 const TRAIL_LENGTH = 0.34;
 const TRAIL_SEGMENTS = 8;
 /** The positions to try for a label, as fractions of the curve behind the arrowhead. */
-const LABEL_OFFSETS = [0, 0.1, 0.2, 0.32, -0.12, 0.45];
+const LABEL_OFFSETS = [0.08, 0, 0.2, TRAIL_LENGTH];
+/** The distances to try between a label and its arrow, in pixels. */
+const LABEL_GAPS = [11, 30];
 const LABELS = { beat: "♥", "beat+": "♥", read: "ReadIndex", "read+": "read ok" };
+/** Until a lesson introduces the messages, only these kinds are drawn. */
+const PLAIN_LABELS = { append: "copy", "append+": "stored" };
 
 /**
  * Return a short label, which is derived from the phrases of `reports/trace/describe.py`.
@@ -19,6 +24,9 @@ const LABELS = { beat: "♥", "beat+": "♥", read: "ReadIndex", "read+": "read 
  * @returns {Phrase}
  */
 export function shortLabel({ kind, text }) {
+  if (isHidden("messages")) {
+    return PLAIN_LABELS[kind];
+  }
   const [template, ...values] = Array.isArray(text) ? text : [text];
   if (template === "{0}, round={1}") {
     return shortLabel({ kind, text: values[0] });
@@ -77,6 +85,20 @@ class Curve {
     return { x: along("x"), y: along("y") };
   }
 
+  /** Yield the possible centers of a label, best first, each with its point on the trail. */
+  *labelPositions(progress, width, height) {
+    const { x, y } = this.normal;
+    for (const gap of LABEL_GAPS) {
+      const distance = gap + (Math.abs(x) * width + Math.abs(y) * height) / 2;
+      for (const offset of LABEL_OFFSETS) {
+        const anchor = this.pointAt(Math.max(0, progress - offset));
+        for (const shift of [distance, -distance]) {
+          yield { anchor, center: { x: anchor.x + x * shift, y: anchor.y + y * shift } };
+        }
+      }
+    }
+  }
+
   /** Return the SVG path of the trail that ends at `progress`. */
   trailPath(progress) {
     const start = Math.max(0, progress - TRAIL_LENGTH);
@@ -104,12 +126,14 @@ export class Messages {
     this.occupied = [];
   }
 
-  /** Replace the drawn messages. */
-  draw(messages, layout) {
+  /** Replace the drawn messages. Their labels avoid the members and the boxes `reserved`. */
+  draw(messages, layout, reserved) {
     this.trails.replaceChildren();
     this.heads.replaceChildren();
-    this.occupied = layout.occupiedBoxes();
-    const visible = messages.filter(({ flight }) => layout.places[flight.sender] && layout.places[flight.to]);
+    this.occupied = [...layout.occupiedBoxes(), ...reserved];
+    const visible = messages
+      .filter(({ flight }) => layout.places[flight.sender] && layout.places[flight.to])
+      .filter(({ flight }) => !isHidden("messages") || flight.kind in PLAIN_LABELS);
     // All arrows come first, so that no label covers an arrowhead.
     const arrows = visible.map((message) => this.drawArrow(message, layout));
     for (const arrow of arrows) {
@@ -142,34 +166,22 @@ export class Messages {
     return { message, curve, progress, group };
   }
 
-  /** Put the label at the first free position beside the arrow. Omit it if there is none. */
+  /** Put the label at the first free position, with a line to its arrow. Omit it if there is none. */
   drawLabel({ message, curve, progress, group }, layout) {
     const label = shortLabel(message.flight);
     const text = translate(message.status === "lost" ? ["{0} lost", label] : label);
-    const fontSize = Math.max(11, layout.fontSize * 0.95);
-    const width = textWidth(text, fontSize, 650) + 4;
-    const height = fontSize * 1.15;
-    const { normal } = curve;
-    const distance = 12 + (Math.abs(normal.x) * width + Math.abs(normal.y) * height) / 2;
-    for (const offset of LABEL_OFFSETS) {
-      const anchor = curve.pointAt(clamp(progress - offset, 0, 1));
-      for (const side of [1, -1]) {
-        const x = anchor.x + side * normal.x * distance - width / 2;
-        const y = anchor.y + side * normal.y * distance - height / 2;
-        const box = { x, y, width, height };
-        if (this.isFree(box, layout)) {
-          this.occupied.push(box);
-          const style = `font-size:${fontSize}px`;
-          element(group, "text", { x: x + width / 2, y: y + height * 0.82, style }, text);
-          return;
-        }
+    const fontSize = Math.max(11, layout.fontSize * 0.82);
+    const width = textWidth(text, fontSize, 650) + 8;
+    const height = fontSize * 1.35;
+    for (const { anchor, center } of curve.labelPositions(progress, width, height)) {
+      const box = { x: center.x - width / 2, y: center.y - height / 2, width, height };
+      if (layout.isFree(box, this.occupied)) {
+        this.occupied.push(box);
+        element(group, "path", { class: "tag", d: `M${coordinates(anchor)}L${coordinates(center)}` });
+        element(group, "rect", { class: "tag", ...box, rx: 5 });
+        element(group, "text", { x: center.x, y: center.y + fontSize * 0.35, "font-size": fontSize }, text);
+        return;
       }
     }
-  }
-
-  isFree(box, layout) {
-    const fitsInX = box.x > 0 && box.x + box.width < layout.width;
-    const fitsInY = box.y > 0 && box.y + box.height < layout.height;
-    return fitsInX && fitsInY && !this.occupied.some((other) => boxesMeet(box, other, 1));
   }
 }

@@ -4,8 +4,9 @@ import { parseAddress, storeAddress } from "./address.js";
 import { Board } from "./board.js";
 import { isCoreRequested } from "./core.js";
 import { drawChapters, drawCourse } from "./course.js";
-import { button, byId, classes, element } from "./dom.js";
+import { button, byId, classes, element, prefersReducedMotion } from "./dom.js";
 import { drawFailure } from "./failure.js";
+import { hideFields, isHidden } from "./fields.js";
 import { openLogsForm } from "./forms.js";
 import { clamp } from "./geometry.js";
 import { translate } from "./i18n.js";
@@ -25,13 +26,15 @@ import {
 } from "./rules.js";
 import { drawInitialLogs, drawStep, drawViolation, EventList } from "./steps.js";
 import { branchStops, lessonStops, newRunStops, traceStops } from "./stops.js";
-import { drawExercises, drawStory } from "./story.js";
+import { drawExercises, drawStory, readingMs } from "./story.js";
 import { CONTINUE, describeTurns, isInterrupted, lastSharedStep, NEW_RUN, runBranch } from "./what_if.js";
 
-/** How long the messages move between two stops: after a key press, and in playback at normal speed. */
-const STEP_MS = 420;
-const LESSON_PLAYBACK_MS = 1600;
-const TRACE_PLAYBACK_MS = 600;
+/** How long the picture moves between two stops: for each step between them, at least, and at most. */
+const STEP_MS = 50;
+const MIN_MOVE_MS = 420;
+const MAX_MOVE_MS = 3000;
+/** How long playback stays at a stop. A lesson or a branch adds the time to read its new text. */
+const REST_MS = 300;
 
 /**
  * Return the index of a step among the steps of a newer view, or else of the most similar one. Indexes change
@@ -73,6 +76,8 @@ export class Player {
   requestedTurns = null;
   /** The cursor in the original run before the branch, to which a new run returns. */
   originalCursor = 0;
+  /** Whether the user has asked to see the original run beside a branch. */
+  isComparing = false;
   /** Whether the cursor advances by itself. */
   isPlaying = false;
   /** The ID of the pending animation frame. */
@@ -89,6 +94,10 @@ export class Player {
   /** Whether the branch shares no step with the original run, which is then hidden. */
   get isNewRun() {
     return this.isBranch && lastSharedStep(this.turns) === NEW_RUN;
+  }
+
+  get showsBothRuns() {
+    return this.isBranch && this.isComparing && !this.isNewRun;
   }
 
   get isLesson() {
@@ -167,6 +176,7 @@ export class Player {
     this.pause();
     this.play = play;
     this.turns = [];
+    hideFields([]);
     this.setRequest(null);
     byId("course").hidden = play !== null;
     document.querySelector("main").hidden = play === null;
@@ -183,7 +193,7 @@ export class Player {
     this.showViews([view]);
     this.goToStep(step);
     if (this.isPlaying) {
-      this.playNext(); // moving the cursor has cancelled the animation
+      this.rest(); // moving the cursor has cancelled the animation
     }
   }
 
@@ -191,11 +201,9 @@ export class Player {
   showViews(views) {
     const box = byId("boards");
     box.replaceChildren();
-    box.className = views.length > 1 && !this.isNewRun ? "two" : "";
     this.boards = views.map(
       (view, board) => new Board(box, view, (selection, event) => this.onSelect(board, selection, event)),
     );
-    this.boards[0].section.hidden = this.isNewRun;
     this.numbering = this.play.failure ? new LabNumbering(this.timeline) : new TraceNumbering(this.timeline);
     this.updateStops();
   }
@@ -260,59 +268,81 @@ export class Player {
     this.applyFilter(step);
   }
 
-  /** End the playback, and advance by one stop. In a lesson, the messages move there. */
+  /** End the playback, and advance by one stop. Except in a trace, the picture moves there. */
   advance() {
-    const from = this.stop?.step;
-    this.jumpTo(this.cursor + 1);
-    const to = this.stop?.step;
-    const isAnimated = this.isLesson && !matchMedia("(prefers-reduced-motion: reduce)").matches;
-    if (isAnimated && to > from) {
-      this.animateMessages(from, to, STEP_MS, () => this.boards[0].draw(to));
+    this.pause();
+    if (this.isTrace) {
+      this.goTo(this.cursor + 1);
+    } else {
+      this.moveToNextStop(() => {});
     }
   }
 
-  animateMessages(fromStep, toStep, durationMs, onEnd) {
-    const { times } = this.timeline;
-    const startTime = times[fromStep] ?? 0;
-    const began = performance.now();
-    const drawFrame = (now) => {
-      const fraction = (now - began) / durationMs;
+  /** Show the texts of the next stop, play the steps that lead to it on the last board, and call `onEnd`. */
+  moveToNextStop(onEnd) {
+    const position = this.boards.length - 1;
+    const board = this.boards[position];
+    const from = this.stepOn(position);
+    this.goTo(this.cursor + 1);
+    const to = this.stepOn(position);
+    const steps = board.timeline.steps.slice(from + 1, to + 1);
+    const startsCluster = from < 0 || steps.some((step) => step.kind === "reset");
+    if (!steps.length || startsCluster || prefersReducedMotion()) {
+      onEnd();
+      return;
+    }
+    const durationMs = this.isTrace ? MIN_MOVE_MS : clamp(steps.length * STEP_MS, MIN_MOVE_MS, MAX_MOVE_MS);
+    const finish = () => {
+      board.draw(to);
+      onEnd();
+    };
+    this.animate(durationMs, finish, (fraction) => board.drawBetween(from, to, fraction));
+  }
+
+  /** Call `onFrame` with the elapsed fraction of a duration at the selected speed, and then `onEnd`. */
+  animate(durationMs, onEnd, onFrame = () => {}) {
+    let fraction = 0;
+    let previousMs = null;
+    const drawFrame = (nowMs) => {
+      fraction += ((nowMs - (previousMs ?? nowMs)) * Number(byId("speed").value)) / durationMs;
+      previousMs = nowMs;
       if (fraction >= 1) {
         onEnd();
         return;
       }
-      const time = startTime + (times[toStep] - startTime) * fraction;
-      this.boards[0].ring.drawMessages(fromStep, time, false);
+      onFrame(fraction);
       this.frame = requestAnimationFrame(drawFrame);
     };
-    cancelAnimationFrame(this.frame);
-    drawFrame(began);
+    onFrame(0);
+    this.frame = requestAnimationFrame(drawFrame);
   }
 
   togglePlayback() {
     if (this.isPlaying) {
-      this.jumpTo(this.cursor); // replaces the moving messages with those of the stop
+      this.jumpTo(this.cursor); // replaces the moving picture with that of the stop
       return;
-    }
-    if (this.isAtEnd) {
-      this.goTo(0);
     }
     this.isPlaying = true;
     this.drawPlayButton();
-    this.playNext();
+    if (this.isAtEnd) {
+      this.goTo(0);
+      this.rest();
+    } else {
+      this.moveToNextStop(() => this.rest());
+    }
   }
 
-  playNext() {
-    if (this.isAtEnd) {
+  /** In playback, stay at this stop while the audience reads. A question or the last stop ends playback. */
+  rest() {
+    if (this.isAtEnd || this.stop.isQuestion) {
       this.pause();
       return;
     }
-    const normalMs = this.isLesson ? LESSON_PLAYBACK_MS : TRACE_PLAYBACK_MS;
-    const durationMs = normalMs / Number(byId("speed").value);
-    this.animateMessages(this.stop.step, this.stops[this.cursor + 1].step, durationMs, () => {
-      this.goTo(this.cursor + 1);
-      this.playNext();
-    });
+    const previous = this.stops[this.cursor - 1];
+    const hasNewCaption = this.isLesson && (previous?.stage !== this.stop.stage || previous.isQuestion);
+    const captionMs = hasNewCaption ? readingMs(byId("story").innerText) : 0;
+    const descriptionMs = this.isTrace ? 0 : readingMs(byId("now").innerText);
+    this.animate(REST_MS + captionMs + descriptionMs, () => this.moveToNextStop(() => this.rest()));
   }
 
   pause() {
@@ -344,7 +374,7 @@ export class Player {
     this.drawPlayButton();
     this.goTo(this.cursor);
     if (this.isPlaying) {
-      this.playNext();
+      this.rest();
     }
   }
 
@@ -355,6 +385,11 @@ export class Player {
   /** Draw the current stop. */
   draw() {
     const { play, stop, cursor } = this;
+    const laterFields = (this.isLesson && play.stages[stop.stage].hidden) || [];
+    byId("all-fields-label").hidden = !laterFields.length;
+    hideFields(byId("all-fields").checked ? [] : laterFields);
+    byId("boards").classList.toggle("two", this.showsBothRuns);
+    this.boards[0].section.hidden = this.isBranch && !this.showsBothRuns;
     // The texts come first, because they can change the space that remains for the boards.
     byId("story").hidden = !this.isLesson;
     byId("now").replaceChildren();
@@ -404,7 +439,7 @@ export class Player {
     drawStory(play, stop, () => this.advance());
     drawRuleLinks(byId("story"), play);
     drawChapters(play, stops, cursor, (start) => this.jumpTo(start));
-    if (!stop.isQuestion && stop.step !== stage.picture) {
+    if (!stop.isQuestion && stop.step !== stage.picture && !isHidden("steps")) {
       const since = stops[cursor - 1]?.step;
       drawStep(byId("now"), timeline, stop.step, { showsDifferences: !stage.difference, since });
     }
@@ -428,8 +463,10 @@ export class Player {
       });
     }
     drawViolation(box, branch.timeline, branchStep);
-    drawStep(box, original.timeline, step, { heading: translate("original run"), since: previous?.step });
-    drawViolation(box, original.timeline, step);
+    if (this.showsBothRuns) {
+      drawStep(box, original.timeline, step, { heading: translate("original run"), since: previous?.step });
+      drawViolation(box, original.timeline, step);
+    }
     byId("position").textContent = `${this.cursor + 1} / ${this.stops.length}`;
   }
 
@@ -454,6 +491,10 @@ export class Player {
       const continued = [...this.turns, { at: lastStep, do: [CONTINUE] }];
       this.drawViolationButton(row);
       button(row, translate("continue"), () => this.showBranch(continued, () => this.stopAfterEvent()));
+      if (!this.isNewRun) {
+        const attributes = { "aria-pressed": this.isComparing };
+        button(row, translate("compare with the original run"), () => this.toggleComparison(), attributes);
+      }
       button(row, translate("back to the original run"), () => this.leaveBranch());
       element(row, "a", { href, download: "what-if.trace", class: "button" }, translate("save"));
     }
@@ -484,6 +525,11 @@ export class Player {
   }
 
   // -- what-if branches ----------------------------------------------------------------------------
+
+  toggleComparison() {
+    this.isComparing = !this.isComparing;
+    this.redraw();
+  }
 
   onSelect(board, selection, event) {
     if (!this.play.trace) {
@@ -523,7 +569,7 @@ export class Player {
   }
 
   /**
-   * Compute a branch, and show it beside the original run.
+   * Compute a branch, and show it.
    * @param {Turn[]} turns
    * @param {() => number} chooseCursor Called when `stops` are those of the branch.
    * @returns {Promise<string>} Why the branch is invalid, for the user; "" if it is not.

@@ -4,6 +4,7 @@
  * @typedef {{member: number} | {link: number[]} | {message: DrawnMessage}} Selection What the user clicked.
  */
 
+import { drawClient } from "./client.js";
 import { element, setAttributes, setVisible } from "./dom.js";
 import { coordinates, direction, pointBetween } from "./geometry.js";
 import { language, translate } from "./i18n.js";
@@ -69,6 +70,8 @@ export class Ring {
         this.links.push({ ends, group });
       }
     }
+    this.client = element(this.svg, "g");
+    this.clientBoxes = [];
     // The messages' trails lie below the members, and their heads above.
     const trails = element(this.svg, "g");
     this.members = timeline.nodes.map(
@@ -92,12 +95,15 @@ export class Ring {
     for (const link of this.links) {
       this.updateLink(link, step);
     }
+    const client = this.timeline.clientAt(step);
+    this.client.replaceChildren();
+    this.clientBoxes = client ? drawClient(this.client, client, this.layout) : [];
     this.drawMessages(step, this.timeline.times[step] ?? 0, true);
   }
 
   /** Draw only the messages. The arguments are those of `Timeline.messagesAt`. */
   drawMessages(step, time, isResting) {
-    this.messages.draw(this.timeline.messagesAt(step, time, isResting), this.layout);
+    this.messages.draw(this.timeline.messagesAt(step, time, isResting), this.layout, this.clientBoxes);
   }
 
   updateLayout(present) {

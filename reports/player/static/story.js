@@ -4,6 +4,16 @@ import { button, byId, classes, element } from "./dom.js";
 import { localize, translate } from "./i18n.js";
 import { drawDifference } from "./steps.js";
 
+/** Reading speeds: 200 words or 300 Chinese characters per minute. */
+const WORD_MS = 300;
+const CHARACTER_MS = 200;
+
+/** Return how long an audience needs to read a text. */
+export function readingMs(text) {
+  const count = (pattern) => text.match(pattern)?.length ?? 0;
+  return count(/\w+/g) * WORD_MS + count(/\p{Script=Han}/gu) * CHARACTER_MS;
+}
+
 /** Return the stage that starts the chapter of a stop, or undefined if no chapter has started. */
 function chapterStart(play, stop) {
   return play.stages.findLast((stage, position) => position <= stop.stage && stage.chapter);

@@ -26,6 +26,8 @@ const MAX_EXAMINED = 600;
 /** In multiples of the usual latency: when a message counts as held, and how long a lost one is shown. */
 const HELD_LATENCIES = 6;
 const LOST_LATENCIES = 2.5;
+/** The progress of a message that has just been sent. It separates the arrows of a broadcast. */
+const FIRST_PROGRESS = 0.35;
 
 /** Return the state of a member that has not started. */
 export function initialMemberState() {
@@ -93,6 +95,7 @@ export class Timeline {
     this.flights = view.flights;
     /** Whether steps and log entries can be missing, as in a live recording. */
     this.hasGaps = view.has_gaps;
+    this.hasClient = view.steps.some((step) => step.client);
     /** The time of each step, in ns since the view's origin. */
     this.times = view.steps.map((step) => step.time_ns - view.origin_ns);
     /** The members' states before every `KEYFRAME_STEPS`-th step. */
@@ -168,6 +171,15 @@ export class Timeline {
   /** Return the links that are cut after a step, as [sender, receiver, both ways]. */
   cutLinksAt(step) {
     return this.cutChanges.findLast((change) => change.step <= step)?.links ?? [];
+  }
+
+  /** Return the newest `StepView.client` of the cluster, [] if it has none yet, or null if no step has one. */
+  clientAt(step) {
+    if (!this.hasClient) {
+      return null;
+    }
+    const isChange = ({ client, kind }, index) => index <= step && (client || kind === "reset");
+    return this.steps.findLast(isChange)?.client ?? [];
   }
 
   /** Return the names of the rules that are disabled after a step. */
@@ -265,10 +277,11 @@ export class Timeline {
     if (end >= 0) {
       const duration = this.times[end] - this.times[flight.left];
       const fraction = duration ? Math.min(1, age / duration) : 0;
-      return { progress: flight.arrived >= 0 ? fraction : fraction / 2, status };
+      const lastProgress = flight.arrived >= 0 ? 1 : 0.5;
+      return { progress: FIRST_PROGRESS + (lastProgress - FIRST_PROGRESS) * fraction, status };
     }
     if (flight.pending) {
-      return { progress: Math.min(latencies, 0.5), status };
+      return { progress: Math.min(FIRST_PROGRESS + latencies, 0.5), status };
     }
     // The message never arrives, and the trace does not report its loss. A branch starts without it.
     return latencies < LOST_LATENCIES ? { progress: 0.5, status: "lost" } : null;

@@ -88,5 +88,6 @@ def test_write_through_isolated_leader_is_overwritten_after_healing(
         # The original run has x=2 at the index and term of this write.
         choose(page, "[data-node=n2]", "a client writes through it")
         assert page.evaluate(logs).count("new") == 3
+        page.evaluate("document.querySelector('#what-if [aria-pressed]').click()")
         assert "x=2" in page.evaluate("document.querySelector('.logs').textContent")
         assert page.evaluate("problems") == []

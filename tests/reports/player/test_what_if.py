@@ -23,6 +23,7 @@ from tercet.reports.player.what_if import Branch, WhatIfRequest, handle_request,
 from tercet.sim.model.transcript import BadCommand, fork
 
 from tests.support.reports.browser import Browser, needs_browser
+from tests.support.reports.player.board import press_button
 from tests.support.sim import load
 
 
@@ -135,7 +136,7 @@ def test_server_rejects_foreign_and_malformed_requests(served: PlayerServer) -> 
 
 
 @needs_browser
-def test_click_shows_both_branches_side_by_side(served: PlayerServer, tmp_path: Path) -> None:
+def test_click_shows_the_branch_alone_and_both_runs_on_request(served: PlayerServer, tmp_path: Path) -> None:
     with Browser(tmp_path) as page:
         page.open(served.address)
         page.press("ArrowRight")
@@ -146,6 +147,10 @@ def test_click_shows_both_branches_side_by_side(served: PlayerServer, tmp_path: 
         page.evaluate(f"{rows}.find(each => each.textContent === 'it crashes').click()")
         page.wait("document.querySelectorAll('.board').length === 2")
         page.press("PageDown")
+        visible = "[...document.querySelectorAll('.board')].map(board => board.checkVisibility())"
+        assert page.evaluate(visible) == [False, True]
+        press_button(page, "compare with the original run")
+        assert page.evaluate(visible) == [True, True]
         both = "[...document.querySelectorAll('[data-node=n2]')]"
         assert page.evaluate(f"{both}.map(node => node.dataset.role === 'down')") == [False, True]
         page.wait("location.hash.includes('crash')")

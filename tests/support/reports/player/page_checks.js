@@ -34,7 +34,7 @@ function nameOf(label) {
 }
 
 function* ringProblems(ring) {
-  const texts = all(".role, .more, .flight text, .badge text", ring);
+  const texts = all(".role, .more, .flight text, .badge text, .client-box text", ring);
   const labels = texts.filter((text) => text.textContent && isVisible(text));
   const shapes = all(".node .shape", ring).filter(isVisible);
   for (const [position, label] of labels.entries()) {

@@ -1,0 +1,67 @@
+/** The client in the ring: a box with its newest request, and an arrow to or from the member. */
+
+import { element, setAttributes } from "./dom.js";
+import { coordinates, direction, pointBetween, textWidth } from "./geometry.js";
+import { translate } from "./i18n.js";
+import { ARROWHEAD, CROSS } from "./messages.js";
+
+/** In pixels. */
+const ARROW_LENGTH = 60;
+const MARGIN = 4;
+
+function requestText(request, status) {
+  if (status === "waiting") {
+    return translate(["{0}: waiting", request]);
+  }
+  return status === "ok" ? translate(["{0}: done", request]) : translate(["{0}: no response", request]);
+}
+
+/** Return a free box beside a member and outside the ring, or else in a corner, or else undefined. */
+function findBox(layout, place, width, height) {
+  const distance = layout.extent + ARROW_LENGTH;
+  const isOnRight = place.x > layout.width / 2 + 1;
+  const edgeX = isOnRight ? layout.width - width - MARGIN : MARGIN;
+  const positions = [
+    { x: isOnRight ? place.x + distance : place.x - distance - width, y: place.y - height / 2 },
+    { x: place.x - distance - width, y: MARGIN },
+    { x: edgeX, y: MARGIN },
+    { x: edgeX, y: layout.height - height - MARGIN },
+  ];
+  const boxes = positions.map((position) => ({ ...position, width, height }));
+  return boxes.find((box) => layout.isFree(box, layout.occupiedBoxes()));
+}
+
+function drawArrow(group, box, place, extent, status) {
+  const atClient = { x: box.x < place.x ? box.x + box.width : box.x, y: box.y + box.height / 2 };
+  const length = Math.hypot(place.x - atClient.x, place.y - atClient.y);
+  const atMember = pointBetween(place, atClient, extent / length);
+  const [from, to] = status === "ok" ? [atMember, atClient] : [atClient, atMember];
+  const tip = pointBetween(to, from, 12 / (length - extent));
+  element(group, "path", { d: `M${coordinates(from)}L${coordinates(tip)}` });
+  const transform = `translate(${coordinates(tip)}) rotate(${direction(from, to)})`;
+  element(group, "path", { d: status === "failed" ? CROSS : ARROWHEAD, transform });
+}
+
+/**
+ * Draw the client into an empty group, if there is space. Return the boxes that it occupies.
+ * @param {[number, Phrase, string] | []} client As `StepView.client`; empty before the first request.
+ */
+export function drawClient(group, [member, request, status = "idle"], layout) {
+  const { fontSize, places } = layout;
+  const lines = [translate("client"), ...(request ? [requestText(request, status)] : [])];
+  const width = Math.max(...lines.map((line) => textWidth(line, fontSize))) + fontSize;
+  const place = places[member] ?? places.find(Boolean);
+  const box = findBox(layout, place, width, (1.3 * lines.length + 0.8) * fontSize);
+  if (!box) {
+    return [];
+  }
+  setAttributes(group, { class: `client-box ${status}`, "font-size": fontSize });
+  element(group, "rect", { ...box, rx: 6 });
+  lines.forEach((line, row) => {
+    element(group, "text", { x: box.x + width / 2, y: box.y + (1.4 + 1.3 * row) * fontSize }, line);
+  });
+  if (request) {
+    drawArrow(group, box, place, layout.extent, status);
+  }
+  return [box];
+}
