@@ -28,6 +28,7 @@ from tercet.sim.model.lab import LAB_WORLD
 from ..ablations import WITHOUT
 from ..i18n import LANGUAGES, Phrase, catalog, render_phrase
 from ..trace.view import View, view_of
+from .running import Frame, opening
 
 #: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
 LocalizedText = str | dict[str, str]
@@ -135,6 +136,7 @@ class _Page(msgspec.Struct, frozen=True):
     language: str  # "" uses the browser's language
     what_if_url: str  # URL of the what-if endpoint; "" uses the in-browser core
     core: str  # file next to the page that contains the in-browser core; "" if none
+    opening: tuple[Frame, ...]  # of the running cluster; empty in a page with one play
 
 
 def play_of(trace: Trace, *, name: str = "trace", title: str = "") -> Play:
@@ -160,7 +162,7 @@ def render_page(
     inside: str = "",
     rule_index: RuleIndex | None = None,
 ) -> str:
-    """Render ``plays`` as one page. A page with several plays opens on their list.
+    """Render ``plays`` as one page. With several plays, it opens on a running cluster and their list.
 
     Args:
         plays: At least one play.
@@ -172,7 +174,8 @@ def render_page(
         rule_index: Lets each switch show what breaks. None offers only the switches.
     """
     phrases = {other: catalog(other) for other in LANGUAGES if other != "en"}
-    page = _Page(title, plays, phrases, tuple(WITHOUT), rule_index, language, what_if_url, core)
+    frames = opening() if len(plays) > 1 else ()
+    page = _Page(title, plays, phrases, tuple(WITHOUT), rule_index, language, what_if_url, core, frames)
     heading: Phrase = _in_first_language(title) or _in_first_language(plays[0].title) or plays[0].view.title
     # Escape "<" so that text in the trace cannot close the script element.
     data = msgspec.json.encode(page).decode().replace("<", "\\u003c")

@@ -1,7 +1,7 @@
 """Bundle the Raft core for browsers: one script with Pyodide, msgspec and the unmodified Tercet modules.
 
 Pyodide comes from npm and the msgspec wheel for it from PyPI. Both are downloaded once and cached.
-A page loads the script on the first what-if request (``static/core.js``).
+A page loads the script for the running cluster or the first what-if branch (``static/core.js``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _PYPI: Final = "https://pypi.org/simple"
 _INDEX_HINT: Final = "set PIP_INDEX_URL to use another index (pip.conf and uv.toml are not read)"
 _TIMEOUT_SECONDS: Final = 30
 
-#: The module that ``static/core.js`` imports, and those that ``reports.ablations`` imports by name.
+#: The module that ``static/core_worker.js`` imports, and those that ``reports.ablations`` imports by name.
 _ROOT_MODULES: Final = (
     "tercet.reports.player.what_if",
     *sorted({f"tercet.jepsen_like.mutations.{module}" for module, _ in WITHOUT.values()}),

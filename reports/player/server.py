@@ -17,7 +17,7 @@ from tercet.core.trace import Trace
 from .page import LocalizedText, Play, RuleIndex, render_page
 from .what_if import WhatIfRequest, WhatIfResponse, handle_request
 
-#: Maximum size of a request body. A request contains only a few commands.
+#: Maximum size of a request body. A request contains only a few commands and a checkpoint.
 _MAX_BODY_BYTES = 100_000
 _WHAT_IF_PATH = "what-if"
 
@@ -68,11 +68,8 @@ class PlayerServer(ThreadingHTTPServer):
             request = msgspec.json.decode(body, type=WhatIfRequest)
         except msgspec.DecodeError as problem:
             return WhatIfResponse(problem=f"invalid request: {problem}")
-        trace = self.traces.get(request.play)
-        if trace is None:
-            return WhatIfResponse(problem=f"unknown play {request.play!r}")
         with self.lock:
-            return handle_request(trace, request)
+            return handle_request(self.traces.get(request.play), request)
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -18,6 +18,7 @@ from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
 from ..ablations import without
 from ..i18n import Phrase
 from ..trace.view import View, view_of
+from .running import Frame, next_frame
 
 #: Maximum number of branches per request, and of commands per branch.
 MAX_BRANCHES = 100
@@ -37,14 +38,16 @@ class Branch(msgspec.Struct, frozen=True):
 
 
 class WhatIfRequest(msgspec.Struct, frozen=True):
-    """A what-if request from the page."""
+    """A request for a branch or, with a ``checkpoint``, for the next frame of the running cluster."""
 
-    turns: tuple[Branch, ...]
+    turns: tuple[Branch, ...] = ()
     play: str = ""  # name of the play, if the page has several
+    checkpoint: bytes = b""
+    commands: tuple[str, ...] = ()  # to run at the checkpoint
 
 
 class WhatIfResponse(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Either an error message, or the view of the new trace and its file in base64.
+    """An error message, a frame, or the view of the new trace and its file in base64.
 
     ``event_ends`` has, for each turn, the step with which its event is complete. A later turn that starts
     before that step undoes a part of the event.
@@ -54,6 +57,7 @@ class WhatIfResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     view: View | None = None
     trace: str = ""
     event_ends: tuple[int, ...] = ()
+    frame: Frame | None = None
 
 
 def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
@@ -159,9 +163,13 @@ def _with_new_members(header: Header, env: InteractionEnv) -> Header:
     return msgspec.structs.replace(header, members=tuple(members.items()))
 
 
-def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
-    """Handle a what-if request. An invalid command is reported in the reply."""
+def handle_request(trace: Trace | None, request: WhatIfRequest) -> WhatIfResponse:
+    """Handle a request. ``trace`` is that of its play, or None. The reply reports an invalid request."""
     try:
+        if request.checkpoint:
+            return WhatIfResponse(frame=next_frame(request.checkpoint, request.commands))
+        if trace is None:
+            return WhatIfResponse(problem=f"unknown play {request.play!r}")
         branched_trace, event_ends = _run_branches(trace, request.turns)
     except ImpossibleLogs as problem:
         return WhatIfResponse(problem=problem.phrase)
@@ -174,7 +182,7 @@ def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
 
 
 def handle_packed(trace: str, request: str) -> str:
-    """Handle a JSON request for a trace encoded by ``reports.player.page.packed``. Return JSON."""
-    decoded = read_trace(zlib.decompress(base64.b64decode(trace)))
+    """Handle a JSON request for a trace encoded by ``reports.player.page.packed``, or "". Return JSON."""
+    decoded = read_trace(zlib.decompress(base64.b64decode(trace))) if trace else None
     response = handle_request(decoded, msgspec.json.decode(request, type=WhatIfRequest))
     return msgspec.json.encode(response).decode()

@@ -168,7 +168,7 @@ class _Node:
     def facts(self, effects: Effects, event: Event) -> dict[str, int]:
         """Return the facts after a step, from the replayed state or, if that diverged, from the effects."""
         if self.state is not None:
-            return _facts_of(self.node_id, self.state)
+            return facts_of(self.node_id, self.state)
         facts = dict(self.last_facts)
         if effects.hard_state is not None:
             facts["term"] = effects.hard_state.current_term
@@ -198,7 +198,7 @@ class _Node:
         return range(effects.entries[0].index, self.last_index + 1)
 
 
-def _facts_of(node_id: int, state: RaftState) -> dict[str, int]:
+def facts_of(node_id: int, state: RaftState) -> dict[str, int]:
     """Return the value of each of ``_FACTS`` in a replayed state."""
     return {
         "role": int(state.role),
@@ -312,7 +312,7 @@ class _ViewBuilder:
         """Return the view of the tracker's message with this number."""
         sent = self.messages.sent[number]
         message = sent.message
-        kind = "own" if is_own_message(message) else _MESSAGE_KINDS[type(message).__name__]
+        kind = "own" if is_own_message(message) else MESSAGE_KINDS[type(message).__name__]
         text = lab_message_text(message) if self.is_lab else message_text(message)
         return InFlightMessage(
             sender=self._index_of(message.sender),
@@ -525,7 +525,7 @@ class _ViewBuilder:
         facts["commit"] = record.hard_state.commit_index
         facts["applied"] = record.applied
         if state is not None:
-            replayed = _facts_of(record.node, state)
+            replayed = facts_of(record.node, state)
             for name in ("commit", "base", "seat", "joint"):
                 facts[name] = replayed[name]
         elif self.is_lab:
@@ -835,7 +835,7 @@ _ADMIN_EVENTS = (
     | MemberDown
 )
 
-_MESSAGE_KINDS = {
+MESSAGE_KINDS = {
     "VoteRequest": "vote", "VoteReply": "vote+", "AppendRequest": "append", "AppendReply": "append+",
     "HeartbeatRequest": "beat", "HeartbeatReply": "beat+", "ProposeRequest": "propose",
     "ReadIndexRequest": "read", "ReadIndexReply": "read+", "SnapshotRequest": "snapshot",

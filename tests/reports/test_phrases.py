@@ -45,7 +45,8 @@ def test_script_strings_are_translated() -> None:
     literals = re.findall(r'\btranslate\(\[?\s*"([^"]+)"', text)
     choices = re.findall(r'\["((?:it|its|a|this|all) [^"]+)"', text)
     assert len(literals) > 20 < len(choices) + 15
-    assert untranslated({*literals, *choices}) == set()
+    labels = re.findall(r'data-text="([^"]+)"', (ROOT / "reports/player/static/page.html").read_text())
+    assert untranslated({*literals, *choices, *labels}) == set()
 
 
 def test_translations_preserve_placeholders() -> None:

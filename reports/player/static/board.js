@@ -3,18 +3,17 @@
 import { element } from "./dom.js";
 import { drawLogs } from "./logs.js";
 import { Ring } from "./ring.js";
-import { Timeline } from "./timeline.js";
 
 export class Board {
   /**
    * @param {Element} parent
-   * @param {View} view
+   * @param {Timeline} timeline
    * @param {(selection: Selection, event: Event) => void} onSelect
    */
-  constructor(parent, view, onSelect) {
+  constructor(parent, timeline, onSelect) {
     const section = element(parent, "section", { class: "board" });
     this.section = section;
-    this.timeline = new Timeline(view);
+    this.timeline = timeline;
     this.heading = element(section, "h2", { hidden: "" });
     this.ring = new Ring(element(section, "div", { class: "diagram" }), this.timeline, onSelect);
     this.logs = element(section, "div", { class: "logs" });

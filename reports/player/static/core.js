@@ -1,41 +1,78 @@
 /**
- * Runs the production Raft core in the browser, with Pyodide. It never uses the network.
+ * Requests to the production Raft core, which runs on the local server or else in `core_worker.js`.
  *
- * The bundle of `pyodide_bundle.py` is in the page, or in a file next to it. It is loaded on first use.
+ * The worker never uses the network. The bundle of `pyodide_bundle.py` is in the page, or next to it.
  */
 
 import { byId, element } from "./dom.js";
 import { translate } from "./i18n.js";
 import { page } from "./page.js";
 
-const IMPORT_HANDLER = `
-import sys
-sys.path.insert(0, "/tercet.zip")
-from tercet.reports.player.what_if import handle_packed
-handle_packed
-`;
-
-/** The promise of `startCore`, or null before the first request and after a failure. */
+/** The promise of `startWorker`, or null before the first request and after a failure. */
 let loading = null;
+let isLoaded = false;
 
-export function isCoreRequested() {
-  return loading !== null;
+/** Return what to tell the user while a request is pending. */
+export function waitingText() {
+  return page.what_if_url || isLoaded
+    ? translate("running the core …")
+    : translate("loading the core, which takes a few seconds …");
 }
 
-/** Return the Python function `handle_packed`. If that fails, the next call tries again. */
-export async function browserCore() {
-  loading ??= startCore();
-  try {
-    return await loading;
-  } catch (error) {
-    loading = null;
-    throw error;
+/**
+ * Return the `WhatIfResponse` to a `WhatIfRequest`. `trace` is the `Play.trace` of a branch.
+ * @throws {Error} A command is invalid, or the core is unavailable. The message is for the user.
+ */
+export async function askCore(request, trace = "") {
+  const body = JSON.stringify(request);
+  const text = page.what_if_url ? await askServer(body) : await askWorker(await loadWorker(), [trace, body]);
+  const reply = JSON.parse(text);
+  if (reply.problem) {
+    throw new Error(translate(reply.problem));
+  }
+  return reply;
+}
+
+/** Start to load the core. If that fails, the first request tries again and reports why. */
+export function preloadCore() {
+  if (!page.what_if_url) {
+    loadWorker().catch(() => {});
   }
 }
 
-/** Run the source of a classic script in the global scope. */
-function runScript(source) {
-  element(document.head, "script", {}, source).remove();
+async function askServer(body) {
+  const headers = { "content-type": "application/json" };
+  const response = await fetch(page.what_if_url, { method: "POST", headers, body }).catch((cause) => {
+    throw new Error(translate("The server of this page does not respond. Start it again."), { cause });
+  });
+  return response.text();
+}
+
+async function askWorker(worker, message) {
+  const { port1, port2 } = new MessageChannel();
+  const { result, error } = await new Promise((resolve) => {
+    port1.onmessage = ({ data }) => resolve(data);
+    worker.onerror = (event) => resolve({ error: event.message ?? "the worker cannot start" });
+    worker.postMessage(message, [port2]);
+  });
+  port1.close();
+  if (error) {
+    console.error(error); // the traceback
+    throw new Error(
+      translate(
+        "This branch cannot be computed because of a bug in Tercet. The browser's console has the details.",
+      ),
+    );
+  }
+  return result;
+}
+
+function loadWorker() {
+  loading ??= startWorker().catch((error) => {
+    loading = null;
+    throw error;
+  });
+  return loading;
 }
 
 function loadScript(address) {
@@ -50,17 +87,10 @@ function loadScript(address) {
   });
 }
 
-async function unpack(base64) {
-  const { body } = await fetch(`data:application/octet-stream;base64,${base64}`);
-  const unpacked = new Response(body.pipeThrough(new DecompressionStream("gzip")));
-  return new Uint8Array(await unpacked.arrayBuffer());
-}
-
-/** Return the bytes of each file of the bundle, by name. */
-async function loadBundle() {
+async function startWorker() {
   const embedded = byId("core");
   if (embedded) {
-    runScript(embedded.textContent);
+    element(document.head, "script", {}, embedded.textContent).remove();
   } else if (page.core) {
     await loadScript(page.core);
   } else {
@@ -70,51 +100,8 @@ async function loadBundle() {
       ),
     );
   }
-  const files = new Map();
-  for (const [name, base64] of Object.entries(window.tercetCore)) {
-    files.set(name, await unpack(base64));
-  }
-  return files;
-}
-
-/** Return a replacement for `fetch` that serves `files` and rejects all other requests. */
-function fetchFrom(files) {
-  return async (request) => {
-    const address = String(request.url ?? request);
-    const name = address.split("/").pop();
-    if (!files.has(name)) {
-      throw new Error(`no file ${name}`);
-    }
-    const type = name.endsWith(".wasm") ? "application/wasm" : "application/zip";
-    return new Response(files.get(name), { headers: { "content-type": type } });
-  };
-}
-
-/** Return the default export of Pyodide's Emscripten module, which has no URL to be imported from. */
-function moduleFactory(source) {
-  const body = source
-    .replaceAll("import.meta.url", '"memory:/"')
-    .replace("export default _createPyodideModule;", "");
-  return new Function(`${body}\nreturn _createPyodideModule;`)();
-}
-
-async function startCore() {
-  const files = await loadBundle();
-  const textOf = (name) => new TextDecoder().decode(files.get(name));
-  const realFetch = window.fetch;
-  window.fetch = fetchFrom(files);
-  try {
-    runScript(textOf("pyodide.js"));
-    const { info } = JSON.parse(textOf("pyodide-lock.json"));
-    const python = await window.loadPyodide({
-      indexURL: "memory:/",
-      createPyodideModule: moduleFactory(textOf("pyodide.asm.mjs")),
-      lockFileContents: JSON.stringify({ info, packages: {} }),
-    });
-    python.unpackArchive(files.get("msgspec.whl"), "wheel");
-    python.FS.writeFile("/tercet.zip", files.get("tercet.zip"));
-    return python.runPython(IMPORT_HANDLER);
-  } finally {
-    window.fetch = realFetch;
-  }
+  const worker = new Worker(import.meta.resolve("player/core_worker.js"), { type: "module" });
+  await askWorker(worker, window.tercetCore);
+  isLoaded = true;
+  return worker;
 }

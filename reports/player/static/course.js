@@ -9,7 +9,7 @@ import { page } from "./page.js";
 export function drawCourse(onSelect) {
   const box = byId("course");
   box.replaceChildren();
-  element(box, "h2", {}, localize(page.title) || translate("Lessons"));
+  element(box, "h2", {}, translate("Lessons"));
   const list = element(box, "ol");
   for (const play of page.plays) {
     const card = button(element(list, "li"), "", () => onSelect(play), { class: "card" });

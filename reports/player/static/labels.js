@@ -12,7 +12,6 @@ export function drawHeader(play) {
   byId("title").textContent = title;
   byId("language").textContent = language === "en" ? "中文" : "English";
   byId("show-legend").textContent = translate("Legend");
-  byId("show-legend").hidden = !play;
   byId("menu").hidden = !play || page.plays.length < 2;
   byId("facts").replaceChildren();
   if (play && !play.stages.length) {

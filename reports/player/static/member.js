@@ -85,7 +85,10 @@ export class MemberShape {
       circle.setAttribute("r", radius * TIMER_RADIUS);
       circle.style.strokeWidth = Math.max(2.5, radius * 0.13);
     }
-    const [elapsed, timeout] = state.clock;
+    this.drawTimer(...state.clock);
+  }
+
+  drawTimer(elapsed, timeout) {
     const fraction = timeout ? Math.min(1, elapsed / timeout) : 0;
     this.timer.setAttribute("stroke-dasharray", `${fraction} 1`);
   }

@@ -2,7 +2,7 @@
 
 import { parseAddress, storeAddress } from "./address.js";
 import { Board } from "./board.js";
-import { isCoreRequested } from "./core.js";
+import { waitingText } from "./core.js";
 import { drawChapters, drawCourse } from "./course.js";
 import { button, byId, classes, element, prefersReducedMotion } from "./dom.js";
 import { drawFailure } from "./failure.js";
@@ -24,9 +24,11 @@ import {
   RULE_INDEX,
   revealRule,
 } from "./rules.js";
+import { RunningCluster } from "./running.js";
 import { drawInitialLogs, drawStep, drawViolation, EventList } from "./steps.js";
 import { branchStops, lessonStops, newRunStops, traceStops } from "./stops.js";
 import { drawExercises, drawStory, readingMs } from "./story.js";
+import { Timeline } from "./timeline.js";
 import { CONTINUE, describeTurns, isInterrupted, lastSharedStep, NEW_RUN, runBranch } from "./what_if.js";
 
 /** How long the picture moves between two stops: for each step between them, at least, and at most. */
@@ -86,6 +88,8 @@ export class Player {
   numbering = null;
   lanes = null;
   eventList = null;
+  /** The cluster above the list of lessons; null in a page with one play. */
+  running = page.opening.length ? new RunningCluster() : null;
 
   get isBranch() {
     return this.turns.length > 0;
@@ -160,6 +164,7 @@ export class Player {
     this.showsRules = name === RULE_INDEX && Boolean(page.rule_index);
     this.unknownName = this.showsRules ? "" : name;
     document.body.className = "menu";
+    scrollTo(0, 0);
     this.redraw();
     storeAddress({ name, position: null, turns: [] });
   }
@@ -174,6 +179,9 @@ export class Player {
 
   select(play) {
     this.pause();
+    if (play !== this.play) {
+      scrollTo(0, 0);
+    }
     this.play = play;
     this.turns = [];
     hideFields([]);
@@ -202,7 +210,8 @@ export class Player {
     const box = byId("boards");
     box.replaceChildren();
     this.boards = views.map(
-      (view, board) => new Board(box, view, (selection, event) => this.onSelect(board, selection, event)),
+      (view, board) =>
+        new Board(box, new Timeline(view), (selection, event) => this.onSelect(board, selection, event)),
     );
     this.numbering = this.play.failure ? new LabNumbering(this.timeline) : new TraceNumbering(this.timeline);
     this.updateStops();
@@ -356,6 +365,7 @@ export class Player {
   /** Draw everything again, as after a change of the language, the theme or the window's size. */
   redraw() {
     drawHeader(this.play);
+    this.running?.setVisible(!this.play && !this.showsRules && !this.unknownName);
     if (!this.play && this.showsRules) {
       drawRuleIndex();
       return;
@@ -604,13 +614,9 @@ export class Player {
     this.requestedTurns = turns;
     const box = byId("what-if");
     box.dataset.state = turns ? "loading" : "";
-    if (!turns) {
-      return;
+    if (turns) {
+      box.textContent = waitingText();
     }
-    box.textContent =
-      page.what_if_url || isCoreRequested()
-        ? translate("running the core …")
-        : translate("loading the core, which takes a few seconds …");
   }
 
   leaveBranch() {

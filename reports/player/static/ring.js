@@ -106,6 +106,13 @@ export class Ring {
     this.messages.draw(this.timeline.messagesAt(step, time, isResting), this.layout, this.clientBoxes);
   }
 
+  /** Draw only the timers, at the fraction `phase` of the tick that follows `states`. */
+  drawTimers(states, phase) {
+    states.forEach(({ clock: [elapsed, timeout] }, member) => {
+      this.members[member].shape.drawTimer(elapsed + phase, timeout);
+    });
+  }
+
   updateLayout(present) {
     const width = this.svg.clientWidth;
     const height = this.svg.clientHeight;
@@ -142,6 +149,12 @@ export class Ring {
     }
     const directions = [ends, [ends[1], ends[0]]];
     const cut = directions.filter(([from, to]) => this.timeline.isCut(step, from, to));
+    // A click is lost if its target is replaced while the button is down, as in a running cluster.
+    const key = `${this.layoutKey}/${cut}`;
+    if (group.dataset.key === key) {
+      return;
+    }
+    group.dataset.key = key;
     const [from, to] = cut[0] ?? ends;
     const markPosition = cut.length && this.isCrossedInMiddle(ends) ? BEFORE_CROSSING : 0.5;
     drawLink(group, places[from], places[to], cut.length, Math.min(1, radius / 30), markPosition);

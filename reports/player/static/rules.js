@@ -77,7 +77,7 @@ export function revealRule(number) {
   (card ?? document.querySelector("#rules .introduction")).scrollIntoView({ block: "center" });
 }
 
-/** Add a link to the list of rules above the list of lessons. */
+/** Add a link to the list of rules below the list of lessons. */
 export function addIndexLink() {
   if (!page.rule_index) {
     return;
@@ -85,7 +85,6 @@ export function addIndexLink() {
   const card = link(byId("course"), "", `${RULE_INDEX}/`, { class: "button", id: "to-rules" });
   element(card, "b", {}, translate("Raft's rules, and what breaks without them"));
   element(card, "span", {}, translate("Each rule, with a short run in which a client sees the harm."));
-  byId("course").prepend(card);
 }
 
 /** In the menu of switches, whose buttons are in the order of the rules, add the headings and the links. */

@@ -5,10 +5,9 @@
  * @typedef {{view: View, trace: string, event_ends: number[]}} BranchResult Like `what_if.WhatIfResponse`.
  */
 
-import { browserCore } from "./core.js";
+import { askCore } from "./core.js";
 import { translate } from "./i18n.js";
 import { commandLabel } from "./menus.js";
-import { page } from "./page.js";
 
 /** The command that lets the cluster run after an event. */
 export const CONTINUE = "go 20";
@@ -23,33 +22,9 @@ export const NEW_RUN = -1;
  * @throws {Error} A command is invalid, or the core is unavailable. The message is for the user.
  */
 export async function runBranch(play, turns) {
-  const reply = await send(play, JSON.stringify({ play: play.name, turns }));
-  if (reply.problem) {
-    throw new Error(translate(reply.problem));
-  }
+  const reply = await askCore({ play: play.name, turns }, play.trace);
   copyEntryLabels(play.view, reply.view, lastSharedStep(turns));
   return reply;
-}
-
-async function send(play, body) {
-  if (page.what_if_url) {
-    const headers = { "content-type": "application/json" };
-    const response = await fetch(page.what_if_url, { method: "POST", headers, body });
-    return response.json();
-  }
-  try {
-    const handle = await browserCore();
-    return JSON.parse(handle(play.trace, body));
-  } catch (error) {
-    if (error.name !== "PythonError") {
-      throw error;
-    }
-    console.error(error.message); // the traceback
-    const text = translate(
-      "This branch cannot be computed because of a bug in Tercet. The browser's console has the details.",
-    );
-    throw new Error(text, { cause: error });
-  }
 }
 
 /** Return the last step that a branch shares with the original run. */

@@ -15,7 +15,7 @@ import pytest
 from tercet.core.trace import read_trace, verify
 from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
-from tercet.reports.player.page import render_page
+from tercet.reports.player.page import play_of, render_page
 from tercet.reports.player.pyodide_bundle import PyodideMissing, core_script, fetch_pyodide
 from tercet.reports.player.what_if import Branch, what_if
 
@@ -99,11 +99,12 @@ def test_private_index_gets_the_credentials_and_errors_omit_them(
 @needs_browser
 @needs_pyodide
 def test_exported_lesson_runs_what_if_offline(tmp_path: Path) -> None:
-    """The in-browser core produces the same records as the local one."""
+    """The in-browser core produces the same records as the local one, and runs the first page."""
     played = play_lesson(load_lesson("election"))
     (tmp_path / "lesson.core.js").write_text(core_script(PYODIDE_DIR))
     file = tmp_path / "lesson.html"
-    file.write_text(render_page([play_view(played)], core="lesson.core.js"), encoding="utf-8")
+    plays = [play_view(played), play_of(played.trace)]
+    file.write_text(render_page(plays, core="lesson.core.js"), encoding="utf-8")
     local = what_if(played.trace, (Branch(12, ("crash n1", "go 20")),))
     assert verify(local.records).verdict == "valid"
     with Browser(tmp_path / "profile") as page:
@@ -111,5 +112,10 @@ def test_exported_lesson_runs_what_if_offline(tmp_path: Path) -> None:
         page.wait("document.querySelectorAll('.board').length === 2 || !!document.querySelector('.problem')")
         assert page.evaluate("document.querySelector('.problem')?.textContent") is None
         saved = page.evaluate("document.querySelector('a[download]').href").partition(",")[2]
+        page.evaluate("tercet.go('#')")
+        node = "document.querySelector('#running [data-node=n2]')"
+        page.evaluate(f"{node}.dispatchEvent(new MouseEvent('click'))")
+        page.wait("document.getElementById('running').ariaBusy === 'false'")
+        assert page.evaluate(f"{node}.dataset.role") == "down"
         assert page.evaluate("problems") == []
     assert read_trace(b64decode(saved)).records == local.records

@@ -95,11 +95,11 @@ class Browser:
         """Type text into the focused element."""
         self._call("Input.insertText", {"text": text})
 
-    def emulate(self, width: int, height: int, scheme: str = "light") -> None:
-        """Emulate a screen size and a ``light`` or ``dark`` color scheme, with reduced motion."""
+    def emulate(self, width: int, height: int, scheme: str = "light", motion: str = "reduce") -> None:
+        """Emulate a screen size, and values of ``prefers-color-scheme`` and ``prefers-reduced-motion``."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self._call("Emulation.setDeviceMetricsOverride", screen)
-        preferences = {"prefers-color-scheme": scheme, "prefers-reduced-motion": "reduce"}
+        preferences = {"prefers-color-scheme": scheme, "prefers-reduced-motion": motion}
         features = [{"name": name, "value": value} for name, value in preferences.items()]
         self._call("Emulation.setEmulatedMedia", {"features": features})
         self.evaluate("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")

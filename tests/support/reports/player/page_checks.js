@@ -135,4 +135,26 @@ function requestLosses() {
   return requests;
 }
 
-window.checks = { findOverlaps, walkLessons, requestLosses };
+/** Stop the clock of the page's animations. Return a function that advances it by a number of ms. */
+function manualClock() {
+  const callbacks = new Map();
+  let nowMs = 0;
+  let lastId = 0;
+  performance.now = () => nowMs;
+  window.cancelAnimationFrame = (id) => callbacks.delete(id);
+  window.requestAnimationFrame = (callback) => {
+    callbacks.set(++lastId, callback);
+    return lastId;
+  };
+  return (durationMs) => {
+    for (const endMs = nowMs + durationMs; nowMs < endMs; ) {
+      nowMs += 100;
+      for (const [id, callback] of [...callbacks]) {
+        callbacks.delete(id);
+        callback(nowMs);
+      }
+    }
+  };
+}
+
+window.checks = { findOverlaps, walkLessons, requestLosses, manualClock };

@@ -15,9 +15,9 @@ from tests.support.reports.browser import Browser
 
 
 @contextmanager
-def showing(page: Browser, play: Play, trace: Trace) -> Iterator[None]:
-    """Serve a play, and open it with ``checks`` defined."""
-    with PlayerServer([play], {play.name: trace}, language="en") as server:
+def showing(page: Browser, play: Play, trace: Trace, *other_plays: Play) -> Iterator[None]:
+    """Serve plays, and open their page with ``checks`` defined."""
+    with PlayerServer([play, *other_plays], {play.name: trace}, language="en") as server:
         thread = Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
