@@ -27,7 +27,7 @@ from ..trace.view import MESSAGE_KINDS, facts_of
 
 #: Basic Raft, as in the first lessons. The last setting bounds the log of a leader without a majority.
 _CLUSTER = (
-    "cluster 1 2 3 4 5 pre_vote=no check_quorum=no election_ticks=25 heartbeat_ticks=12 seed=1 "
+    "cluster 1 2 3 4 5 pre_vote=no check_quorum=no election_ticks=25 heartbeat_ticks=12 seed=22 "
     "max_uncommitted_bytes=100"
 )
 _COMMANDS = ("propose", "crash", "restart", "cut", "heal")

@@ -1,7 +1,7 @@
 /** The client in the ring: a box with its newest request, and an arrow to or from the member. */
 
 import { element, setAttributes } from "./dom.js";
-import { coordinates, direction, pointBetween, textWidth } from "./geometry.js";
+import { clamp, coordinates, direction, pointBetween, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
 import { ARROWHEAD, CROSS } from "./messages.js";
 
@@ -9,30 +9,32 @@ import { ARROWHEAD, CROSS } from "./messages.js";
 const ARROW_LENGTH = 60;
 const MARGIN = 4;
 
-function requestText(request, status) {
+function statusText(status) {
   if (status === "waiting") {
-    return translate(["{0}: waiting", request]);
+    return translate("waiting");
   }
-  return status === "ok" ? translate(["{0}: done", request]) : translate(["{0}: no response", request]);
+  return status === "ok" ? translate("done") : translate("no response");
 }
 
-/** Return a free box beside a member and outside the ring, or else in a corner, or else undefined. */
+/** Return a free box beside a member and outside the ring, or else at the edge, or else undefined. */
 function findBox(layout, place, width, height) {
   const distance = layout.extent + ARROW_LENGTH;
   const isOnRight = place.x > layout.width / 2 + 1;
   const edgeX = isOnRight ? layout.width - width - MARGIN : MARGIN;
   const positions = [
     { x: isOnRight ? place.x + distance : place.x - distance - width, y: place.y - height / 2 },
-    { x: place.x - distance - width, y: MARGIN },
+    { x: edgeX, y: Math.min(place.y + distance, layout.height - height - MARGIN) },
     { x: edgeX, y: MARGIN },
-    { x: edgeX, y: layout.height - height - MARGIN },
   ];
   const boxes = positions.map((position) => ({ ...position, width, height }));
   return boxes.find((box) => layout.isFree(box, layout.occupiedBoxes()));
 }
 
 function drawArrow(group, box, place, extent, status) {
-  const atClient = { x: box.x < place.x ? box.x + box.width : box.x, y: box.y + box.height / 2 };
+  const atClient = {
+    x: clamp(place.x, box.x, box.x + box.width),
+    y: clamp(place.y, box.y, box.y + box.height),
+  };
   const length = Math.hypot(place.x - atClient.x, place.y - atClient.y);
   const atMember = pointBetween(place, atClient, extent / length);
   const [from, to] = status === "ok" ? [atMember, atClient] : [atClient, atMember];
@@ -47,8 +49,9 @@ function drawArrow(group, box, place, extent, status) {
  * @param {[number, Phrase, string] | []} client As `StepView.client`; empty before the first request.
  */
 export function drawClient(group, [member, request, status = "idle"], layout) {
-  const { fontSize, places } = layout;
-  const lines = [translate("client"), ...(request ? [requestText(request, status)] : [])];
+  const { places } = layout;
+  const fontSize = Math.max(10, 0.92 * layout.fontSize);
+  const lines = (request ? ["client", request, statusText(status)] : ["client"]).map(translate);
   const width = Math.max(...lines.map((line) => textWidth(line, fontSize))) + fontSize;
   const place = places[member] ?? places.find(Boolean);
   const box = findBox(layout, place, width, (1.3 * lines.length + 0.8) * fontSize);

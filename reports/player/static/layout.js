@@ -9,6 +9,8 @@ import { translate } from "./i18n.js";
 import { ROLES } from "./timeline.js";
 
 const MAX_RADIUS = 56;
+/** More than three members are smaller, which leaves room for the messages between neighbors. */
+const CROWDED_RADIUS = 41;
 const MIN_RADIUS = 11;
 const RADIUS_STEP = 1.5;
 /** A smaller shape holds only the member's name. */
@@ -52,7 +54,8 @@ export class Layout {
     this.width = width;
     this.height = height;
     const labelWidth = longestLabel(names);
-    for (let radius = Math.min(MAX_RADIUS, height / 4.4); ; radius -= RADIUS_STEP) {
+    const maxRadius = present.length > 3 ? clamp(height / 13, CROWDED_RADIUS, MAX_RADIUS) : MAX_RADIUS;
+    for (let radius = Math.min(maxRadius, height / 4.4); ; radius -= RADIUS_STEP) {
       /** The radius of a member's shape. */
       this.radius = Math.max(MIN_RADIUS, radius);
       this.fontSize = clamp(this.radius * 0.37, 10, 17);

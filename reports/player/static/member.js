@@ -83,8 +83,8 @@ export class MemberShape {
     });
     for (const circle of [this.timerTrack, this.timer]) {
       circle.setAttribute("r", radius * TIMER_RADIUS);
-      circle.style.strokeWidth = Math.max(2.5, radius * 0.13);
     }
+    this.timer.style.strokeWidth = Math.max(2.5, radius * 0.16);
     this.drawTimer(...state.clock);
   }
 
@@ -138,7 +138,7 @@ export class Member {
     const nameSize = Math.min(radius * (isSlim ? 0.8 : 0.52), fittingSize);
     placeText(this.name, isSlim ? nameSize * 0.36 : radius * 0.06, nameSize);
     setVisible(this.term, !isSlim);
-    placeText(this.term, radius * 0.44, Math.max(8.5, radius * 0.27));
+    placeText(this.term, radius * 0.44, Math.max(8.5, radius * 0.3));
     const labelsTop = layout.labelsBox(place).y - place.y;
     placeText(this.role, labelsTop + 1.2 * fontSize, fontSize * 1.08);
     placeText(this.detail, labelsTop + 2.45 * fontSize, fontSize * 0.9);

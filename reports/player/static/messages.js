@@ -13,7 +13,7 @@ const TRAIL_SEGMENTS = 8;
 /** The positions to try for a label, as fractions of the curve behind the arrowhead. */
 const LABEL_OFFSETS = [0.08, 0, 0.2, TRAIL_LENGTH];
 /** The distances to try between a label and its arrow, in pixels. */
-const LABEL_GAPS = [11, 30];
+const LABEL_GAPS = [13, 30, 48];
 const LABELS = { beat: "♥", "beat+": "♥", read: "ReadIndex", "read+": "read ok" };
 /** Until a lesson introduces the messages, only these kinds are drawn. */
 const PLAIN_LABELS = { append: "copy", "append+": "stored" };
@@ -127,17 +127,17 @@ export class Messages {
   }
 
   /** Replace the drawn messages. Their labels avoid the members and the boxes `reserved`. */
-  draw(messages, layout, reserved) {
+  draw(messages, layout, reserved, isResting) {
     this.trails.replaceChildren();
     this.heads.replaceChildren();
     this.occupied = [...layout.occupiedBoxes(), ...reserved];
     const visible = messages
       .filter(({ flight }) => layout.places[flight.sender] && layout.places[flight.to])
       .filter(({ flight }) => !isHidden("messages") || flight.kind in PLAIN_LABELS);
-    // All arrows come first, so that no label covers an arrowhead.
+    // All arrows come first, so that no label covers one.
     const arrows = visible.map((message) => this.drawArrow(message, layout));
     for (const arrow of arrows) {
-      this.drawLabel(arrow, layout);
+      this.drawLabel(arrow, layout, isResting);
     }
   }
 
@@ -163,17 +163,22 @@ export class Messages {
     const link = `${this.timeline.nameOf(flight.sender)} → ${this.timeline.nameOf(flight.to)}`;
     element(group, "title", {}, `${link}: ${translate(flight.text)}`);
     this.occupied.push({ x: tip.x - 8, y: tip.y - 8, width: 16, height: 16 });
+    for (const offset of LABEL_OFFSETS) {
+      this.occupied.push({ ...curve.pointAt(Math.max(0, progress - offset)), width: 0, height: 0 });
+    }
     return { message, curve, progress, group };
   }
 
   /** Put the label at the first free position, with a line to its arrow. Omit it if there is none. */
-  drawLabel({ message, curve, progress, group }, layout) {
+  drawLabel({ message, curve, progress, group }, layout, isResting) {
     const label = shortLabel(message.flight);
     const text = translate(message.status === "lost" ? ["{0} lost", label] : label);
     const fontSize = Math.max(11, layout.fontSize * 0.82);
     const width = textWidth(text, fontSize, 650) + 8;
     const height = fontSize * 1.35;
-    for (const { anchor, center } of curve.labelPositions(progress, width, height)) {
+    const positions = [...curve.labelPositions(progress, width, height)];
+    // A moving label that took any free position would jump from one picture to the next.
+    for (const { anchor, center } of isResting ? positions : positions.slice(0, 2)) {
       const box = { x: center.x - width / 2, y: center.y - height / 2, width, height };
       if (layout.isFree(box, this.occupied)) {
         this.occupied.push(box);

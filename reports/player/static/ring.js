@@ -103,7 +103,8 @@ export class Ring {
 
   /** Draw only the messages. The arguments are those of `Timeline.messagesAt`. */
   drawMessages(step, time, isResting) {
-    this.messages.draw(this.timeline.messagesAt(step, time, isResting), this.layout, this.clientBoxes);
+    const messages = this.timeline.messagesAt(step, time, isResting);
+    this.messages.draw(messages, this.layout, this.clientBoxes, isResting);
   }
 
   /** Draw only the timers, at the fraction `phase` of the tick that follows `states`. */

@@ -8,13 +8,14 @@ import { translate } from "./i18n.js";
 import { page } from "./page.js";
 import { LEADER } from "./timeline.js";
 
+const MAJORITY = 3;
 const TICK_MS = 200;
 /** Limits the animation to 30 pictures per second, because the page may stay open for hours. */
 const MIN_PICTURE_MS = 30;
 /** The frames that are kept for stepping back (two minutes), and those that are computed in advance. */
 const MAX_FRAMES = 600;
 const FRAMES_AHEAD = 3;
-const LISTED_EVENTS = 5;
+const LISTED_EVENTS = 7;
 
 /** Return the names of the running leaders, newest term first. */
 function leadersOf({ members }) {
@@ -26,15 +27,19 @@ function leadersOf({ members }) {
 function statusOf(frame) {
   const [leader, oldLeader] = leadersOf(frame);
   const runningCount = frame.members.filter(({ up }) => up).length;
-  if (runningCount < frame.members.length / 2) {
+  if (runningCount < MAJORITY) {
     return translate(["Servers running: {0} of 5. A new write needs a majority of 3.", runningCount]);
   }
   if (oldLeader) {
     return translate(["{0} is the new leader. {1} has not heard of it yet.", leader, oldLeader]);
   }
-  return leader
-    ? translate(["{0} is the leader. Each heartbeat (♥) that arrives resets a timer.", leader])
-    : translate("There is no leader. A server whose timer ring is full asks for votes.");
+  if (!leader) {
+    return translate("There is no leader. A server whose timer ring is full asks for votes.");
+  }
+  const unreachable = frame.cuts.filter(([from, to]) => `n${from + 1}` === leader && frame.members[to].up);
+  return runningCount - unreachable.length < MAJORITY
+    ? translate(["{0} still acts as the leader, but it cannot reach a majority.", leader])
+    : translate(["{0} is the leader. Each heartbeat (♥) that arrives resets a timer.", leader]);
 }
 
 /** Return the text and the commands of each button, by its ID. A button without commands is disabled. */
@@ -120,7 +125,7 @@ export class RunningCluster {
       phase = Math.min(phase, 1); // the cluster does not catch up after a slow core or a hidden tab
       if (!prefersReducedMotion()) {
         this.board.ring.drawTimers(this.frame.members, phase);
-        this.board.ring.drawMessages(this.cursor, phase);
+        this.board.ring.drawMessages(this.cursor, phase, false);
       }
       if (!this.taskCount && this.cursor + FRAMES_AHEAD >= this.frames.length) {
         this.enqueue(() => this.addFrame([]));

@@ -91,12 +91,12 @@ def test_client_is_drawn_and_hidden_fields_appear_on_request(page: Browser, run:
     with showing(page, replace(play, stages=stages), run.trace):
         assert each(page, ".client-box text") == ["client"]
         click(page, "#forward", 5)
-        assert each(page, ".client-box text") == ["client", "x=1: waiting"]
+        assert each(page, ".client-box text") == ["client", "x=1", "waiting"]
         assert each(page, labels) == ["", "", "copy", "copy"]
         click(page, "#all-fields")
         assert each(page, labels) == ["term 1", "leader", "append 2", "append 2"]
         click(page, "#forward")
-        assert each(page, ".client-box text") == ["client", "x=1: done"]
+        assert each(page, ".client-box text") == ["client", "x=1", "done"]
 
 
 def test_first_page_moves_without_a_core_unless_motion_is_reduced(
@@ -128,7 +128,7 @@ def test_clicks_change_the_running_cluster_and_stepping_back_undoes_them(
         click(page, "#running-forward", 16)
         click(page, "#write", 2)
         click(page, "#running-forward", 3)
-        assert each(page, ".client-box text") == ["client", "x=3: done"]
+        assert each(page, ".client-box text") == ["client", "x=3", "done"]
         for target, mark in [("[data-node=n2]", ".node.down"), ("[data-link='n1 n3']", ".link.cut")]:
             for undo in (target, "#repair", "#running-back"):
                 click(page, "#running-forward")
