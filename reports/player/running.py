@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Message, Propose, RaftState, Role, SnapshotRequest, SnapshotSent, Tick
 from tercet.core.trace import Note, Record, Start, Step
-from tercet.sim.model.transcript import BadCommand, Transcript
+from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 from tercet.sim.model.transcript.env import Peer
 
 from ..i18n import Phrase
 from ..trace.describe import message_text
 from ..trace.entry_labels import entry_label
+from ..trace.notes import note_text
 from ..trace.view import MESSAGE_KINDS, facts_of
 
 #: Basic Raft, as in the first lessons. The last setting bounds the log of a leader without a majority.
@@ -53,7 +54,7 @@ class _Write(msgspec.Struct, frozen=True):
 class _Checkpoint(msgspec.Struct):
     """All that the next tick depends on."""
 
-    states: dict[int, RaftState]  # for a member that is down, its last state
+    states: dict[int, RaftState]  # for a member that is down, the state on its disk
     down: tuple[int, ...] = ()
     cut: tuple[tuple[int, int], ...] = ()
     in_flight: list[tuple[Message, int]] = []  # each with its age in ticks
@@ -111,7 +112,7 @@ def _advance(checkpoint: _Checkpoint, commands: Sequence[str]) -> Frame:
         env.peers[node].crash()
 
     transcript.run(commands)
-    still_in_flight = _move_messages(transcript, checkpoint.in_flight)
+    still_in_flight = _move_messages(env, checkpoint)
     for node, peer in env.peers.items():
         if peer.state is None:
             continue
@@ -120,7 +121,8 @@ def _advance(checkpoint: _Checkpoint, commands: Sequence[str]) -> Frame:
         env.step(node, Tick())
 
     events = [event for record in env.records for event in _events_of(record, checkpoint.states)]
-    checkpoint.states |= {node: peer.state for node, peer in env.peers.items() if peer.state is not None}
+    for node, peer in env.peers.items():
+        checkpoint.states[node] = peer.state or peer.disk.restart(peer.config)
     checkpoint.down = env.conditions().down
     checkpoint.cut = env.conditions().cut
     checkpoint.in_flight = still_in_flight + [(message, 0) for message in env.in_flight]
@@ -128,19 +130,20 @@ def _advance(checkpoint: _Checkpoint, commands: Sequence[str]) -> Frame:
     return _frame_of(checkpoint, events)
 
 
-def _move_messages(transcript: Transcript, messages: list[tuple[Message, int]]) -> list[tuple[Message, int]]:
+def _move_messages(env: InteractionEnv, checkpoint: _Checkpoint) -> list[tuple[Message, int]]:
     """Deliver or lose the messages that are due. Return the others, one tick older."""
-    env = transcript.env
     remaining = []
-    for message, age in messages:
-        if age + 1 < _LATENCY_TICKS:
+    for message, age in checkpoint.in_flight:
+        # The page has drawn this message as lost, so it must not arrive even if the link is restored now.
+        is_lost = (message.sender, message.to) in checkpoint.cut and age >= _LATENCY_TICKS // 2
+        if not is_lost and age + 1 < _LATENCY_TICKS:
             remaining.append((message, age + 1))
             continue
-        env.deliver(message)
+        if not is_lost:
+            env.deliver(message)
         # Without this report, a leader whose snapshot is lost would never send that follower another.
         if isinstance(message, SnapshotRequest) and env.peers[message.sender].is_active:
-            has_arrived = env.peers[message.to].is_active and (message.sender, message.to) not in env.cut
-            env.step(message.sender, SnapshotSent(message.to, ok=has_arrived))
+            env.step(message.sender, SnapshotSent(message.to, ok=not is_lost))
     return remaining
 
 
@@ -168,8 +171,8 @@ def _events_of(record: Record, states_before: dict[int, RaftState]) -> Iterator[
         yield "{0} restarts with the log on its disk", name
         return
     if isinstance(record, Note):
-        if record.kind == "crash":
-            yield "{0} crashes", name
+        if record.kind != "lost":
+            yield note_text(record) if record.text else "a link is restored"
         return
     before = states_before[record.node]
     effects = record.effects

@@ -33,7 +33,11 @@ export class FrameTimeline extends Timeline {
 
   /** `phase` is the elapsed fraction of the next tick. A message on a cut link ends in its middle. */
   messagesAt(step, phase) {
-    return this.steps[step].flights.map((flight, number) => {
+    // Messages that leave together on one link would cover each other, so only the last one is drawn.
+    const byPosition = new Map(
+      this.steps[step].flights.map((flight) => [`${flight.sender} ${flight.to} ${flight.age}`, flight]),
+    );
+    return [...byPosition.values()].map((flight, number) => {
       const progress = (flight.age + 1 + phase) / (LATENCY_TICKS + 1);
       const isLost = progress > 0.5 && this.isCut(step, flight.sender, flight.to);
       return { flight, number, step, progress: isLost ? 0.5 : progress, status: isLost ? "lost" : "flying" };

@@ -449,7 +449,9 @@ export class Player {
     drawStory(play, stop, () => this.advance());
     drawRuleLinks(byId("story"), play);
     drawChapters(play, stops, cursor, (start) => this.jumpTo(start));
-    if (!stop.isQuestion && stop.step !== stage.picture && !isHidden("steps")) {
+    const describesStep = !stop.isQuestion && stop.step !== stage.picture && !isHidden("steps");
+    document.body.classList.toggle("result", !describesStep); // then no member is marked as active
+    if (describesStep) {
       const since = stops[cursor - 1]?.step;
       drawStep(byId("now"), timeline, stop.step, { showsDifferences: !stage.difference, since });
     }

@@ -21,11 +21,17 @@ pytestmark = needs_browser
 
 _LESSON = f"""
 title: Playback
+about: A test.
 stages:
   - {{do: cluster 1 2 3 pre_vote=no, caption: Start.}}
   - {{do: quietly tick 1 9, caption: Short.}}
   - {{do: quietly campaign 1, caption: {"word " * 40}}}
-  - {{question: Who leads, correct: n1, incorrect: [n2], explanation: Votes., do: quietly settle, caption: n1.}}
+  - question: Who leads?
+    correct: n1
+    incorrect: [n2]
+    explanation: It has the votes.
+    do: quietly settle
+    caption: Elected.
   - {{do: quietly propose 1 x=1, caption: Sent.}}
   - {{do: quietly settle, caption: Stored.}}
 """
