@@ -332,7 +332,7 @@
 "The log of each server. A filled entry is committed: it can no longer be lost. Each new leader adds an empty entry.": "每台服务器的日志。填色的条目已提交，不会再丢失。每个新领导者都会添加一个空条目。"
 "New to Raft? Start with lesson 1 ▶": "初次接触 Raft？从第 1 课开始 ▶"
 "time": "时间"
-"a link is restored": "一条链路恢复"
+"read": "读取"
 "write {0}": "写入 {0}"
 "write to the old leader": "向旧领导者写入"
 "stop the leader": "停止领导者"

@@ -16,14 +16,14 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.core.raft import Message, Propose, RaftState, Role, SnapshotRequest, SnapshotSent, Tick
-from tercet.core.trace import Note, Record, Start, Step
+from tercet.core.trace import Conditions, Note, Record, Start, Step
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 from tercet.sim.model.transcript.env import Peer
 
 from ..i18n import Phrase
 from ..trace.describe import message_text
 from ..trace.entry_labels import entry_label
-from ..trace.notes import note_text
+from ..trace.notes import change_text
 from ..trace.view import MESSAGE_KINDS, facts_of
 
 #: Basic Raft, as in the first lessons. The last setting bounds the log of a leader without a majority.
@@ -120,7 +120,7 @@ def _advance(checkpoint: _Checkpoint, commands: Sequence[str]) -> Frame:
             transcript.run([f"compact {node} {_KEPT_ENTRIES}"])
         env.step(node, Tick())
 
-    events = [event for record in env.records for event in _events_of(record, checkpoint.states)]
+    events = [event for record in env.records for event in _events_of(record, checkpoint)]
     for node, peer in env.peers.items():
         checkpoint.states[node] = peer.state or peer.disk.restart(peer.config)
     checkpoint.down = env.conditions().down
@@ -164,17 +164,18 @@ def _follow_write(checkpoint: _Checkpoint, records: list[Record]) -> None:
         checkpoint.write = replace(write, status="ok")
 
 
-def _events_of(record: Record, states_before: dict[int, RaftState]) -> Iterator[Phrase]:
-    """Describe a record for a student who has not taken a lesson yet. Most records yield nothing."""
+def _events_of(record: Record, checkpoint: _Checkpoint) -> Iterator[Phrase]:
+    """Describe a record of the tick after ``checkpoint`` for a new student. Most records yield nothing."""
     name = f"n{record.node}"
     if isinstance(record, Start):
         yield "{0} restarts with the log on its disk", name
         return
     if isinstance(record, Note):
         if record.kind != "lost":
-            yield note_text(record) if record.text else "a link is restored"
+            conditions = Conditions(down=checkpoint.down, cut=checkpoint.cut)
+            yield change_text(conditions, conditions.after(record), "n{}".format)
         return
-    before = states_before[record.node]
+    before = checkpoint.states[record.node]
     effects = record.effects
     if (soft := effects.soft_state) is not None:
         if soft.role == Role.CANDIDATE:

@@ -64,7 +64,11 @@ function sections() {
     [role("leader"), translate("leader"), "role"],
     [member({ seat: MEMBERSHIP.indexOf("learner") }), translate("A learner, which does not vote"), "role"],
     [member({ up: false }), translate("Down. Its term and its faded log are the last known ones.")],
-    [text("? unknown"), translate("In a live trace: no steps are recorded. It may be down, or running."), "role"],
+    [
+      text("? unknown"),
+      translate("In a live trace: no steps are recorded. It may be down, or running."),
+      "role",
+    ],
     [member({ clock: [7, 10] }), translate("The election timer. It expires when the ring is full."), "timer"],
     [member({}, true), translate("The member that takes this step")],
     [text("joint"), translate("It needs majorities of the old and the new voters."), "role"],
@@ -82,10 +86,18 @@ function sections() {
   const logs = [
     [entry({}), translate("Entry 3, of term 2. This member does not know it to be committed.")],
     [entry({ isCommitted: true }), translate("Filled: committed")],
-    [entry({ isCommitted: true, isApplied: true }), translate("Check mark: applied to the state machine"), "applied"],
+    [
+      entry({ isCommitted: true, isApplied: true }),
+      translate("Check mark: applied to the state machine"),
+      "applied",
+    ],
     [entry({ isUnsynced: true }), translate("Stripes: only in memory, because the disk is stalled")],
     [entry({ isNew: true }), translate("Outline: written in this step")],
-    [entry({ isInConflict: true }), translate("Underline: another log has a different term at this index"), "term"],
+    [
+      entry({ isInConflict: true }),
+      translate("Underline: another log has a different term at this index"),
+      "term",
+    ],
     [snapshot(), translate(["a snapshot replaces the entries up to index {0}", 6]), "index"],
     [text("no-op"), translate("The empty entry of a new leader"), "no-op"],
     [text("+n4 -n4"), translate("Add n4 as a voter; remove n4"), "role"],

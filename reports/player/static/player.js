@@ -349,8 +349,8 @@ export class Player {
     }
     const previous = this.stops[this.cursor - 1];
     const hasNewCaption = this.isLesson && (previous?.stage !== this.stop.stage || previous.isQuestion);
-    const captionMs = hasNewCaption ? readingMs(byId("story").innerText) : 0;
-    const descriptionMs = this.isTrace ? 0 : readingMs(byId("now").innerText);
+    const captionMs = hasNewCaption ? readingMs("#story > :is(.caption, .difference)") : 0;
+    const descriptionMs = this.isTrace ? 0 : readingMs("#now :is(.what, li, p)");
     this.animate(REST_MS + captionMs + descriptionMs, () => this.moveToNextStop(() => this.rest()));
   }
 
@@ -395,7 +395,7 @@ export class Player {
   /** Draw the current stop. */
   draw() {
     const { play, stop, cursor } = this;
-    const laterFields = (this.isLesson && play.stages[stop.stage].hidden) || [];
+    const laterFields = this.isLesson ? play.stages[stop.stage].hidden : [];
     byId("all-fields-label").hidden = !laterFields.length;
     hideFields(byId("all-fields").checked ? [] : laterFields);
     byId("boards").classList.toggle("two", this.showsBothRuns);

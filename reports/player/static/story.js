@@ -8,8 +8,9 @@ import { drawDifference } from "./steps.js";
 const WORD_MS = 300;
 const CHARACTER_MS = 200;
 
-/** Return how long an audience needs to read a text. */
-export function readingMs(text) {
+/** Return how long an audience needs to read the elements that match a selector. */
+export function readingMs(selector) {
+  const text = [...document.querySelectorAll(selector)].map((node) => node.textContent).join(" ");
   const count = (pattern) => text.match(pattern)?.length ?? 0;
   return count(/\w+/g) * WORD_MS + count(/\p{Script=Han}/gu) * CHARACTER_MS;
 }

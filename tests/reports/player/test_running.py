@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import msgspec
 import pytest
 
@@ -33,7 +35,7 @@ class Cluster:
 
 def test_checkpoint_determines_the_next_frame() -> None:
     frames = opening()
-    for before, after in zip(frames, frames[1:], strict=False):
+    for before, after in pairwise(frames):
         if before.write_count == after.write_count:
             assert next_frame(before.checkpoint) == after
     assert [member["commit"] for member in frames[-1].members] == [2] * 5
