@@ -60,7 +60,7 @@ from .server.node_metrics import node_samples
 from .server.services import Services
 from .server.v2.router import V2Router
 from .startup.auto_promote import AutoPromoter
-from .startup.bootstrap import AlreadyStarted, BootstrapResult, plan_start
+from .startup.bootstrap import AlreadyStarted, plan_start
 from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
 from .startup.exclusion import REMOVED, SUPERSEDED, check_not_excluded, record_exclusion, superseded_error
@@ -68,7 +68,7 @@ from .startup.force_flag import check_used_flag, force_once, report_ignored_flag
 from .startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
 from .startup.migrate import adopt_etcd_directory
 from .startup.publish import log_soft_state, publish, publish_cluster_version
-from .startup.recovery import RecoveredState, recover
+from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.settings_check import configured_urls, warn_about_settings
 from .startup.vote_promise import lower_promise

@@ -36,9 +36,9 @@ from tercet.net.parts import MemberParts
 from tercet.net.request_memory import RequestMemory
 from tercet.net.response_memory import ResponseMemory
 from tercet.net.server.services import Services
-from tercet.net.startup.bootstrap import BootstrapError, BootstrapResult
+from tercet.net.startup.bootstrap import BootstrapError
 from tercet.net.startup.exclusion import MemberRemoved
-from tercet.net.startup.recovery import RecoveredState
+from tercet.net.startup.recovery import BootstrapResult, RecoveredState
 from tercet.net.telemetry.trace_writer import with_step_hook
 from tercet.net.work_budget import WorkBudget
 from tercet.net.world import World

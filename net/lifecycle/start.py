@@ -33,11 +33,10 @@ from ..peers.server import serve_before_start
 from ..server.gateway.errors import ErrorFormat, GatewayFailure
 from ..server.http.connection import make_router_handler, only_http
 from ..server.http.handlers import TEXT, Request, Response
-from ..startup.bootstrap import BootstrapError, BootstrapResult, identity_on_disk
-from ..startup.discovery_srv import has_log
+from ..startup.bootstrap import BootstrapError, identity_on_disk
 from ..startup.identity_file import Join, Stage, read_identity, update_identity
 from ..startup.peer_members import empty_report
-from ..startup.recovery import RecoveredState
+from ..startup.recovery import BootstrapResult, RecoveredState, has_log
 from ..storage.wal import create_and_lock
 from ..tls.listener import HANDSHAKE_SECONDS
 from ..world import World

@@ -21,17 +21,15 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.core.incarnation import NO_INCARNATION, Incarnation
+from tercet.core.incarnation import NO_INCARNATION
 from tercet.core.lifecycle import NodeReport
 from tercet.core.members import MemberView, bootstrap_entries
-from tercet.core.raft.types import Entry
 from tercet.core.wal import HEADER_BYTES, Identity
 from tercet.core.wal.format import decode_header
 from tercet.core.wire.peer import HTTP_PEER, HttpPeer, PeerProtocolError
@@ -43,6 +41,7 @@ from ..tls.context import peer_client_tls
 from ..world import World
 from .identity_file import read_identity
 from .peer_members import FETCH_SECONDS, fetch_members, fetch_report
+from .recovery import BootstrapResult
 from .url_compare import resolve_urls, same_urls
 
 _NO_PEER_RESPONDED: Final = (
@@ -61,21 +60,6 @@ class AlreadyStarted(BootstrapError):
         super().__init__(f"member {own_id:x} has already been bootstrapped")
         self.own_id = own_id
         self.members = tuple(members)
-
-
-@dataclass(frozen=True, slots=True)
-class BootstrapResult:
-    """A member's identity and initial state."""
-
-    identity: Identity
-    #: The bootstrap entries of an initial member, written if the log is empty.
-    entries: tuple[Entry, ...] = ()
-    #: Peer URLs by ID, dialed until the log provides the membership. May include this member.
-    peer_urls: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    #: Member names by ID, for traces.
-    names: tuple[tuple[int, str], ...] = ()
-    #: That of the running cluster, if the member joins one.
-    incarnation: Incarnation = NO_INCARNATION
 
 
 async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:

@@ -14,9 +14,10 @@ from ..client.rpc.connection import KeepaliveParams
 from ..config import MemberConfig, member_id
 from ..world import World
 from .discovery_base import DiscoveryBackend, DiscoveryState
-from .discovery_srv import DiscoveryFailed, has_log
+from .discovery_srv import DiscoveryFailed
 from .discovery_v2 import V2Discovery
 from .discovery_v3 import V3Discovery
+from .recovery import has_log
 
 
 class ClusterFull(DiscoveryFailed):

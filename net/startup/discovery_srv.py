@@ -15,6 +15,7 @@ from tercet.core.errors import Rejected
 from ..common.address import read_url
 from ..config import MemberConfig
 from ..world import World
+from .recovery import has_log
 
 _SERVICES: Final = (("https", "etcd-server-ssl"), ("http", "etcd-server"))
 
@@ -70,11 +71,6 @@ async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[
     members_text = ",".join(f"{name}={url}" for name, urls in members.items() for url in urls)
     world.probe.log("info", "found the members by DNS", domain=config.discovery_srv, members=members_text)
     return members
-
-
-def has_log(world: World, wal_dir: str) -> bool:
-    """Return whether the directory contains a WAL segment."""
-    return world.disk.exists(wal_dir) and any(name.endswith(".wal") for name in world.disk.list(wal_dir))
 
 
 async def _own_addresses(world: World, config: MemberConfig) -> frozenset[tuple[str, str, int]]:

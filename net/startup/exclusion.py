@@ -19,8 +19,8 @@ from ..common.safeguards import Safeguard
 from ..config import MemberConfig
 from ..world import World
 from .bootstrap import AlreadyStarted
-from .discovery_srv import has_log
 from .identity_file import Cause, Exclusion, read_identity, update_identity
+from .recovery import has_log
 
 #: etcd's message, which scripts search the log for.
 REMOVED = "the member has been permanently removed from the cluster"

@@ -31,8 +31,8 @@ from ..peers.server import serve_before_start
 from ..tls.context import peer_client_tls
 from ..world import World
 from .bootstrap import BootstrapError
-from .discovery_srv import has_log
 from .identity_file import read_identity, update_identity
+from .recovery import has_log
 from .survivors import RecoveryRejected, Survey, open_survivor
 
 

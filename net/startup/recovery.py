@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import posixpath
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import msgspec
@@ -17,26 +17,39 @@ import msgspec
 from tercet.core import raft
 from tercet.core.backend_schema import Meta
 from tercet.core.errors import Corruption
-from tercet.core.incarnation import Claim
+from tercet.core.incarnation import NO_INCARNATION, Claim, Incarnation
 from tercet.core.incarnation_rule import claim_of
 from tercet.core.members import initial_voters
 from tercet.core.raft import leader_lease
 from tercet.core.raft.types import Entry, HardState
-from tercet.core.wal import Recovery
+from tercet.core.wal import Identity, Recovery
 
 from ..config import MemberConfig
 from ..storage.committer import Committer, CommitterConfig
 from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage
 from ..world import World
-from .bootstrap import BootstrapResult
-from .discovery_srv import has_log
 from .identity_file import read_identity, update_identity
 from .placeholder import write_placeholder
 from .replay import REPLAY_BYTES, replay_omitted
 from .vote_promise import read_promise, write_promise
 
 ELECTION_TICKS_MIN: Final = 2  # Fixed: a lower bound of the timers themselves.
+
+
+@dataclass(frozen=True, slots=True)
+class BootstrapResult:
+    """A member's identity and initial state."""
+
+    identity: Identity
+    #: The bootstrap entries of an initial member, written if the log is empty.
+    entries: tuple[Entry, ...] = ()
+    #: Peer URLs by ID, dialed until the log provides the membership. May include this member.
+    peer_urls: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    #: Member names by ID, for traces.
+    names: tuple[tuple[int, str], ...] = ()
+    #: That of the running cluster, if the member joins one.
+    incarnation: Incarnation = NO_INCARNATION
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +69,11 @@ class InitialLog(NamedTuple):
     hard_state: HardState
     entries: tuple[Entry, ...]  # those that are neither truncated nor omitted
     base_term: int  # of the entry before them; 0 if it is unknown
+
+
+def has_log(world: World, wal_dir: str) -> bool:
+    """Return whether the directory contains a WAL segment."""
+    return world.disk.exists(wal_dir) and any(name.endswith(".wal") for name in world.disk.list(wal_dir))
 
 
 async def recover(

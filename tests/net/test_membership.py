@@ -18,7 +18,8 @@ from tercet.net.cli.ctl.raw_watch import RawWatch
 from tercet.net.client.rpc import RpcClient
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
-from tercet.net.startup.bootstrap import BootstrapResult, plan_start
+from tercet.net.startup.bootstrap import plan_start
+from tercet.net.startup.recovery import BootstrapResult
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream

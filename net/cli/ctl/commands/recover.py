@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 from tercet.net.config import MemberConfig
 from tercet.net.dial import Dialer
-from tercet.net.startup.discovery_srv import has_log
+from tercet.net.startup.recovery import has_log
 from tercet.net.startup.recovery_hints import describe
 from tercet.net.startup.survivors import RecoveryRejected, open_survivors
 from tercet.net.storage.wal import DirectoryLocked, StorageFailed
