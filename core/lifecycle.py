@@ -1,7 +1,7 @@
 """The life cycle of a node that is configured with ``peers``: found, join, replace and leave.
 
 An *empty node* has no log yet. Each node reports its state on its peer port. The functions here decide
-on those reports, and ``net.lifecycle`` executes them.
+on those reports, and ``net.membership.lifecycle`` executes them.
 
 Invariants:
 

@@ -5,17 +5,17 @@ replicated state belong in ``core``. Code that exists only for tests belongs in 
 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
-    cli  embed  process
-    member  proxies  discovery  failpoints
-    lifecycle
+    cli  embed
+    member  proxies
+    membership
     server  startup
-    client  auth  parts
-    flags  real  peers  storage  listeners
-    background  config  dial
-    node  tls
-    statemachine  telemetry  handler_errors  channel  http_client  connection_limits  backoff
+    client
+    background  peers  real  storage
+    node
+    connections
+    config
+    tls
+    statemachine  telemetry
     world
-    request_memory
-    call  response_memory  work_budget
     common
 """

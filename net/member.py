@@ -30,23 +30,30 @@ from .background.clock_check import ClockCheck
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
 from .background.version_monitor import VersionMonitor
-from .call import Methods
-from .channel import Identity
 from .common.address import read_url
+from .common.call import Methods
 from .common.safeguards import disabled_safeguards
 from .common.tasks import in_background
 from .common.work import WorkReport, components_of
-from .config import MemberConfig
-from .dial import Dialer
-from .lifecycle.running import Lifecycle
-from .lifecycle.start import confirm_address, find_place, has_data, latest_members
-from .listeners import Listeners, with_auto_certificates
+from .config.member_config import MemberConfig
+from .connections.channel import Identity
+from .connections.dial import Dialer
+from .connections.listeners import Listeners, with_auto_certificates
+from .membership.auto_promote import AutoPromoter
+from .membership.bootstrap import AlreadyStarted, plan_start
+from .membership.discovery import join_discovery
+from .membership.discovery_srv import discover
+from .membership.exclusion import REMOVED, SUPERSEDED, check_not_excluded, record_exclusion, superseded_error
+from .membership.force_flag import check_used_flag, force_once, report_ignored_flag
+from .membership.lifecycle.running import Lifecycle
+from .membership.lifecycle.start import confirm_address, find_place, has_data, latest_members
+from .membership.publish import log_soft_state, publish, publish_cluster_version
+from .membership.settings_check import configured_urls, warn_about_settings
 from .node.future import Future
 from .node.incarnation_guard import IncarnationGuard
 from .node.node import Limits, Node
 from .node.peer_calls import PeerCalls
 from .node.startup_gate import StartupGate
-from .parts import MemberParts
 from .peers.server import HELLO_TIMEOUTS, PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers, peer_samples
@@ -57,20 +64,13 @@ from .server.http.connection import make_http1_handler, make_metrics_handler, on
 from .server.limits import server_limits
 from .server.mux import ClientServer
 from .server.node_metrics import node_samples
+from .server.parts import MemberParts
 from .server.services import Services
 from .server.v2.router import V2Router
-from .startup.auto_promote import AutoPromoter
-from .startup.bootstrap import AlreadyStarted, plan_start
-from .startup.discovery import join_discovery
-from .startup.discovery_srv import discover
-from .startup.exclusion import REMOVED, SUPERSEDED, check_not_excluded, record_exclusion, superseded_error
-from .startup.force_flag import check_used_flag, force_once, report_ignored_flag
 from .startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
 from .startup.migrate import adopt_etcd_directory
-from .startup.publish import log_soft_state, publish, publish_cluster_version
 from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
-from .startup.settings_check import configured_urls, warn_about_settings
 from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
 from .telemetry.flight_recorder import FlightRecorder
@@ -122,7 +122,7 @@ async def run_member(
     Raises:
         OSError: An address cannot be bound, or the audit log cannot be opened.
         Rejected: The data directory is locked, belongs to another member or was lost
-            (``net.startup.bootstrap``).
+            (``net.membership.bootstrap``).
         MemberRemoved: An earlier start has learned of its removal, or its cluster was recovered without it.
         Corruption: The WAL is corrupt or the disk failed.
         UnsupportedFormat: The data directory has another format version; nothing was modified.

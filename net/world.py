@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
 
+from .common.request_memory import RequestMemory
+from .common.response_memory import ResponseMemory
 from .common.task_events import TaskEvent
 from .common.wakeup import Waker
 from .common.warning_limiter import WarningLimiter
-from .request_memory import RequestMemory
-from .response_memory import ResponseMemory
-from .work_budget import WorkBudget
+from .common.work_budget import WorkBudget
 
 T = TypeVar("T")
 
@@ -605,7 +605,7 @@ class Probe(Protocol):
     def point(self, name: str) -> float | None:
         """Mark a failpoint from ``net.common.failpoint_names``. The simulator may crash the member here.
 
-        Returns the seconds of a ``sleep`` term (``net.failpoints``) for ``stall``; normally None.
+        Returns the seconds of a ``sleep`` term (``net.server.failpoints``) for ``stall``; normally None.
         """
 
     @property

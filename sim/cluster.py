@@ -28,19 +28,19 @@ from tercet.core.trace import Raised
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.common.address import read_url
 from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.request_memory import RequestMemory
+from tercet.net.common.response_memory import ResponseMemory
 from tercet.net.common.tasks import in_background
-from tercet.net.config import MemberConfig, member_id
+from tercet.net.common.work_budget import WorkBudget
+from tercet.net.config.member_config import MemberConfig, member_id
 from tercet.net.member import RunningMember, run_member
+from tercet.net.membership.bootstrap import BootstrapError
+from tercet.net.membership.exclusion import MemberRemoved
 from tercet.net.node.node import Node
-from tercet.net.parts import MemberParts
-from tercet.net.request_memory import RequestMemory
-from tercet.net.response_memory import ResponseMemory
+from tercet.net.server.parts import MemberParts
 from tercet.net.server.services import Services
-from tercet.net.startup.bootstrap import BootstrapError
-from tercet.net.startup.exclusion import MemberRemoved
 from tercet.net.startup.recovery import BootstrapResult, RecoveredState
 from tercet.net.telemetry.trace_writer import with_step_hook
-from tercet.net.work_budget import WorkBudget
 from tercet.net.world import World
 
 from .engine.seeds import stream

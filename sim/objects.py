@@ -70,15 +70,16 @@ _MODULES: Final = {
                          "net.server.services.write_",
     Component.SNAPSHOTS: "core.raft.snapshot net.peers.snapshot",
     Component.MEMBERSHIP: "core.members core.raft.confchange core.raft.membership "
-                          "net.server.services.cluster net.startup.auto_promote",
-    Component.PEERS: "net.channel net.node.peer_calls net.peers net.server.services.leader_forwarding",
+                          "net.server.services.cluster net.membership.auto_promote",
+    Component.PEERS: "net.connections.channel net.node.peer_calls net.peers "
+                     "net.server.services.leader_forwarding",
     Component.STORAGE: "core.mvcc core.wal net.node.persist net.server.services.maintenance "
                        "net.startup.recovery net.startup.replay net.storage",
     Component.COMPACTION: "net.background.compactor",
     Component.LEASES: "core.lease net.background.lease_expiry net.server.services.lease "
                       "net.server.services.renewals",
     Component.WATCHES: "core.mvcc.watch_index net.server.fanout net.server.services.watch",
-    Component.AUTH: "core.auth net.auth net.server.services.auth",
+    Component.AUTH: "core.auth net.server.auth net.server.services.auth",
     Component.ALARMS: "core.alarms core.state_hash net.background.corruption_check net.storage.quota",
     Component.MACHINES: "core.group core.machine_rows net.server.machines net.server.services.machine_ "
                         "net.server.services.state_machines net.statemachine",

@@ -1,4 +1,4 @@
 """The replicated state of authentication (users, roles, permissions) and the authorization checks.
 
-Tokens and password hashing need a clock or randomness, so they belong in ``net.auth``.
+Tokens and password hashing need a clock or randomness, so they belong in ``net.server.auth``.
 """

@@ -14,8 +14,8 @@ from tercet.core.mvcc.store import Store
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background import lease_expiry
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.call import UnaryCall
-from tercet.net.response_memory import Account, ResponseMemory
+from tercet.net.common.call import UnaryCall
+from tercet.net.common.response_memory import Account, ResponseMemory
 from tercet.net.server.services.kv import KvService
 from tercet.net.server.services.watcher import Watcher
 from tercet.net.storage.committer import Committer

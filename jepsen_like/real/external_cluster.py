@@ -28,7 +28,7 @@ from tercet.net.client.rpc import Compare, Delete, Get, RpcClient, open_client
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, Unreachable
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.common.address import read_url
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.real.world import real_world
 from tercet.sim.run import Result

@@ -1,4 +1,4 @@
-"""Command-line programs: ``tercetctl``, ``tercetutl`` and ``tercet cluster``.
+"""Command-line programs: a member's process, ``tercetctl``, ``tercetutl`` and ``tercet cluster``.
 
-No other package imports these programs. The server's flags belong in ``flags``.
+No other package imports these programs. The server's flags belong in ``config``.
 """

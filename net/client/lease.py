@@ -13,7 +13,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.backoff import Backoff
+from tercet.net.connections.backoff import Backoff
 
 from ..world import Clock
 from .rpc.channel import LateResponse

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, NamedTuple, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
-from tercet.net.backoff import Backoff
+from tercet.net.connections.backoff import Backoff
 
 from .encoding import Span
 from .rpc.channel import GrpcChannel

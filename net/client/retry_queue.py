@@ -17,8 +17,8 @@ from typing import Final
 
 import trio
 
-from ..backoff import Backoff
 from ..common.tasks import in_background
+from ..connections.backoff import Backoff
 from .encoding import Span
 from .rpc.client import RpcClient
 

@@ -14,7 +14,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.backoff import Backoff
+from tercet.net.connections.backoff import Backoff
 from tercet.net.statemachine.arguments import (
     arguments_to_json,
     arguments_to_stable_json,

@@ -1,7 +1,7 @@
 """The names of all failpoints and the state of the member at each.
 
 ``Probe.point(name)`` is a no-op in production. The simulator counts hits and injects power failures there. A
-real member started with ``GOFAIL_HTTP`` can sleep or exit there (``net.failpoints``).
+real member started with ``GOFAIL_HTTP`` can sleep or exit there (``net.server.failpoints``).
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import posixpath
 from contextlib import ExitStack
 from typing import Final
 
-from ..config import MemberConfig
+from ..config.member_config import MemberConfig
 from ..real.bind_errors import LockedByThisProcess
 from ..storage.wal import DirectoryLocked, failure
 from ..world import World

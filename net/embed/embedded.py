@@ -26,13 +26,13 @@ from ..client.client import Client, attach_member, is_leaving
 from ..client.leadership import LeadershipSource
 from ..common.command_hints import command
 from ..common.tasks import in_background
-from ..config import MemberConfig
-from ..flags.command_line import parse
+from ..config.command_line import parse
+from ..config.member_config import MemberConfig
 from ..member import RunningMember, run_member
+from ..membership.recovery_hints import describe, recovery_steps
 from ..proxies.v2.server import starts_as_proxy
 from ..real.member_world import LOGGER, member_world
 from ..real.world import RealProbe
-from ..startup.recovery_hints import describe, recovery_steps
 from ..startup.state_machine_loader import find_machines
 from ..telemetry.log_queue import flush_logs
 from ..tls.directory import check_member, member_flags, reject_plaintext

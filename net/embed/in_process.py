@@ -1,6 +1,6 @@
 """In-process transport: call the handlers of an embedded member directly.
 
-The client sees an ordinary ``GrpcChannel``, and the services see an ordinary client (``net.call``).
+The client sees an ordinary ``GrpcChannel``, and the services see an ordinary client (``net.common.call``).
 Requests and responses are the same bytes as on the network, without frames, flow-control windows or sockets.
 """
 
@@ -14,7 +14,7 @@ import trio
 
 from tercet.core.rpc_errors import RpcError, unimplemented
 from tercet.core.wire.grpc import parse_timeout
-from tercet.net.call import Methods, StreamHandler, UnaryHandler, UnaryTask
+from tercet.net.common.call import Methods, StreamHandler, UnaryHandler, UnaryTask
 from tercet.net.common.deadlines import TIMEOUT_HEADER
 from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.server.traffic.monitor import EMBEDDED, traffic_of
@@ -115,7 +115,7 @@ class LocalChannel(GrpcChannel):
         self.usable = False
 
     def when_drained(self, callback: Callable[[], None]) -> None:
-        """See ``net.call.Client``."""
+        """See ``net.common.call.Client``."""
         callback()
 
     def pump(self, call: Call) -> None:
@@ -138,7 +138,7 @@ def _noop_handler(_: object) -> None:
 
 
 class UnaryCall(Call):
-    """A unary call, shared by the client and the handler (``net.call.UnaryCall``)."""
+    """A unary call, shared by the client and the handler (``net.common.call.UnaryCall``)."""
 
     __slots__ = ("_handler", "_started", "_tasks", "deadline", "message", "metadata", "path", "scope")
 
@@ -287,7 +287,7 @@ class StreamingCall(Call):
 
 
 class LocalServerStream:
-    """The handler's side of a streaming call (``net.call.StreamCall``)."""
+    """The handler's side of a streaming call (``net.common.call.StreamCall``)."""
 
     client_common_name = ""
 

@@ -20,7 +20,7 @@ from tercet.core.v2.store import UNPUBLISHED_MAX
 from tercet.core.v2.values import Event as V2Event
 
 from ..common.work import Wait, WorkReport
-from ..work_budget import WorkBudget
+from ..common.work_budget import WorkBudget
 from .backlog import UNSAVED_BYTES_MAX
 from .observer import ApplyObserver
 from .pending import PendingProposals, ProposalObserver

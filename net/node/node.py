@@ -63,8 +63,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import Raised
 
 from ..common.work import Wait, WorkReport
+from ..common.work_budget import WorkBudget
 from ..telemetry.metrics import histogram_of
-from ..work_budget import WorkBudget
 from ..world import World
 from .apply import Applier, Subscriber, V2Subscriber
 from .backlog import Backlog

@@ -9,7 +9,7 @@ import trio
 
 from tercet.core import rpc_errors
 
-from ..handler_errors import status_of
+from ..connections.handler_errors import status_of
 from ..world import Probe
 from .node import Node
 

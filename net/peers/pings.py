@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from tercet.core.wire.peer import Ping, Pong, encode
 
-from ..channel import Channel
+from ..connections.channel import Channel
 from ..world import Clock
 
 PING_SECONDS: Final = 1.0  # Fixed: a ping is sent without waiting for the previous pong

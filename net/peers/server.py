@@ -48,8 +48,15 @@ from tercet.core.wire.peer import (
     encode,
 )
 
-from ..channel import PENDING_BYTES_MAX, RESPONSE_CHANNEL, Channel, Identity, read_frames, until_error
 from ..common.work import WorkReport
+from ..connections.channel import (
+    PENDING_BYTES_MAX,
+    RESPONSE_CHANNEL,
+    Channel,
+    Identity,
+    read_frames,
+    until_error,
+)
 from ..node.incarnation_guard import IncarnationGuard, Unverified
 from ..world import Connection, World
 from .pings import Pongs

@@ -31,8 +31,8 @@ from tercet.core.wire.peer import (
     rows_checksum,
 )
 
-from ..channel import RECEIVE_BYTES, until_error
 from ..common.work import Wait, WorkReport
+from ..connections.channel import RECEIVE_BYTES, until_error
 from ..world import Backend, Connection, World
 
 #: Peer timeouts for which the sender may be silent.

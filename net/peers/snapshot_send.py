@@ -33,9 +33,9 @@ from tercet.core.wire.peer import (
     rows_checksum,
 )
 
-from ..channel import read_frames
 from ..common.tasks import Tasks
 from ..common.work import DEADLINE_SECONDS, Wait, WorkReport
+from ..connections.channel import read_frames
 from ..world import BackendView, Connection, World
 from . import transport
 from .server import HELLO_TIMEOUTS

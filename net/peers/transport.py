@@ -57,11 +57,11 @@ from tercet.core.wire.peer import (
     encode_batches,
 )
 
-from ..channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from ..common.fairness import Slots
 from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..common.work import WorkReport
-from ..dial import Dialer
+from ..connections.channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
+from ..connections.dial import Dialer
 from ..node.incarnation_guard import IncarnationGuard
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World

@@ -1,4 +1,4 @@
-"""Proxies in front of a cluster: TCP gateway, gRPC proxy and v2 proxy.
+"""Servers in front of a cluster: the TCP gateway, the gRPC proxy, the v2 proxy and the DNS server.
 
-A proxy stores no data and runs no Raft node.
+They store no data and run no Raft node.
 """

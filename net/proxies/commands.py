@@ -15,10 +15,10 @@ import trio
 
 from ..common.address import Address, read_url
 from ..common.portable import raise_open_files_limit
-from ..connection_limits import divide_descriptors
-from ..dial import Dialer, listen
+from ..connections.connection_limits import divide_descriptors
+from ..connections.dial import Dialer, listen
+from ..membership.recovery_hints import explain
 from ..real.world import real_world
-from ..startup.recovery_hints import explain
 from ..tls.settings import ClientTls, TlsError
 from ..world import World
 from .options import ProxyCommand, duration, flag, text, texts

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ..flags.goflags.go_format import parse_bool, parse_duration, parse_int
+from ..config.goflags.go_format import parse_bool, parse_duration, parse_int
 
 
 class ProxyCommand(click.Command):

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from ..common.address import Address
-from ..connection_limits import CLIENTS_MAX, ConnectionLimiter
+from ..connections.connection_limits import CLIENTS_MAX, ConnectionLimiter
 from ..world import Connection, Listener, World
 
 CHUNK_BYTES: Final = 64 * 1024

@@ -11,7 +11,7 @@ from trio._core._thread_cache import THREAD_CACHE
 
 from ..common.portable import after_fork
 from ..common.warning_limiter import WarningLimiter
-from ..work_budget import WorkBudget
+from ..common.work_budget import WorkBudget
 from ..world import CURRENT_WORLD, World
 from .disk import RealDisk
 from .world import RealClock, RealNetwork, RealRng

@@ -14,9 +14,9 @@ from pathlib import Path
 from prometheus_client import ProcessCollector
 
 from ..common import portable
+from ..common.response_memory import ResponseMemory
 from ..common.safeguards import Safeguard
-from ..config import MemberConfig
-from ..response_memory import ResponseMemory
+from ..config.member_config import MemberConfig
 from ..telemetry.log import LEVELS
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples

@@ -21,7 +21,7 @@ from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 from opentelemetry.trace import SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from ..config import MemberConfig
+from ..config.member_config import MemberConfig
 from ..world import Probe, Span
 
 _MILLION: Final = 1_000_000

@@ -26,11 +26,11 @@ from ..common import portable
 from ..common.descriptors import close_on_fork, delaying_forks
 from ..common.exception_groups import only_leaf
 from ..common.warning_limiter import WarningLimiter
+from ..common.work_budget import WorkBudget
 from ..telemetry.log import JsonLog
 from ..telemetry.log_outputs import open_outputs
 from ..telemetry.log_queue import LogQueue
 from ..telemetry.log_rotation import Rotation
-from ..work_budget import WorkBudget
 from ..world import PlainIoWaker, ReceiveLoop, World
 from .bind_errors import bind_error
 from .datagram import RealDatagramSocket
@@ -488,7 +488,7 @@ class RealProbe:
         self.limiter = WarningLimiter(time.monotonic, log.log)
         self.metrics = metrics
         self.step: Callable[[object, object, object], None] | None = None
-        #: Called with the name of each failpoint that is hit (``net.failpoints``).
+        #: Called with the name of each failpoint that is hit (``net.server.failpoints``).
         self.point: Callable[[str], float | None] = _ignore_failpoint
         self._count = metrics.count
         self._gauge = metrics.gauge

@@ -18,7 +18,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsResponse
 from tercet.net.common.cluster_health import Health, assess
 from tercet.net.node.fitness import Problem
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import Clock
 

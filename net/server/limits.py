@@ -8,7 +8,7 @@ from msgspec import structs
 
 from tercet.core.wire.http2.limits import Http2Limits
 
-from ..config import UNBOUNDED_STREAMS, MemberConfig
+from ..config.member_config import UNBOUNDED_STREAMS, MemberConfig
 
 _KEEPALIVE_SECONDS_MIN = 1.0  # Fixed: gRPC raises lower intervals to this.
 _GRPC_PING_MIN_SECONDS = 300.0  # Fixed: gRPC's default.

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from tercet.core.rpc_errors import RpcError, Status
 
-from ..call import UnaryHandler, UnaryTask
+from ..common.call import UnaryHandler, UnaryTask
+from ..common.response_memory import SMALL_BYTES, Account, Reservation
 from ..node.future import Future
-from ..response_memory import SMALL_BYTES, Account, Reservation
 
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
@@ -86,7 +86,7 @@ class CallbackCall:
         return False
 
     def when_drained(self, callback: Callable[[], None]) -> None:
-        """See ``net.call.Client``."""
+        """See ``net.common.call.Client``."""
         callback()
 
     @property

@@ -19,9 +19,9 @@ from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.http2.streams import Stream, UnaryRequest
 
-from ..call import Methods
+from ..common.call import Methods
 from ..common.work import Wait, WorkReport
-from ..handler_errors import Http1Handler
+from ..connections.handler_errors import Http1Handler
 from ..node.startup_gate import StartupGate
 from ..world import Connection, World
 from .grpc.connection import GrpcConnection

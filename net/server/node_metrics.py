@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from tercet.core import __version__
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.data_format import DATA_FORMAT
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 
-from ..config import MemberConfig
+from ..config.member_config import MemberConfig
 from ..storage.quota import DEFAULT_QUOTA_BYTES
 from ..telemetry.metric_names import TTL_SECONDS
 from ..telemetry.metrics import HistogramSample, Sample

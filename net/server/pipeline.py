@@ -16,7 +16,7 @@ import trio
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.common.tasks import in_background
 
-from ..call import StreamCall
+from ..common.call import StreamCall
 from ..node.future import Future
 from .traffic.monitor import EMBEDDED, remote_of
 
@@ -46,7 +46,7 @@ class StreamClient:
         return self if self._connection is None else self._connection
 
     def when_drained(self, callback: Callable[[], None]) -> None:
-        """See ``net.call.Client``."""
+        """See ``net.common.call.Client``."""
         callback()
 
 

@@ -1,12 +1,12 @@
-"""Round-robin scheduling of expensive reads and checks, within a work budget (``net.work_budget``).
+"""Round-robin scheduling of expensive reads and checks, within a work budget (``net.common.work_budget``).
 
 Large responses stay in memory until the client reads them, so each client's jobs run sequentially and pause
 while it has a backlog. Cheap reads run inline, but only until they have spent the budget (``is_full``),
 however many of them a client pipelines or ReadIndex releases together.
 
-A read reserves memory (``net.response_memory``) as its response grows. If the member has none left, the read
-discards its response, waits for twice as much, and starts again. So a waiting read holds no memory and pins
-no revision, and at most half of its work is wasted.
+A read reserves memory (``net.common.response_memory``) as its response grows. If the member has none left,
+the read discards its response, waits for twice as much, and starts again. So a waiting read holds no memory
+and pins no revision, and at most half of its work is wasted.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RESPONSE_EXCEEDS_MEMORY, TOO_MANY_REQUESTS, RpcError, RpcRejected, Status
 
-from ..call import Client, UnaryCall
+from ..common.call import Client, UnaryCall
 from ..common.fairness import Shares
+from ..common.response_memory import SMALL_BYTES, Reservation, ResponseMemory, account_of
 from ..common.wakeup import Waker
 from ..common.work import WorkReport
+from ..common.work_budget import WorkBudget
 from ..node.cooperative import restarting
 from ..node.future import Future
-from ..response_memory import SMALL_BYTES, Reservation, ResponseMemory, account_of
-from ..work_budget import WorkBudget
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""Sending to a client in steps that show the progress of a slow one (``net.response_memory``)."""
+"""Sending to a client in steps that show the progress of a slow one (``net.common.response_memory``)."""
 
 from __future__ import annotations
 

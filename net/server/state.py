@@ -6,9 +6,9 @@ from math import inf
 
 from tercet.core.wire.http2.request_head import Route
 
-from ..call import Methods
+from ..common.call import Methods
 from ..common.wakeup import Waker
-from ..work_budget import WorkBudget
+from ..common.work_budget import WorkBudget
 from ..world import World
 from .grpc.durations import CallDurations
 from .grpc.flush import Flusher

@@ -1,4 +1,4 @@
-"""Member startup: bootstrap, discovery, recovery, snapshot restore and migration from etcd.
+"""Prepare a member's state before it runs: recover its data directory, restore one, or migrate etcd's.
 
-This code runs before a member serves clients. Periodic work belongs in ``background``.
+This code contacts no other member. Deciding which cluster a node is part of belongs in ``membership``.
 """

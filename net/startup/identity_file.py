@@ -29,7 +29,7 @@ class Cause(StrEnum):
 
 
 class Exclusion(msgspec.Struct, frozen=True):
-    """Why a member must not start again (``net.startup.exclusion``)."""
+    """Why a member must not start again (``net.membership.exclusion``)."""
 
     member_id: int
     cause: Cause
@@ -60,7 +60,7 @@ class StoredIdentity(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unk
     joined: Incarnation = NO_INCARNATION
     exclusion: Exclusion | None = None
     rivals: tuple[str, ...] = ()  # see ``core.lifecycle.find_rivals``
-    has_used_force_flag: bool = False  # until a start without the flag (``net.startup.force_flag``)
+    has_used_force_flag: bool = False  # until a start without the flag (``net.membership.force_flag``)
     is_restoring: bool = False  # an interrupted restore would otherwise look like a new, empty cluster
 
     def stage_of(self, member_id: int) -> Stage | None:

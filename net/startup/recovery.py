@@ -24,7 +24,7 @@ from tercet.core.raft import leader_lease
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import Identity, Recovery
 
-from ..config import MemberConfig
+from ..config.member_config import MemberConfig
 from ..storage.committer import Committer, CommitterConfig
 from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage

@@ -22,7 +22,7 @@ from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
 from tercet.core.members import MemberView
 
 from ..common.safeguards import Safeguard
-from ..config import MemberConfig, cluster_id, member_id
+from ..config.member_config import MemberConfig, cluster_id, member_id
 from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
 from .identity_file import read_identity, update_identity

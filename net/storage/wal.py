@@ -37,7 +37,7 @@ from tercet.core.wal import (
     segment_name,
 )
 
-from ..config import default_wal_dir
+from ..config.member_config import default_wal_dir
 from ..telemetry.metrics import histogram_of
 from ..world import DiskFile, DiskLock, IoWaker, World, stall
 
@@ -558,7 +558,7 @@ def create_and_lock(world: World, data_dir: str, directories: tuple[str, ...], w
 
 
 def failure(action: str, path: str, problem: OSError) -> StorageFailed:
-    """Wrap an ``OSError`` in ``StorageFailed``. ``net.startup.recovery_hints`` adds the advice."""
+    """Wrap an ``OSError`` in ``StorageFailed``. ``net.membership.recovery_hints`` adds the advice."""
     reason = "no space left on the disk" if problem.errno == errno.ENOSPC else problem.strerror or problem
     where = f" ({problem.filename})" if problem.filename and problem.filename != path else ""
     return StorageFailed(f"cannot {action} {path}: {reason}{where}", problem.errno or 0)

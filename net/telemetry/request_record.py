@@ -8,7 +8,7 @@ import msgspec
 
 from tercet.core.rpc_errors import RpcError, Status
 
-from ..call import Client, UnaryCall
+from ..common.call import Client, UnaryCall
 
 
 class RequestRecord(msgspec.Struct, eq=False):

@@ -1,4 +1,4 @@
 """Certificates and encrypted connections.
 
-Mapping a certificate to a user belongs in ``auth``.
+Mapping a certificate to a user belongs in ``server.auth``.
 """

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import trio
 
-from ..work_budget import WorkBudget
+from ..common.work_budget import WorkBudget
 from ..world import Connection
 from .verify import CertificateRejected
 

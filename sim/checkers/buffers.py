@@ -11,7 +11,7 @@ from typing import NamedTuple
 from tercet.core.raft.log import Log
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Tick
-from tercet.net import channel
+from tercet.net.connections import channel
 from tercet.net.node import backlog
 from tercet.net.peers.transport import Peers
 from tercet.net.storage import committer

@@ -10,7 +10,7 @@ from __future__ import annotations
 from tercet.core.machine import Machine
 from tercet.core.mvcc.hashing import hash_history
 from tercet.net.node.node import Node
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.telemetry.metrics import Sample
 
 from ..cluster import Cluster

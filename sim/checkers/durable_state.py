@@ -11,7 +11,7 @@ import posixpath
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
 from tercet.core.raft.types import HardState, SnapshotMeta
 from tercet.core.wal import HEADER_BYTES, Position, Recovery, decode_header, read_record
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.startup.recovery import is_obsolete
 
 from ..world.backend_inode import BackendInode, State

@@ -1,4 +1,4 @@
-"""Check that the responses that wait for gRPC clients stay within the limits of ``net.response_memory``.
+"""Check that responses that wait for gRPC clients stay within the limits of ``net.common.response_memory``.
 
 The checker measures the send queues themselves, and takes from the member's accounts only which of the two
 limits applies to them.
@@ -13,7 +13,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import Stream
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net import response_memory
+from tercet.net.common import response_memory
 from tercet.net.member import RunningMember
 from tercet.net.server.mux import ClientServer
 from tercet.net.server.services import watcher

@@ -23,7 +23,7 @@ from tercet.core.errors import TercetError
 from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied, SnapshotInstalled
-from tercet.net.startup.bootstrap import plan_start
+from tercet.net.membership.bootstrap import plan_start
 from tercet.net.startup.recovery import RecoveredState, recover
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.data_format import check_directory

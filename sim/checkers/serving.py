@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tercet.core.raft.state import RaftState
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 
 from ..objects import Component, ObjectId
 from ..violation import Checker, Discrepancy, Violation

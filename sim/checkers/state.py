@@ -23,8 +23,8 @@ from tercet.core.auth.tokens import SimpleTokens, TokenEvent
 from tercet.core.errors import Corruption
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
-from tercet.net.auth.tokens import SimpleProvider
 from tercet.net.node.node import Node
+from tercet.net.server.auth.tokens import SimpleProvider
 from tercet.net.server.services import Services
 from tercet.net.server.services.watcher import Watcher
 

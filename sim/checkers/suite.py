@@ -18,10 +18,10 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Message, Receive
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.member import RunningMember
+from tercet.net.membership.survivors import Survey
 from tercet.net.node.node import Node
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.server.services import Services
-from tercet.net.startup.survivors import Survey
 from tercet.net.world import World
 
 from ..cluster import Cluster, SimMember, StepListener

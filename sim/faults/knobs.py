@@ -23,7 +23,7 @@ from types import MappingProxyType, ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from tercet.core.suggest import unknown_name_message
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 
 from ..cluster import MEMBER_KNOBS
 from ..engine.seeds import stream
@@ -105,12 +105,12 @@ KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({
     "client.progress_seconds": Knob((1,), "net.client.rpc.watch.PROGRESS_SECONDS"),
     "table_keys.changes_max": Knob((1,), "net.server.services.machine_table_keys.CHANGES_MAX", 0.4),
     "table_keys.page_keys": Knob((2,), "net.server.services.machine_table_keys.PAGE_KEYS", 0.4),
-    "work_budget.steps_max": Knob((1, 3, 20), "net.work_budget.STEPS_MAX", 0.7),
+    "work_budget.steps_max": Knob((1, 3, 20), "net.common.work_budget.STEPS_MAX", 0.7),
     "propose.proposals_max": Knob((1, 5), "net.node.proposal_queue.PROPOSALS_MAX"),
     "propose.retention_timeouts": Knob((1,), "net.node.proposal_queue.RETENTION_TIMEOUTS"),
     "reads.rounds_in_flight": Knob((1,), "net.node.read_index.ROUNDS_IN_FLIGHT"),
-    "peer.pending_bytes_max": Knob((50_000,), "net.channel.PENDING_BYTES_MAX"),
-    "peer.receive_bytes": Knob((200, 1_500), "net.channel.RECEIVE_BYTES"),
+    "peer.pending_bytes_max": Knob((50_000,), "net.connections.channel.PENDING_BYTES_MAX"),
+    "peer.receive_bytes": Knob((200, 1_500), "net.connections.channel.RECEIVE_BYTES"),
     "snapshot.commit_chunks": Knob((1, 2), "net.peers.snapshot_receive.COMMIT_CHUNKS", 0.7),
     "snapshot.sender_idle_timeouts": Knob((1, 3), "net.peers.snapshot_receive.SENDER_IDLE_TIMEOUTS"),
     # A transfer rarely fails five times in a row.
@@ -160,15 +160,15 @@ KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({
     "backend.thread_delay_ms": Knob((5, 20), "sim.world.backend.THREAD_DELAY_MS", 0.5),
     "backend.defragment_step_bytes": Knob((4_096, 16_384), "sim.world.backend.DEFRAGMENT_STEP_BYTES"),
     # Runs with the fault stalled-readers have much smaller values: ``slow_work.SMALL_RESPONSE_MEMORY``.
-    "response_memory.connection_bytes": Knob((4 << 20,), "net.response_memory.CONNECTION_BYTES"),
-    "response_memory.member_bytes": Knob((8 << 20,), "net.response_memory.MEMBER_BYTES"),
-    "response_memory.member_bytes_max": Knob((24 << 20,), "net.response_memory.MEMBER_BYTES_MAX"),
-    "response_memory.small_bytes": Knob((500,), "net.response_memory.SMALL_BYTES"),
-    "response_memory.slow_bytes": Knob((8 << 20,), "net.response_memory.SLOW_BYTES"),
-    "request_memory.connection_bytes": Knob((1, 200_000), "net.request_memory.CONNECTION_BYTES"),
-    "request_memory.member_bytes": Knob((100, 20_000, 400_000), "net.request_memory.MEMBER_BYTES"),
-    "request_memory.anonymous_bytes": Knob((100,), "net.request_memory.ANONYMOUS_BYTES"),
-    "request_memory.free_bytes": Knob((0, 100), "net.request_memory.FREE_BYTES"),
+    "response_memory.connection_bytes": Knob((4 << 20,), "net.common.response_memory.CONNECTION_BYTES"),
+    "response_memory.member_bytes": Knob((8 << 20,), "net.common.response_memory.MEMBER_BYTES"),
+    "response_memory.member_bytes_max": Knob((24 << 20,), "net.common.response_memory.MEMBER_BYTES_MAX"),
+    "response_memory.small_bytes": Knob((500,), "net.common.response_memory.SMALL_BYTES"),
+    "response_memory.slow_bytes": Knob((8 << 20,), "net.common.response_memory.SLOW_BYTES"),
+    "request_memory.connection_bytes": Knob((1, 200_000), "net.common.request_memory.CONNECTION_BYTES"),
+    "request_memory.member_bytes": Knob((100, 20_000, 400_000), "net.common.request_memory.MEMBER_BYTES"),
+    "request_memory.anonymous_bytes": Knob((100,), "net.common.request_memory.ANONYMOUS_BYTES"),
+    "request_memory.free_bytes": Knob((0, 100), "net.common.request_memory.FREE_BYTES"),
     "http.small_body_bytes": Knob((10,), "net.server.http.uploads.SMALL_BODY_BYTES"),
     "writes.backlog_bytes": Knob((2_000, 20_000), "net.server.services.write_queue.BACKLOG_BYTES"),
     "writes.tiny_bytes": Knob((10,), "net.server.services.write_queue.TINY_BYTES"),

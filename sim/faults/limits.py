@@ -16,7 +16,7 @@ from tercet.core.command import Command
 from tercet.core.errors import TercetError
 from tercet.core.raft.types import Event
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.tokens import SimpleProvider
+from tercet.net.server.auth.tokens import SimpleProvider
 from tercet.net.storage.quota import Quota
 
 from ..cluster import Cluster

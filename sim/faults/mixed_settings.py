@@ -10,7 +10,7 @@ import random
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 
 from ..engine.seeds import stream
 

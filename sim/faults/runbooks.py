@@ -24,12 +24,12 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import SNAPSHOT_MODE
 from tercet.net.client.client import Client
 from tercet.net.client.rpc import RpcClient, open_client
-from tercet.net.config import MemberConfig
-from tercet.net.dial import Dialer
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.connections.dial import Dialer
 from tercet.net.member import run_member
+from tercet.net.membership.survivors import RecoveryRejected, open_survivors
 from tercet.net.peers.pings import PING_SECONDS
 from tercet.net.startup.restore import RestoreOptions, restore
-from tercet.net.startup.survivors import RecoveryRejected, open_survivors
 from tercet.net.world import World
 
 from ..cluster import Cluster

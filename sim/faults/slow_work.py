@@ -19,9 +19,9 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import Setting, settings_frame
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.call import Client
 from tercet.net.client.rpc.framing import ClientFraming
 from tercet.net.common.address import read_url
+from tercet.net.common.call import Client
 from tercet.net.node.apply import Applier
 from tercet.net.server.read_scheduler import ReadScheduler
 from tercet.net.world import Connection, World
@@ -31,7 +31,7 @@ from .operator import SimOperator, Task, with_login
 if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
 
-#: Knobs with which the few kilobytes of a simulated run reach the limits of ``net.response_memory``.
+#: Knobs with which the few kilobytes of a simulated run reach the limits of ``net.common.response_memory``.
 SMALL_RESPONSE_MEMORY: Final[Mapping[str, int]] = MappingProxyType({
     "range.page_bytes": 500,
     "limits.max_unread_bytes": 4_000,

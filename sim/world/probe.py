@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from tercet.net.common.warning_limiter import WarningLimiter
-from tercet.net.handler_errors import HANDLER_ERROR_LOG
+from tercet.net.connections.handler_errors import HANDLER_ERROR_LOG
 
 from ..engine.engine import SECOND
 from .host import LogLine, Process

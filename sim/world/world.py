@@ -19,7 +19,7 @@ from typing import Any, TypeAlias, TypeVar
 import trio
 
 from tercet.net.common.task_events import TaskEvent
-from tercet.net.work_budget import WorkBudget
+from tercet.net.common.work_budget import WorkBudget
 from tercet.net.world import CURRENT_WORLD, MemberObserver, World
 
 from ..engine.engine import Engine

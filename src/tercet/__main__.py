@@ -36,7 +36,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "lab": ("tercet.reports.lab.commands", "lab"),
     "gateway": ("tercet.net.proxies.commands", "gateway"),
     "grpc-proxy": ("tercet.net.proxies.grpc.command", "grpc_proxy"),
-    "dns": ("tercet.net.discovery.command", "dns"),
+    "dns": ("tercet.net.proxies.dns.command", "dns"),
     "top": ("tercet.net.cli.ctl.top", "top"),
     "certs": ("tercet.net.tls.commands", "certs"),
     "openapi": ("tercet.net.server.gateway.openapi", "openapi"),
@@ -86,7 +86,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
         sys.stderr.write(f"tercet: unknown command {command!r}{hint}; see 'tercet --help'\n")
         sys.exit(1)
     with _importing():
-        from tercet.net.process import run_command_line
+        from tercet.net.cli.process import run_command_line
 
     sys.exit(run_command_line(args, os.environ, _live_player))
 

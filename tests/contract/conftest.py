@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tercet.net.config import AUDIT_LOG_ROTATION
+from tercet.net.config.member_config import AUDIT_LOG_ROTATION
 from tercet.net.real.log_file import RealLogFile
 from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.real.watchdog import Watchdog

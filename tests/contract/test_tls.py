@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.dial import Dialer
+from tercet.net.connections.dial import Dialer
 from tercet.net.tls.context import ServerCredentials
 from tercet.net.tls.listener import TlsListener
 from tercet.net.tls.settings import ClientTls, TlsSettings

@@ -1,4 +1,4 @@
-"""The decisions for races that ``tests/net/lifecycle`` reaches only by chance."""
+"""The decisions for races that ``tests/net/membership/lifecycle`` reaches only by chance."""
 
 from __future__ import annotations
 

@@ -19,28 +19,26 @@ from tercet.jepsen_like.checkers.load import COST_FACTOR
 from tercet.jepsen_like.history import load
 from tercet.jepsen_like.workloads.fixed_rate.driver import BACKLOG_SECONDS_MAX
 from tercet.jepsen_like.workloads.fixed_rate.kinds import LOAD_KINDS, PEER_LATENCY_MS
-from tercet.net import (
-    connection_limits,
-    member,
-    response_memory,
-)
-from tercet.net.auth import passwords
+from tercet.net import member
 from tercet.net.background import compactor, corruption_check
 from tercet.net.client import lease, retry_queue, transaction
 from tercet.net.client.recipes import health, queue_workers, registry
 from tercet.net.client.rpc import lease as lease_calls
-from tercet.net.common import warning_limiter
-from tercet.net.config import MemberConfig, SharedLimits
-from tercet.net.discovery import catalog as dns_catalog
-from tercet.net.discovery import instance, zone
-from tercet.net.discovery import server as dns_server
+from tercet.net.common import response_memory, warning_limiter
+from tercet.net.config import resolve
+from tercet.net.config.member_config import MemberConfig, SharedLimits
+from tercet.net.connections import connection_limits
 from tercet.net.embed import embedded
-from tercet.net.flags import resolve
+from tercet.net.membership import auto_promote
 from tercet.net.node import fitness
 from tercet.net.node.node import Limits
+from tercet.net.proxies.dns import catalog as dns_catalog
+from tercet.net.proxies.dns import instance, zone
+from tercet.net.proxies.dns import server as dns_server
 from tercet.net.real import backend
 from tercet.net.server import limits as server_limits
 from tercet.net.server import read_scheduler
+from tercet.net.server.auth import passwords
 from tercet.net.server.diagnostics import audit
 from tercet.net.server.diagnostics import summary as request_summary
 from tercet.net.server.http import parser, protocol, websocket
@@ -58,7 +56,6 @@ from tercet.net.server.services import (
 )
 from tercet.net.server.v2 import parameters as v2_parameters
 from tercet.net.server.v2 import watch as v2_watch
-from tercet.net.startup import auto_promote
 from tercet.net.statemachine import (
     clock,
     codec,

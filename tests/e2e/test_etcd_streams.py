@@ -21,7 +21,7 @@ import pytest
 from tercet.core.mvcc.incremental import FIRST_BATCH, PAGE_BYTES, PAGE_KEYS
 from tercet.core.wire.proto import election_pb2 as election
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.config import SharedLimits
+from tercet.net.config.member_config import SharedLimits
 from tercet.net.server.services import renewals, snapshots, watch, watcher
 
 from tests.support.e2e.etcd_servers import cluster_of

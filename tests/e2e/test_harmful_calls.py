@@ -133,7 +133,7 @@ def test_no_module_of_a_member_forks() -> None:
     root = Path(tercet.__file__).parent
     forking = {"fork", "forkpty", "system", "popen", "subprocess", "multiprocessing", "ProcessPoolExecutor"}
     # Command-line tools and a client's `exec:` health check start processes. They are not part of a member.
-    tools = ("net/cli/", "net/real/launch.py", "net/real/exec_check.py")
+    tools = ("net/cli/ctl", "net/cli/cluster/", "net/real/launch.py", "net/real/exec_check.py")
     found = []
     for path in (*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")):
         name = path.relative_to(root).as_posix()

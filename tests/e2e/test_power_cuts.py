@@ -35,7 +35,7 @@ TIMEOUT = 120
 #: Small segments and a short log make the member depend on its backend after a few writes.
 PROGRAM = """
 from tercet.__main__ import main
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 
 MemberConfig.__init__.__kwdefaults__["wal_segment_bytes"] = 32 << 10
 main()

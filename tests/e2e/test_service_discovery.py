@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from tercet.net.discovery.command import dns
+from tercet.net.proxies.dns.command import dns
 
 from tests.support.e2e.discovery_programs import (
     SERVICES,

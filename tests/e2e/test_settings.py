@@ -11,9 +11,9 @@ import click
 import pytest
 
 from tercet.net.common.portable import memory_usage
-from tercet.net.flags.command_line import parse
-from tercet.net.flags.flag_table import FLAGS
-from tercet.net.flags.flag_values import read_value
+from tercet.net.config.command_line import parse
+from tercet.net.config.flag_table import FLAGS
+from tercet.net.config.flag_values import read_value
 from tercet.net.proxies.commands import gateway
 from tercet.net.proxies.grpc.command import grpc_proxy
 from tercet.net.server.http.parser import BODY_BYTES_MAX

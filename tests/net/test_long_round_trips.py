@@ -11,11 +11,11 @@ import pytest
 
 import tercet
 from tercet.core.wire.proto import traffic_pb2
-from tercet.net.dial import Dialer
-from tercet.net.http_client import http_request
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.http_client import http_request
+from tercet.net.membership.bootstrap import AlreadyStarted, plan_start
 from tercet.net.server.console.local_state import confirm_state
 from tercet.net.server.traffic.monitor import TOP_PATH
-from tercet.net.startup.bootstrap import AlreadyStarted, plan_start
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld

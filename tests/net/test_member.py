@@ -14,11 +14,11 @@ import trio
 from tercet.core.errors import Corruption, OutcomeUnknown
 from tercet.core.trace import read_trace, verify
 from tercet.net.client.rpc import RequestTimedOut, RpcClient, Unreachable
-from tercet.net.config import MemberConfig
-from tercet.net.flags.command_line import parse
+from tercet.net.config.command_line import parse
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
+from tercet.net.membership.bootstrap import AlreadyStarted, BootstrapError, plan_start
 from tercet.net.real.world import real_world
-from tercet.net.startup.bootstrap import AlreadyStarted, BootstrapError, plan_start
 from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
 from tercet.sim.simulation import Simulation

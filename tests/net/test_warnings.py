@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tercet.core.errors import TercetError
-from tercet.net.dial import Dialer
-from tercet.net.http_client import http_request
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.http_client import http_request
 
 from tests.support.e2e.processes import Cluster, wait_until
 from tests.support.net.client.world import ClusterEnv, with_cluster

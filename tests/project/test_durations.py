@@ -24,7 +24,7 @@ PAUSE = re.compile(
     r"(?i)(.*_)?(poll|retry|pause|backoff|sweep|interval|cache|sleep)(_seconds|_ms)?(_max|_min|_initial)?"
 )
 #: These hold the defaults of flags, which the operator can change.
-FLAG_DEFAULTS = {"config.py", "cli/ctl/settings.py"}
+FLAG_DEFAULTS = {"config/member_config.py", "cli/ctl/settings.py"}
 #: In these packages, the user can replace the default of a parameter.
 API_PACKAGES = {"client", "embed"}
 

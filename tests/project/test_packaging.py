@@ -20,8 +20,8 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tercet.net.flags.command_line import parse
-from tercet.net.flags.flag_table import FLAGS
+from tercet.net.config.command_line import parse
+from tercet.net.config.flag_table import FLAGS
 
 from tests.kubernetes.kubelet import container_variables, expand
 from tests.support.e2e.processes import Cluster

@@ -25,8 +25,9 @@ from tercet import core
 #: Patterns of paths, and the area of the files that match. The first match counts. No simulated member runs
 #: the code whose area is "".
 _AREAS: Final[Mapping[str, str]] = {
-    "core/etcd/* core/wire/proto/* net/cli/* net/flags/* net/process.py net/proxies/* net/real/* net/tls/* "
-    "net/discovery/* net/embed/* net/client/bridges/* net/client/sync.py net/common/portable.py "
+    "net/config/member_config.py": "rest of net",
+    "core/etcd/* core/wire/proto/* net/cli/* net/config/* net/proxies/* net/real/* net/tls/* "
+    "net/embed/* net/client/bridges/* net/client/sync.py net/common/portable.py "
     "net/statemachine/standalone.py net/statemachine/export_file.py": "",
     "net/statemachine/class_checks.py net/statemachine/declare.py net/statemachine/definition.py "
     "net/statemachine/models.py": "class definitions",

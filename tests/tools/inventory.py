@@ -26,8 +26,8 @@ import tercet
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.campaign.choices import BLOCK_SEEDS
 from tercet.jepsen_like.campaign.plan import run_plan
-from tercet.net.config import MemberConfig
-from tercet.net.flags.flag_table import FLAGS, TABLE, Effect
+from tercet.net.config.flag_table import FLAGS, TABLE, Effect
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.server.services.declare import Rule, rules_of
 from tercet.net.world import World

@@ -218,7 +218,7 @@ def client_matrix(arguments: Arguments) -> None:
 def discovery_acceptance(arguments: Arguments) -> None:
     """DNS with nginx, in outages, and against CoreDNS. Takes 15 minutes; needs micromamba and Go."""
     make("debian", ".tools/bin/etcd37", ".tools/discovery/bin/coredns")
-    files = "tests/e2e/discovery_acceptance.py tests/net/discovery/test_simulated.py"
+    files = "tests/e2e/discovery_acceptance.py tests/net/proxies/dns/test_simulated.py"
     run_pytest(f"-s --timeout=0 {files}", arguments, DISCOVERY_SEEDS="20")
 
 

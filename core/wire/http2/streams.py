@@ -36,7 +36,7 @@ class Responder(Protocol):
 
 
 class UnaryRequest(msgspec.Struct, eq=False):
-    """A complete unary request: an event and a response handle (a ``net.call.UnaryCall``)."""
+    """A complete unary request: an event and a response handle (a ``net.common.call.UnaryCall``)."""
 
     #: The connection on which the request arrived.
     client: Responder

@@ -33,7 +33,7 @@ from tercet.core.wire.http2.frames import (
     window_frame,
 )
 from tercet.core.wire.http2.hpack import HeaderDecoder
-from tercet.net.channel import Channel, until_error
+from tercet.net.connections.channel import Channel, until_error
 from tercet.net.world import Connection, Network, ReceiveLoop, World
 
 from .http2_variants import (

@@ -18,7 +18,7 @@ from tercet.core.rpc_errors import Status
 from tercet.core.wire.services import METHODS, Method
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
-from tercet.net.http_client import READ_BYTES, HttpExchange
+from tercet.net.connections.http_client import READ_BYTES, HttpExchange
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.world import Connection, World
 

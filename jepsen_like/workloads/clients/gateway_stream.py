@@ -19,7 +19,7 @@ from wsproto.events import CloseConnection, TextMessage
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import Method
 from tercet.net.client.rpc.errors import ConnectionLost, rpc_error
-from tercet.net.http_client import READ_BYTES, Headers, HttpExchange
+from tercet.net.connections.http_client import READ_BYTES, Headers, HttpExchange
 from tercet.net.world import Connection, World
 
 from .gateway_json import serialize_response

@@ -8,7 +8,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from tercet.net.http_client import Headers, HttpExchange
+from tercet.net.connections.http_client import Headers, HttpExchange
 from tercet.net.world import Clock, Connection
 
 _PAUSE_SECONDS: Final = 0.0002

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.net.http_client import HttpExchange
+from tercet.net.connections.http_client import HttpExchange
 from tercet.net.world import Connection, World
 
 from .http_variants import encode_request, send_pieces

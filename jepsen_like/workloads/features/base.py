@@ -31,7 +31,7 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.history.format import Operation, Value
 from tercet.net.client.client import Client
-from tercet.net.request_memory import HOLD_SECONDS
+from tercet.net.common.request_memory import HOLD_SECONDS
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, with_login
 from tercet.sim.objects import Component, ObjectId, ObjectKind

@@ -68,7 +68,7 @@ async def _serve_dns(
     launcher: Launcher, data_dir: Path, port: int, task_status: trio.TaskStatus[None]
 ) -> None:
     """Run ``tercet dns`` in this process, with HTTP on the next port and its log in the data directory."""
-    from tercet.net.discovery.server import DnsConfig, run_dns  # slow to import
+    from tercet.net.proxies.dns.server import DnsConfig, run_dns  # slow to import
 
     endpoints = ",".join(member.plan.client_url for member in launcher.members.values())
     config = DnsConfig(

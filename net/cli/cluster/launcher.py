@@ -18,11 +18,11 @@ from google.protobuf.json_format import ParseDict
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.common.cluster_health import Health, State, assess
-from tercet.net.config import MemberConfig
-from tercet.net.dial import Dialer
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.connections.dial import Dialer
+from tercet.net.membership.survivors import open_survivors
 from tercet.net.real.client_world import client_world
 from tercet.net.startup.identity_file import read_identity
-from tercet.net.startup.survivors import open_survivors
 
 from .layout import ClusterLayout, command_line
 from .member_process import Json, MemberProcess, request_json

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...flags.goflags.go_format import quoted
-from ...flags.goflags.parser import Flag
+from ...config.goflags.go_format import quoted
+from ...config.goflags.parser import Flag
 from .definitions.command import Command, Program
 
 DISTANCE_MAX = 2

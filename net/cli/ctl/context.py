@@ -11,8 +11,8 @@ import os
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from ...flags.goflags.go_format import quoted
-from ...flags.goflags.parser import Flag, Parsed, Value, flag_value
+from ...config.goflags.go_format import quoted
+from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
 from .definitions.command import Command, Program
 from .errors import BAD_ARGS, BAD_CONNECTION, BAD_FEATURE, ERROR, Failure

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
-from ...flags.goflags.parser import Flag, Parsed, Value, flag_value
+from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .context import Context
 from .definitions.etcdctl import ETCDCTL
 from .errors import Failure

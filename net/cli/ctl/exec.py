@@ -10,7 +10,7 @@ import trio
 
 from tercet.net.common.portable import signal_name
 
-from ...flags.goflags.go_format import quoted
+from ...config.goflags.go_format import quoted
 from .errors import ERROR, Failure
 
 #: Go's names for the signals that terminate a process.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from ...flags.goflags.go_format import quoted
+from ...config.goflags.go_format import quoted
 from .errors import ERROR, Failure
 
 _SCHEME: Final = re.compile(r"[a-zA-Z][a-zA-Z0-9+.-]*:")

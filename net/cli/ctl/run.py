@@ -13,7 +13,7 @@ from tercet.net.common import portable
 from tercet.net.common.safeguards import disabled_safeguards
 from tercet.net.real.part_file import PartFileError
 
-from ...flags.goflags.parser import FlagError, Parsed, parse_flags
+from ...config.goflags.parser import FlagError, Parsed, parse_flags
 from .command_lookup import UnknownCommand, all_flags, find
 from .context import Context
 from .definitions.command import Command, Program

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...flags.goflags.go_format import duration_text, quoted
-from ...flags.goflags.parser import Flag, Value
+from ...config.goflags.go_format import duration_text, quoted
+from ...config.goflags.parser import Flag, Value
 from .definitions.command import Command, Program
 
 _NAME_WIDTH = 11

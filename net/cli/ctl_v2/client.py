@@ -17,7 +17,7 @@ from urllib.parse import SplitResult, quote, urlencode, urljoin, urlsplit
 
 import msgspec
 
-from ...flags.goflags.go_format import quoted
+from ...config.goflags.go_format import quoted
 from ..ctl.output import write_error
 from .errors import plain
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, cast
 
-from ...flags.goflags.parser import Flag, Parsed, Value
+from ...config.goflags.parser import Flag, Parsed, Value
 from ..ctl.context import discover_endpoints
 from ..ctl.definitions.command import Command
 from ..ctl.files import reason

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...flags.goflags.parser import Flag, bool_flag, text_flag
+from ...config.goflags.parser import Flag, bool_flag, text_flag
 from ..ctl.definitions.command import Command, Program
 
 _TTL: Final = Flag("ttl", "int", 0, "key time-to-live in seconds")

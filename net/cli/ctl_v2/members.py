@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from ...flags.goflags.go_format import quoted
+from ...config.goflags.go_format import quoted
 from ..ctl.output import write, write_error
 from .client import Client, ClusterError, Request, Response, reason
 from .context import Context

@@ -8,7 +8,7 @@ from importlib import import_module
 
 from tercet.net.common.portable import UnsupportedPlatform
 
-from ...flags.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
+from ...config.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
 from ..ctl.definitions.command import Command, Program
 from ..ctl.errors import Failure
 from ..ctl.output import write, write_error

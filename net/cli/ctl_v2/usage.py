@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from ...flags.goflags.parser import Flag, bool_flag
+from ...config.goflags.parser import Flag, bool_flag
 from ..ctl.definitions.command import Command, Program
 
 _HELP = bool_flag("help", "show help", short="h")

@@ -8,7 +8,7 @@ import signal
 import subprocess
 from collections.abc import Iterator
 
-from ...flags.goflags.go_format import quoted
+from ...config.goflags.go_format import quoted
 from ..ctl.errors import Failure
 from ..ctl.output import write, write_error
 from .client import ClusterError, Request, key_path

@@ -22,8 +22,8 @@ from tercet.core import __version__
 from tercet.core.rpc_errors import RpcError
 from tercet.net.common.address import read_url
 from tercet.net.common.tasks import in_background
-from tercet.net.dial import Dialer
-from tercet.net.http_client import HttpExchange
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.http_client import HttpExchange
 from tercet.net.tls.context import ClientCredentials
 from tercet.net.tls.settings import ClientTls, TlsError
 from tercet.net.world import World

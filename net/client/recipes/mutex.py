@@ -14,7 +14,7 @@ from math import inf
 from typing import Final, Literal, NamedTuple
 
 from tercet.core.errors import OutcomeUnknown, Rejected, Unavailable
-from tercet.net.backoff import Backoff
+from tercet.net.connections.backoff import Backoff
 
 from ..encoding import decode, encode
 from ..lease import Lease, LeaseLost, hold_by_lease

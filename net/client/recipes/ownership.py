@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from tercet.core.errors import TercetError
-from tercet.net.backoff import Backoff
 from tercet.net.common.tasks import in_background
+from tercet.net.connections.backoff import Backoff
 
 from ..encoding import decode
 from ..lease import LeaseLost

@@ -16,7 +16,7 @@ from typing import Final
 
 from tercet.core.errors import TercetError
 
-from ...backoff import Backoff
+from ...connections.backoff import Backoff
 from ..encoding import prefix_span
 from ..observe import is_transient
 from ..rpc.client import RpcClient

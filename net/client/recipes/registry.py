@@ -12,8 +12,8 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
-from tercet.net.backoff import Backoff
 from tercet.net.common.tasks import in_background
+from tercet.net.connections.backoff import Backoff
 
 from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import REVOKE_SECONDS, Lease, check_ttl, first_write, open_lease

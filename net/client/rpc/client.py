@@ -30,11 +30,11 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import IncarnationResponse
-from tercet.net.backoff import Backoff
 from tercet.net.common.address import Address, read_url
 from tercet.net.common.deadlines import timeout_metadata
 from tercet.net.common.tasks import ShieldedTasks
-from tercet.net.dial import Dialer
+from tercet.net.connections.backoff import Backoff
+from tercet.net.connections.dial import Dialer
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import Connection, World
 

@@ -25,7 +25,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import NO_LEADER
 from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
-from tercet.net.channel import Channel
+from tercet.net.connections.channel import Channel
 from tercet.net.world import Connection, World
 
 from .channel import Call, GrpcChannel

@@ -11,7 +11,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.backoff import PAUSE_SECONDS_INITIAL, Backoff
+from tercet.net.connections.backoff import PAUSE_SECONDS_INITIAL, Backoff
 
 from .channel import GrpcChannel
 from .errors import ClusterMismatch, RequestTimedOut

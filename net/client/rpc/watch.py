@@ -26,7 +26,7 @@ from typing import Final, NoReturn
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.backoff import Backoff
+from tercet.net.connections.backoff import Backoff
 
 from .channel import Call, GrpcChannel
 from .errors import ClusterMismatch, ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled

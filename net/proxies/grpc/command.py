@@ -15,12 +15,12 @@ from prometheus_client import ProcessCollector
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.portable import raise_open_files_limit
-from tercet.net.startup.recovery_hints import explain
+from tercet.net.membership.recovery_hints import explain
 
 from ...client.rpc.connection import DEFAULT_KEEPALIVE, KeepaliveParams
 from ...common.address import Address, read_url
 from ...common.exception_groups import only_leaf
-from ...config import MemberConfig
+from ...config.member_config import MemberConfig
 from ...real.world import real_world
 from ...telemetry.metrics import Metrics
 from ...telemetry.runtime_metrics import GcPauses, runtime_samples

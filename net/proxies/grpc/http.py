@@ -7,7 +7,7 @@ from typing import Final
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import PERMISSION_DENIED, RpcError
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.http.handlers import TEXT, Request, Response, plain_error
 from tercet.net.world import World
 

@@ -22,7 +22,7 @@ from tercet.net.client.rpc.channel import Call, GrpcChannel
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import ClusterMismatch, NotProcessed
 
-from ...call import StreamCall, StreamHandler, UnaryHandler
+from ...common.call import StreamCall, StreamHandler, UnaryHandler
 from .namespace import Namespace
 
 # Fixed: the attempt to connect continues, and serves a later call.
@@ -49,7 +49,7 @@ class RelayLimits:
 
 
 class Relay:
-    """The gRPC methods of a proxy (``net.call.Methods``).
+    """The gRPC methods of a proxy (``net.common.call.Methods``).
 
     Args:
         client: the connection to the cluster; must be open while calls are served.

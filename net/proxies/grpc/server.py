@@ -16,8 +16,8 @@ from tercet.net.server.limits import server_limits
 from tercet.net.server.mux import ClientServer
 from tercet.net.tls.verify import common_name_in
 
-from ...config import MemberConfig
-from ...listeners import Listeners, with_auto_certificates
+from ...config.member_config import MemberConfig
+from ...connections.listeners import Listeners, with_auto_certificates
 from ...tls.settings import ClientTls, TlsError
 from ...world import World
 from .http import ProxyHandler

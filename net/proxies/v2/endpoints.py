@@ -12,10 +12,10 @@ from typing import Final
 
 import msgspec
 
-from tercet.net.startup.peer_members import fetch_members
+from tercet.net.membership.peer_members import fetch_members
 
-from ...config import MemberConfig
-from ...dial import Dialer
+from ...config.member_config import MemberConfig
+from ...connections.dial import Dialer
 from ...tls.context import peer_client_tls
 from ...world import World
 

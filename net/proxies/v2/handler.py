@@ -8,8 +8,8 @@ from typing import Final
 import msgspec
 
 from tercet.net.common.address import read_url
-from tercet.net.config import MemberConfig
-from tercet.net.http_client import HttpExchange
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.connections.http_client import HttpExchange
 from tercet.net.server.http.cors import cors_headers
 from tercet.net.server.http.handlers import JSON, TEXT, Request, Response, StreamedResponse, plain_error
 from tercet.net.server.http.protocol import Headers

@@ -12,14 +12,14 @@ from dataclasses import dataclass, replace
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.net.connection_limits import ConnectionLimiter, divide_descriptors
+from tercet.net.connections.connection_limits import ConnectionLimiter, divide_descriptors
+from tercet.net.membership.discovery import members_at_discovery
+from tercet.net.membership.discovery_srv import members_by_dns
 from tercet.net.server.http.connection import make_router_handler, only_http
-from tercet.net.startup.discovery import members_at_discovery
-from tercet.net.startup.discovery_srv import members_by_dns
 
-from ...config import MemberConfig
-from ...dial import Dialer
-from ...listeners import Listeners, with_auto_certificates
+from ...config.member_config import MemberConfig
+from ...connections.dial import Dialer
+from ...connections.listeners import Listeners, with_auto_certificates
 from ...tls.context import peer_client_tls
 from ...world import Connection, World
 from .endpoints import Endpoints, known_peers

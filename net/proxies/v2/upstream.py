@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
-from ...config import ProxyMode
-from ...dial import Dialer
-from ...http_client import Headers, HttpExchange
+from ...config.member_config import ProxyMode
+from ...connections.dial import Dialer
+from ...connections.http_client import Headers, HttpExchange
 from ...world import Connection, World
 
 HEAD_BYTES_MAX: Final = 64 * 1024

@@ -15,8 +15,8 @@ import trio
 
 from tercet.core import __version__
 from tercet.core.rpc_errors import RpcError
-from tercet.net.config import MemberConfig
-from tercet.net.parts import MemberParts
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.server.parts import MemberParts
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.net.telemetry.metrics import Histogram, histogram_of
 from tercet.net.world import World

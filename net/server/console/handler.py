@@ -20,9 +20,9 @@ from tercet.core.auth.authorize import check_admin, check_user
 from tercet.core.auth.values import READ
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
-from tercet.net.auth.authenticator import Authenticator, Check, Permission
-from tercet.net.config import MemberConfig
-from tercet.net.parts import MemberParts
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.server.auth.authenticator import Authenticator, Check, Permission
+from tercet.net.server.parts import MemberParts
 from tercet.net.world import World
 
 from ..diagnostics.recorder import RequestRecorder

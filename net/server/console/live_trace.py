@@ -17,7 +17,7 @@ import trio
 from tercet.core.raft.types import Message, Receive
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import Header, Note, Record, Step, Trace, mark_down
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.telemetry.flight_recorder import STEPS_MAX, is_heartbeat
 from tercet.net.world import World
 

@@ -23,7 +23,7 @@ from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.v2.values import Expiry
 from tercet.core.wire.proto import machines_pb2
 from tercet.net.client.rpc.errors import rpc_error
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.telemetry.request_record import RequestRecord
 from tercet.net.world import World

@@ -14,10 +14,10 @@ from tercet.core import rpc_errors
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.services import METHODS
-from tercet.net.auth.authenticator import Authenticator, Credentials
-from tercet.net.call import UnaryCall
-from tercet.net.config import MemberConfig
+from tercet.net.common.call import UnaryCall
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.node import Node
+from tercet.net.server.auth.authenticator import Authenticator, Credentials
 from tercet.net.telemetry.request_record import RecordedCall, RequestRecord
 from tercet.net.world import Probe, Span, SpanExporter, World
 

@@ -19,10 +19,10 @@ import trio
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.services import Method
-from tercet.net.response_memory import Account
-from tercet.net.work_budget import WorkBudget
+from tercet.net.common.response_memory import Account
+from tercet.net.common.work_budget import WorkBudget
 
-from ...call import StreamHandler
+from ...common.call import StreamHandler
 from .errors import ErrorFormat, GatewayFailure
 from .json_stream import json_chunks
 

@@ -17,11 +17,11 @@ import trio
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.services import METHODS, Method
 from tercet.net.common.compatibility import Behavior
+from tercet.net.common.response_memory import Account
 from tercet.net.common.tasks import in_background
-from tercet.net.response_memory import Account
 from tercet.net.world import World
 
-from ...call import Methods, StreamHandler, UnaryHandler, UnaryTask
+from ...common.call import Methods, StreamHandler, UnaryHandler, UnaryTask
 from ..grpc.durations import CallDurations
 from ..loopback_call import CallbackCall, call_unary
 from ..traffic.monitor import traffic_of

@@ -19,7 +19,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from tercet.net.work_budget import WorkBudget
+from tercet.net.common.work_budget import WorkBudget
 
 from .json_codec import to_json
 

@@ -28,13 +28,13 @@ from tercet.core.wire.http2.streams import (
     StreamWritable,
     UnaryRequest,
 )
+from tercet.net.common.request_memory import RequestAccount
+from tercet.net.common.response_memory import Account
 from tercet.net.common.work import WorkReport
-from tercet.net.request_memory import RequestAccount
-from tercet.net.response_memory import Account
 from tercet.net.tls.connection import client_common_name
 from tercet.net.world import Connection
 
-from ...call import UnaryTask
+from ...common.call import UnaryTask
 from ..pipeline import PipelinedStream
 from ..sending import send_some
 from ..state import ServerState

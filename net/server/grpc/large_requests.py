@@ -1,4 +1,4 @@
-"""Connects the flow control of large gRPC messages to their admission (``net.request_memory``)."""
+"""Connects the flow control of large gRPC messages to their admission (``net.common.request_memory``)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import PartialRequest, Stream, UnaryRequest
-from tercet.net.request_memory import RequestAccount, Upload
+from tercet.net.common.request_memory import RequestAccount, Upload
 
-from ...call import UnaryTask
+from ...common.call import UnaryTask
 
 #: A window extends to this many times the bytes that have arrived. A window is charged when it is granted,
 #: because it cannot be taken back. So this bounds what a silent client holds, at a round trip per step.

@@ -14,10 +14,10 @@ import trio
 
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import Stream, UnaryRequest
-from tercet.net.response_memory import Account
+from tercet.net.common.response_memory import Account
 
-from ...call import StreamHandler, UnaryTask
-from ...handler_errors import status_of
+from ...common.call import StreamHandler, UnaryTask
+from ...connections.handler_errors import status_of
 from ..pipeline import RequestBatch, StreamClient
 from ..state import ServerState
 
@@ -112,7 +112,7 @@ class _OpenStream:
 
 
 class GrpcStreamCall(_OpenStream):
-    """A streaming call (``net.call.StreamCall``) whose handler runs in a task."""
+    """A streaming call (``net.common.call.StreamCall``) whose handler runs in a task."""
 
     def __init__(self, connection: _Connection, stream: Stream) -> None:
         super().__init__(connection, stream)

@@ -17,12 +17,12 @@ import trio
 from tercet.core.rpc_errors import NOT_READY
 from tercet.core.wire.services import Method
 from tercet.net.common.tasks import in_background
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.world import Connection, World
 
-from ...call import Methods, UnaryHandler
-from ...handler_errors import Http1Handler, isolate_errors, status_of
+from ...common.call import Methods, UnaryHandler
+from ...connections.handler_errors import Http1Handler, isolate_errors, status_of
 from ...node.startup_gate import StartupGate
 from ..gateway.calls import LineWriter
 from ..gateway.errors import ErrorFormat, ErrorResponse, GatewayFailure

@@ -13,13 +13,13 @@ from urllib.parse import parse_qs, unquote
 from google.protobuf.json_format import MessageToJson
 
 from tercet.core.members import MemberView
-from tercet.net.config import UNBOUNDED_STREAMS, MemberConfig
+from tercet.net.common.response_memory import Account, Reservation
+from tercet.net.config.member_config import UNBOUNDED_STREAMS, MemberConfig
 from tercet.net.node.node import Node
-from tercet.net.response_memory import Account, Reservation
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
 from tercet.net.world import World
 
-from ...call import Methods
+from ...common.call import Methods
 from ...node.startup_gate import StartupGate
 from ...telemetry.request_record import RequestRecord
 from ..diagnostics.recorder import RequestRecorder

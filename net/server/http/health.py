@@ -17,7 +17,7 @@ from typing import Final
 from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.common.tasks import in_background
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.fitness import Problem
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node

@@ -16,12 +16,12 @@ from typing import Final, Protocol, TypeAlias
 
 import trio
 
-from tercet.net.request_memory import RequestAccount
-from tercet.net.response_memory import Account
-from tercet.net.work_budget import SLICE_SECONDS
+from tercet.net.common.request_memory import RequestAccount
+from tercet.net.common.response_memory import Account
+from tercet.net.common.work_budget import SLICE_SECONDS
 from tercet.net.world import Connection, World
 
-from ...response_memory import PROGRESS_BYTES
+from ...common.response_memory import PROGRESS_BYTES
 from ..sending import send_some
 from .parser import BODY_BYTES_MAX, HEAD_BYTES_MAX, Head, RequestParser
 from .uploads import SMALL_BODY_BYTES, Uploads

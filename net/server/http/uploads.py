@@ -1,4 +1,4 @@
-"""Connects the reading of HTTP bodies and WebSocket messages to their admission (``net.request_memory``)."""
+"""Connects the reading of HTTP bodies and WebSocket messages to ``net.common.request_memory``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from tercet.net.request_memory import RequestAccount, Upload
+from tercet.net.common.request_memory import RequestAccount, Upload
 
 from ..loopback_call import metadata_of
 

@@ -18,7 +18,7 @@ from wsproto.connection import ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError, generate_accept_token
 
-from tercet.net.response_memory import Account
+from tercet.net.common.response_memory import Account
 from tercet.net.world import Connection
 
 from ..sending import send_some

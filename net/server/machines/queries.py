@@ -1,8 +1,8 @@
 """Run queries on a snapshot of the applied rows, so that a slow one delays no entry.
 
 Clients take turns. Large responses stay in memory until the client reads them, so the queries of a client
-wait while it has a backlog. If the member has no memory for a result (``net.response_memory``), the result is
-discarded, and the query runs again once that much is reserved.
+wait while it has a backlog. If the member has no memory for a result (``net.common.response_memory``), the
+result is discarded, and the query runs again once that much is reserved.
 """
 
 from __future__ import annotations
@@ -22,12 +22,11 @@ from tercet.core.auth.values import READ
 from tercet.core.group import Group
 from tercet.core.rpc_errors import RpcError
 
-from ...call import Client, UnaryCall
+from ...common.call import Client, UnaryCall
 from ...common.deadlines import start_deadline
 from ...common.fairness import Shares
+from ...common.response_memory import SMALL_BYTES, account_of
 from ...common.wakeup import Waker
-from ...parts import MemberParts
-from ...response_memory import SMALL_BYTES, account_of
 from ...statemachine.call_log import CallLog, UserCodeJob
 from ...statemachine.crash_guard import CrashGuard
 from ...statemachine.definition import Definition
@@ -38,6 +37,7 @@ from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...statemachine.schema import Schema
 from ...statemachine.transaction import Scope, Transaction
 from ...world import World
+from ..parts import MemberParts
 
 _EMPTY: Final = Group()
 _QUERIES_PER_JOB: Final = 64

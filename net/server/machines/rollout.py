@@ -26,7 +26,6 @@ from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 
 from ...common.wakeup import Waker
-from ...parts import MemberParts
 from ...statemachine.clock import TOLERANCE_SECONDS, LeaderClock, agreed_offset
 from ...statemachine.compatibility import Candidate, contents_of, why_unreadable
 from ...statemachine.definition import Definition
@@ -35,6 +34,7 @@ from ...statemachine.layout import OPERATIONS, SCHEMAS, stored_time
 from ...statemachine.operations import stored_operations
 from ...statemachine.schema import Schema, stored_schemas
 from ...world import World
+from ..parts import MemberParts
 
 _METHOD: Final = "machines"
 #: Seconds between polls, normally and while a call or the time is waiting for one.

@@ -22,16 +22,16 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
-from ...call import UnaryCall
-from ...channel import RESPONSE_CHANNEL, Channel
+from ...common.call import UnaryCall
 from ...common.deadlines import start_deadline
 from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...common.work import WorkReport
+from ...connections.channel import RESPONSE_CHANNEL, Channel
 from ...node.future import wait_for
-from ...parts import MemberParts
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...world import Clock
+from ..parts import MemberParts
 from .leader import BACKLOG, Leader
 
 _METHOD: Final = "machine_calls"

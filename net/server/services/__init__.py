@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import trio
 
-from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.parts import MemberParts
+from tercet.net.server.auth.authenticator import Authenticator
+from tercet.net.server.parts import MemberParts
 
-from ...auth.passwords import Passwords
-from ...auth.tokens import open_tokens
-from ...config import MemberConfig
+from ...common.work_budget import WorkBudget
+from ...config.member_config import MemberConfig
 from ...storage.quota import Quota
-from ...work_budget import WorkBudget
 from ...world import World
+from ..auth.passwords import Passwords
+from ..auth.tokens import open_tokens
 from ..console.handler import Console
 from ..diagnostics.recorder import RequestRecorder
 from ..health_monitor import HealthMonitor
@@ -48,7 +48,7 @@ from .write_responses import WriteResponses
 
 
 class Services:
-    """The services of one member (``net.call.Methods``) and their background tasks.
+    """The services of one member (``net.common.call.Methods``) and their background tasks.
 
     Create them once per member, because they register callbacks. ``run`` must be running while calls are
     served. Call ``shutdown`` before the member stops, to end streams and blocked calls gracefully.

@@ -21,12 +21,12 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.auth.authenticator import Authenticator
 from tercet.net.node.node import Node
+from tercet.net.server.auth.authenticator import Authenticator
 
-from ...auth.passwords import PASSWORD_BYTES_MAX, Passwords
-from ...auth.tokens import TokenProvider
 from ...world import Probe
+from ..auth.passwords import PASSWORD_BYTES_MAX, Passwords
+from ..auth.tokens import TokenProvider
 from ..traffic.monitor import remote_of
 from .caller import Caller, Reply
 from .declare import Access, unary

@@ -1,7 +1,7 @@
 """Complete unary calls: prepend response headers, and turn results and exceptions into responses.
 
 Callbacks call these methods from the node's task. An exception there would stop the member, so each method
-fails the call instead (``net.handler_errors``).
+fails the call instead (``net.connections.handler_errors``).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from tercet.core.wire.response_header import HeaderPrefix
 from tercet.net.node.node import Node
 from tercet.net.world import Probe
 
-from ...call import UnaryCall
-from ...handler_errors import fail_call
+from ...common.call import UnaryCall
+from ...connections.handler_errors import fail_call
 
 _LONG_BYTES = 256 << 10  # larger responses are not copied into one buffer
 

@@ -13,13 +13,13 @@ from typing import NamedTuple
 from tercet.core.machine import ApplyResult, Machine
 from tercet.core.members import MemberCommand
 from tercet.core.mvcc.incremental import Steps
-from tercet.net.auth.authenticator import Authenticator, Permission, as_user
+from tercet.net.common.response_memory import Reservation, account_of
 from tercet.net.node.future import wait_applied, wait_for
 from tercet.net.node.node import Node
-from tercet.net.response_memory import Reservation, account_of
+from tercet.net.server.auth.authenticator import Authenticator, Permission, as_user
 from tercet.net.telemetry.request_record import RequestRecord
 
-from ...call import StreamCall, UnaryCall
+from ...common.call import StreamCall, UnaryCall
 from ..read_scheduler import ReadScheduler
 
 

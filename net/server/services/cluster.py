@@ -23,15 +23,15 @@ from tercet.core.members import MemberCommand, MemberView, added_member, added_m
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.safeguards import Safeguard
-from tercet.net.flags.flag_values import check_url
+from tercet.net.config.flag_values import check_url
 from tercet.net.node.future import wait_applied
 from tercet.net.peers.transport import BACKOFF_MAX
 
 from ...common.address import read_url
 from ...common.tasks import in_background
-from ...config import MemberConfig
-from ...parts import MemberParts
+from ...config.member_config import MemberConfig
 from ...world import World
+from ..parts import MemberParts
 from .caller import Caller, Reply
 from .declare import Access, unary
 from .leader_forwarding import LeaderCalls

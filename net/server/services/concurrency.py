@@ -31,14 +31,14 @@ from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.core.wire.varint import encode_varint
-from tercet.net.auth.authenticator import Authenticator, Credentials, Permission
+from tercet.net.common.response_memory import account_of
 from tercet.net.common.tasks import in_background
+from tercet.net.common.work_budget import WorkBudget
 from tercet.net.node.cooperative import restarting
 from tercet.net.node.node import Node
-from tercet.net.response_memory import account_of
-from tercet.net.work_budget import WorkBudget
+from tercet.net.server.auth.authenticator import Authenticator, Credentials, Permission
 
-from ...call import Methods, UnaryTask
+from ...common.call import Methods, UnaryTask
 from ..loopback_call import CallbackCall, call_unary
 from ..traffic.monitor import remote_of
 from .base import ResponseWriter

@@ -3,8 +3,8 @@
 gRPC, JSON, WebSocket, an embedded member's client and other services all call the entries of ``unary`` and
 ``stream``. Each applies the method's ``Rule`` in the order of etcd's interceptors: the learner rule,
 ``hasleader``, then access. It passes the parsed request to the handler, and turns the result into a response
-and an exception into a status (``net.handler_errors``). The transport cancels a handler's task when
-the deadline passes or the client disconnects. Each call gets its record here (``server.diagnostics``).
+and an exception into a status (``net.connections.handler_errors``). The transport cancels a handler's task
+when the deadline passes or the client disconnects. Each call gets its record here (``server.diagnostics``).
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_admin, check_user
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.services import METHODS
-from tercet.net.auth.authenticator import Authenticator, Credentials, Permission
 from tercet.net.common.fairness import Shares
+from tercet.net.common.response_memory import SMALL_BYTES
 from tercet.net.common.tasks import in_background
 from tercet.net.node.node import Node
-from tercet.net.response_memory import SMALL_BYTES
+from tercet.net.server.auth.authenticator import Authenticator, Credentials, Permission
 from tercet.net.telemetry.request_record import RequestRecord
 from tercet.net.world import Probe
 
-from ...call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
-from ...handler_errors import status_of
+from ...common.call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
+from ...connections.handler_errors import status_of
 from ..diagnostics.recorder import RequestRecorder
 from ..pipeline import PipelinedStream, RequestBatch
 from ..read_scheduler import ReadScheduler
@@ -49,7 +49,7 @@ _DIAGNOSTICS: Final = ("/Authenticate", "/Incarnation", "/MemberList", "/Reports
 
 
 class Dispatcher:
-    """The RPC methods of one member (``net.call.Methods``)."""
+    """The RPC methods of one member (``net.common.call.Methods``)."""
 
     PENDING_WORK = ("_calls", "_request_bytes")
 

@@ -22,11 +22,11 @@ from tercet.core.mvcc.multi_get import as_multi_get
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import AUTH_OLD_REVISION, NO_SPACE, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Authenticator, as_user
 from tercet.net.node.future import wait_for
-from tercet.net.parts import MemberParts
+from tercet.net.server.auth.authenticator import Authenticator, as_user
+from tercet.net.server.parts import MemberParts
 
-from ...call import UnaryCall
+from ...common.call import UnaryCall
 from ...storage.quota import Quota, put_cost, txn_cost
 from ...telemetry.metrics import histogram_of
 from ...world import World

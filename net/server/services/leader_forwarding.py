@@ -14,7 +14,7 @@ from typing import Final
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, Status
-from tercet.net.call import UnaryCall
+from tercet.net.common.call import UnaryCall
 from tercet.net.common.fairness import Slots
 from tercet.net.common.tasks import Tasks
 from tercet.net.node.peer_calls import PeerCalls

@@ -18,13 +18,13 @@ from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, sorted_in_pages
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.node.fitness import Problem
 from tercet.net.node.node import Node
+from tercet.net.server.auth.authenticator import Authenticator
 
-from ...call import UnaryCall
-from ...config import SharedLimits
+from ...common.call import UnaryCall
+from ...config.member_config import SharedLimits
 from ...storage.quota import LEASE_COST, Quota
 from ...world import World
 from ..pipeline import RequestBatch

@@ -14,9 +14,9 @@ from tercet.core.group import Group
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.fairness import Shares
+from tercet.net.common.response_memory import account_of
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
-from tercet.net.response_memory import account_of
 from tercet.net.statemachine.compatibility import contents_of
 from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
 from tercet.net.statemachine.operations import groups_of, require_schema_row

@@ -22,9 +22,9 @@ from tercet.core.wire.services import FORWARD_TRANSFER
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
 from tercet.net.node.future import Future
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 
-from ...config import MemberConfig
+from ...config.member_config import MemberConfig
 from ...storage.defrag_schedule import DefragSchedule
 from ...storage.defrag_turns import DefragTurns
 from ...storage.quota import DEFAULT_QUOTA_BYTES

@@ -29,7 +29,7 @@ from tercet.net.common.tasks import in_background
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
 
-from ...response_memory import SMALL_BYTES, Account, Reservation, account_of
+from ...common.response_memory import SMALL_BYTES, Account, Reservation, account_of
 from ...world import Clock
 from .base import ResponseWriter
 from .caller import StreamCaller

@@ -25,7 +25,7 @@ from tercet.core.wire.proto import (
     traffic_pb2,
 )
 
-from ...call import StreamCall
+from ...common.call import StreamCall
 from .declare import Access, bidirectional
 
 _VERSIONS: Final = ("grpc.reflection.v1", "grpc.reflection.v1alpha")

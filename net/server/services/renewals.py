@@ -25,14 +25,14 @@ from tercet.core.auth.values import Identity
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background import lease_expiry
 from tercet.net.common.fairness import FairQueue, Shares
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
-from tercet.net.config import SharedLimits
-from tercet.net.handler_errors import status_of
+from tercet.net.config.member_config import SharedLimits
+from tercet.net.connections.handler_errors import status_of
 from tercet.net.node.node import Node
+from tercet.net.server.auth.authenticator import Authenticator
 from tercet.net.world import World
 
 from ..loopback_call import CallbackCall

@@ -23,12 +23,12 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import SNAPSHOT_INTACT, SNAPSHOT_MODE
 
 from ...common.fairness import Shares
+from ...common.response_memory import Account, account_of
 from ...node.future import wait_for
 from ...node.node import Node
-from ...parts import MemberParts
-from ...response_memory import Account, account_of
 from ...storage.views import ViewRevoked
 from ...world import World
+from ..parts import MemberParts
 from .caller import Caller, Reply, StreamCaller
 from .declare import Access, server_stream, unary
 

@@ -14,7 +14,7 @@ import trio
 
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import traffic_pb2 as rpc
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.world import World
 
 from ..report_timeout import report_timeout

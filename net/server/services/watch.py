@@ -3,8 +3,8 @@
 Two tasks serve a stream: the handler reads requests and the sender writes responses. The sender serves ready
 watchers round-robin, one response each, so a watcher that replays a long history does not starve the others.
 It sends the responses of many watchers together. Responses to control requests take priority and stay in
-order. The sender reserves memory before it encodes events (``net.response_memory``), and cancels a watch
-whose next revision exceeds ``RESPONSE_BYTES_MAX``.
+order. The sender reserves memory before it encodes events (``net.common.response_memory``), and cancels a
+watch whose next revision exceeds ``RESPONSE_BYTES_MAX``.
 
 Clients resume after the revision of a progress notification, so it has two bounds. It is sent only when the
 watchers that it covers have no pending events (etcd issue 15220). It is dropped while the store is below the
@@ -33,15 +33,15 @@ from tercet.core.mvcc.store import Store
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import decode_varint
-from tercet.net.auth.authenticator import Authenticator
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
 from tercet.net.node.cooperative import restarting
 from tercet.net.node.node import Node
+from tercet.net.server.auth.authenticator import Authenticator
 
-from ...call import StreamCall
-from ...config import SharedLimits
-from ...response_memory import SMALL_BYTES, account_of
+from ...common.call import StreamCall
+from ...common.response_memory import SMALL_BYTES, account_of
+from ...config.member_config import SharedLimits
 from ...world import World
 from ..fanout import Fanout
 from ..traffic.monitor import TrafficMonitor, remote_of

@@ -20,7 +20,7 @@ from tercet.core.mvcc.store import Store
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
 
-from ...config import SharedLimits
+from ...config.member_config import SharedLimits
 from ...world import World
 from .watch_hub import HubStream, WatchHub
 

@@ -6,7 +6,7 @@ is then dropped. Memory per watcher is therefore bounded. The events of a revisi
 together.
 
 Sizes include previous values. They are measured before a response is encoded, so that the caller can reserve
-memory for it (``net.response_memory``).
+memory for it (``net.common.response_memory``).
 """
 
 from __future__ import annotations

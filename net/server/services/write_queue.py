@@ -27,10 +27,10 @@ from tercet.core.rpc_errors import RpcError
 from tercet.net.common.deadlines import start_deadline
 from tercet.net.common.fairness import FairQueue, Shares
 from tercet.net.common.wakeup import Waker
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.world import Clock
 
-from ...call import UnaryCall
+from ...common.call import UnaryCall
 from .base import ResponseWriter
 
 #: Limit on this member's proposals in flight together with the entries that wait for a backend commit.

@@ -16,12 +16,12 @@ from tercet.core.machine import ApplyResult, Machine
 from tercet.core.mvcc.incremental import Steps, run_first_step
 from tercet.core.mvcc.responses import References
 from tercet.core.rpc_errors import RESPONSE_DISCARDED, RpcError
+from tercet.net.common.response_memory import SMALL_BYTES
 from tercet.net.common.wakeup import Waker
 from tercet.net.node.node import Node
-from tercet.net.response_memory import SMALL_BYTES
 from tercet.net.world import Clock
 
-from ...call import UnaryCall
+from ...common.call import UnaryCall
 from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 

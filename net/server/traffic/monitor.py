@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from tercet.core.wire.http2.streams import UnaryRequest
-from tercet.net.auth.authenticator import Credentials
+from tercet.net.server.auth.authenticator import Credentials
 from tercet.net.world import World
 
 from .keys import KEY_BYTES_MAX, key_of, longest_prefix

@@ -21,9 +21,9 @@ from tercet.core.v2.auth import ENABLED, GUEST, ROOT, SETUP, User, enabled, find
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.tree import Tree
 from tercet.core.v2.values import Event, Write
-from tercet.net.auth.passwords import Passwords
 from tercet.net.node.future import Future
 from tercet.net.node.node import Node
+from tercet.net.server.auth.passwords import Passwords
 
 from ..diagnostics.recorder import RequestRecorder
 from ..http.handlers import Request

@@ -25,12 +25,12 @@ from tercet.core.v2.responses import error_json, event_json
 from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.tree import Tree
 from tercet.core.v2.values import Event, Node, Write
+from tercet.net.common.response_memory import SMALL_BYTES, Account, Reservation, account_of
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node as Member
-from tercet.net.response_memory import SMALL_BYTES, Account, Reservation, account_of
 from tercet.net.storage.quota import Quota
 
-from ...handler_errors import status_of
+from ...connections.handler_errors import status_of
 from ...world import World
 from ..http.handlers import CHUNKED, JSON, Request, Response, StreamedResponse, plain_error
 from ..http.parser import Head
@@ -295,7 +295,7 @@ class KeysHandler:
         return self._failing_on_exception(try_serve, done)
 
     def _failing_on_exception(self, step: Callable[[Any], Any], done: _Done) -> Callable[[Any], Any]:
-        """Wrap a callback so that an exception is passed to ``done`` as an error (``net.handler_errors``).
+        """Wrap a callback so that ``done`` gets its exception (``net.connections.handler_errors``).
 
         The wrapper then returns True. For an ``InlineHandler``, that means that the request has been handled,
         so the connection's task does not repeat it. The results of other callbacks are ignored.

@@ -15,10 +15,10 @@ from tercet.core.members import MemberView
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.v2.responses import go_json
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.flags.flag_values import check_url
+from tercet.net.config.flag_values import check_url
 from tercet.net.node.node import Node
 
-from ...call import Methods
+from ...common.call import Methods
 from ..gateway.json_errors import json_syntax_error
 from ..http.handlers import JSON, TEXT, Request, Response, plain_error
 from ..loopback_call import call_unary

@@ -10,17 +10,17 @@ import trio
 
 from tercet.core.rpc_errors import CANCELED, RpcError, Status
 from tercet.core.v2.store import V2Store
-from tercet.net.auth.passwords import Passwords
 from tercet.net.background.v2_expiry import V2Expiry
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.peers.server import PeerServer
 from tercet.net.peers.transport import Peers
+from tercet.net.server.auth.passwords import Passwords
 from tercet.net.storage.quota import Quota
 from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import World
 
-from ...call import Methods
+from ...common.call import Methods
 from ..diagnostics.recorder import RequestRecorder
 from ..http.handlers import Request, Response, plain_error
 from ..http.parser import Head

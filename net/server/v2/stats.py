@@ -7,7 +7,7 @@ from typing import Any, Final
 from tercet.core.raft.types import SoftState
 from tercet.core.v2.responses import go_json
 from tercet.core.v2.timestamps import SECOND, format_timestamp
-from tercet.net.flags.goflags.go_format import duration_text
+from tercet.net.config.goflags.go_format import duration_text
 from tercet.net.node.node import Node
 from tercet.net.peers.v2_stats import Traffic
 

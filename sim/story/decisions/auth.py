@@ -9,8 +9,8 @@ from typing import Final
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.tokens import digest_of, split_token
 from tercet.core.auth.values import READ, Identity
-from tercet.net.auth.jwt import JwtTokens
-from tercet.net.auth.tokens import SimpleProvider
+from tercet.net.server.auth.jwt import JwtTokens
+from tercet.net.server.auth.tokens import SimpleProvider
 
 from ...objects import Component, ObjectId
 from .describers import Area, DecisionLog, Description, listed, notable_if, relative_time

@@ -16,7 +16,7 @@ from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.jepsen_like.workloads.features.concurrency.lock_waiters import _WaitQueueModel
 from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.request_memory import HOLD_SECONDS
+from tercet.net.common.request_memory import HOLD_SECONDS
 from tercet.net.server.http.uploads import Uploads
 from tercet.sim.checkers.lease_timing import LeaseTimingChecker
 from tercet.sim.cluster import Cluster

@@ -32,7 +32,7 @@ from tercet.jepsen_like.real.world import Members, Processes
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.client.rpc import RpcClient
-from tercet.net.flags.command_line import parse
+from tercet.net.config.command_line import parse
 from tercet.reports.run.report import write_report
 from tercet.sim.faults.catalog import KINDS, LEADER, Fault, generate_fault
 from tercet.sim.faults.nemesis import Nemesis

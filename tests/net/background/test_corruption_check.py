@@ -16,7 +16,7 @@ from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.corruption_check import CorruptionCheck
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.world import World
 

@@ -18,7 +18,7 @@ from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.identity import LOCAL_CLUSTER_ID, LOCAL_FALLBACKS
 from tercet.net.client.rpc.values import Get
-from tercet.net.config import MemberConfig, cluster_id, member_id
+from tercet.net.config.member_config import MemberConfig, cluster_id, member_id
 from tercet.net.member import run_member
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.sim.faults.operator import call_unary

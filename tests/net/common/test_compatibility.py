@@ -10,7 +10,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.common.compatibility import ETCD_VERSION, behavior_of
 
-from tests.support.net.auth.harness import AuthHarness, with_auth_harness
+from tests.support.net.server.auth.harness import AuthHarness, with_auth_harness
 
 OLD = "3.4.35"
 OK = (0, "")

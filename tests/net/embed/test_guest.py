@@ -17,9 +17,9 @@ import trio
 
 import tercet
 from tercet.net.common import portable
-from tercet.net.config import MemberConfig
+from tercet.net.config.flag_table import FLAGS, Effect, Kind
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.embed.options import MemberOptions
-from tercet.net.flags.flag_table import FLAGS, Effect, Kind
 from tercet.net.real.disk import RealDisk
 from tercet.net.real.member_world import member_world
 

@@ -13,10 +13,10 @@ from tercet.core.machine_rows import GroupWrites, Writes
 from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.work_budget import SLICE_SECONDS, WorkBudget
 from tercet.net.node import apply
 from tercet.net.node.apply import Applier
 from tercet.net.node.pending import PendingProposals
-from tercet.net.work_budget import SLICE_SECONDS, WorkBudget
 
 STEPS_PER_CHUNK = 8
 #: The number of rows that one step writes.

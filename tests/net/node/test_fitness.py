@@ -10,8 +10,8 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.net.common.cluster_health import State
-from tercet.net.dial import Dialer
-from tercet.net.http_client import http_request
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.http_client import http_request
 from tercet.net.node.fitness import Problem
 from tercet.net.server.http.health import HealthChecks
 from tercet.sim.cluster import Cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from tercet.core.wire.peer import HelloAck, encode
-from tercet.net.channel import Identity
+from tercet.net.connections.channel import Identity
 from tercet.net.peers.transport import Peers
 from tercet.sim.world.world import SimWorld
 

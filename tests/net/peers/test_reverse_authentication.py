@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, HelloAck, Purpose, ReverseRequest, encode
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.tls.context import ServerCredentials
 from tercet.net.tls.listener import TlsListener

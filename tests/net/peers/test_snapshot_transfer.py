@@ -27,7 +27,7 @@ from tercet.core.wire.peer import (
     encode,
     rows_checksum,
 )
-from tercet.net.channel import read_frames
+from tercet.net.connections.channel import read_frames
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.peers.snapshot_send import CHUNK_BYTES, WINDOW_CHUNKS, SnapshotSender
 from tercet.net.world import Backend, Connection

@@ -37,9 +37,9 @@ from tercet.core.wire.peer import (
     encode,
     encode_batches,
 )
-from tercet.net.channel import Channel, Identity
 from tercet.net.common.warning_limiter import LINES_MAX
-from tercet.net.dial import Dialer
+from tercet.net.connections.channel import Channel, Identity
+from tercet.net.connections.dial import Dialer
 from tercet.net.peers.server import MEMBER_CONNECTIONS_MAX
 from tercet.net.peers.transport import UNKNOWN_PEERS_MAX, Peers
 from tercet.net.real.world import RealClock, real_world

@@ -14,12 +14,12 @@ from tercet.core.wire.proto import kv_pb2 as kv
 from tercet.core.wire.proto import lock_pb2 as lock
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.call import StreamCall
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.response import framed
-from tercet.net.config import MemberConfig
+from tercet.net.common.call import StreamCall
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.proxies.grpc.namespace import Namespace
 from tercet.net.proxies.grpc.relay import Relay
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy

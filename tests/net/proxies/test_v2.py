@@ -13,10 +13,10 @@ import trio
 
 from tercet.core.errors import Rejected
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
-from tercet.net.config import MemberConfig, ProxyMode
-from tercet.net.connection_limits import RESERVED_DESCRIPTORS
-from tercet.net.dial import Dialer
-from tercet.net.http_client import Response, http_request
+from tercet.net.config.member_config import MemberConfig, ProxyMode
+from tercet.net.connections.connection_limits import RESERVED_DESCRIPTORS
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.http_client import Response, http_request
 from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster

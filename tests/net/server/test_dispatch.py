@@ -16,7 +16,7 @@ from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.common.tasks import in_background
-from tercet.net.handler_errors import HANDLER_FAILED
+from tercet.net.connections.handler_errors import HANDLER_FAILED
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.server.http import connection as http_connection
 from tercet.net.server.http import handlers
@@ -36,7 +36,7 @@ from tests.support.simulated_host import run_in_world
 
 
 def test_every_route_has_the_documented_access_rule() -> None:
-    """``tests/net/auth/test_matrix.py`` tries the methods whose rule is ``BY_REQUEST``."""
+    """``tests/net/server/auth/test_matrix.py`` tries the methods whose rule is ``BY_REQUEST``."""
 
     async def test(world: World) -> None:
         services = ServiceHarness(world).services

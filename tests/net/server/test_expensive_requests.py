@@ -15,7 +15,7 @@ from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.call import Methods, StreamCall, UnaryCall
+from tercet.net.common.call import Methods, StreamCall, UnaryCall
 from tercet.net.server import read_scheduler
 from tercet.net.server.gateway.gateway import PARSE_INLINE_BYTES, Gateway
 from tercet.net.server.mux import ClientServer
@@ -23,7 +23,7 @@ from tercet.net.server.services.snapshots import VIEWS_MAX
 from tercet.net.world import Connection, InlineCompute, World
 from tercet.sim.faults.knobs import override_knobs
 
-from tests.support.net.auth.harness import AuthHarness, with_auth_harness
+from tests.support.net.server.auth.harness import AuthHarness, with_auth_harness
 from tests.support.net.server.service_harness import ServiceHarness
 from tests.support.net.server.stub_server import Services
 from tests.support.simulated_host import run_in_world

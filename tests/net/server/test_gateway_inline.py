@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.gateway.gateway import Gateway
 from tercet.net.server.http.connection import make_http1_handler

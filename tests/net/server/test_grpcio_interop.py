@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tercet.core import rpc_errors
-from tercet.net.call import StreamCall, UnaryCall
+from tercet.net.common.call import StreamCall, UnaryCall
 
 from tests.support.net.server.stub_server import Services, echo, echo_stream, serving
 

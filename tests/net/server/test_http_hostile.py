@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.call import StreamCall
-from tercet.net.config import MemberConfig
+from tercet.net.common.call import StreamCall
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.gateway.json_codec import InputError, documents, from_json
 from tercet.net.server.http.connection import make_http1_handler

@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.http.connection import make_router_handler
 from tercet.net.server.http.handlers import Handlers
 from tercet.net.server.http.parser import Head

@@ -6,8 +6,8 @@ from typing import Any
 
 import trio
 
-from tercet.net.config import MemberConfig
-from tercet.net.response_memory import PROGRESS_BYTES
+from tercet.net.common.response_memory import PROGRESS_BYTES
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.http.connection import make_http1_handler, make_router_handler
 from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.server.http.protocol import IDLE_SECONDS

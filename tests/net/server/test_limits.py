@@ -11,9 +11,9 @@ import trio
 
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
-from tercet.net.call import StreamCall, UnaryCall
-from tercet.net.config import MemberConfig
-from tercet.net.flags.command_line import parse
+from tercet.net.common.call import StreamCall, UnaryCall
+from tercet.net.config.command_line import parse
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 from tercet.net.server.grpc.metrics import grpc_samples

@@ -19,9 +19,9 @@ from tercet.core.rpc_errors import KEY_NOT_FOUND
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
-from tercet.net.call import StreamCall, UnaryCall, UnaryTask
-from tercet.net.config import MemberConfig
-from tercet.net.connection_limits import ConnectionLimiter
+from tercet.net.common.call import StreamCall, UnaryCall, UnaryTask
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.connections.connection_limits import ConnectionLimiter
 from tercet.net.real.world import real_world
 from tercet.net.server.grpc.metrics import grpc_samples
 from tercet.net.server.http.connection import make_router_handler, only_http

@@ -21,13 +21,13 @@ from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net import request_memory
 from tercet.net.client.rpc import Put, RpcClient, open_client
 from tercet.net.client.rpc.framing import ClientFraming
-from tercet.net.dial import Dialer
-from tercet.net.http_client import http_request
-from tercet.net.request_memory import RequestAccount, RequestMemory, Upload
-from tercet.net.response_memory import STALL_SECONDS
+from tercet.net.common import request_memory
+from tercet.net.common.request_memory import RequestAccount, RequestMemory, Upload
+from tercet.net.common.response_memory import STALL_SECONDS
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.http_client import http_request
 from tercet.net.server.grpc.large_requests import LargeRequests
 from tercet.net.server.services import write_queue
 from tercet.net.statemachine.definition import definition_of

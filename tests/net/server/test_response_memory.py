@@ -13,9 +13,9 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.http2.frames import window_frame
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net import response_memory
 from tercet.net.client.rpc import Get, Put, WatchCancelled, open_client
-from tercet.net.response_memory import Account, ResponseMemory
+from tercet.net.common import response_memory
+from tercet.net.common.response_memory import Account, ResponseMemory
 from tercet.net.server import read_scheduler
 from tercet.net.server.loopback_call import CallbackCall
 from tercet.net.server.services import kv, range_stream, watch, watch_hub, write_responses

@@ -15,7 +15,7 @@ import trio
 import tercet
 from tercet.core.wire.proto import rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.http.health import HealthChecks, health_body
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure

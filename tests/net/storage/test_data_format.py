@@ -22,7 +22,7 @@ from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.cli.ctl_v2.definitions import ETCDCTL_V2
 from tercet.net.cli.ctl_v2.run import run_v2
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.member_world import member_world

@@ -52,7 +52,7 @@ def test_blocked_output_drops_and_counts_the_oldest_lines(monkeypatch: pytest.Mo
 )
 def test_last_lines_are_written_before_the_process_ends(ending: str, tmp_path: Path) -> None:
     program = f"""
-from tercet.net.failpoints import FailPoints
+from tercet.net.server.failpoints import FailPoints
 from tercet.net.real.world import real_world
 probe = real_world("n1", log_outputs=["log"]).probe
 for number in range(2000):

@@ -13,7 +13,7 @@ from tercet.core.machine import Command
 from tercet.core.raft import NO_EFFECTS, Config, HardState, RaftState, Tick, restart, step
 from tercet.core.trace import Header, Start, Step, read_trace, verify
 from tercet.core.wire.proto import rpc_pb2
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.disk import RealDisk, RealFile
 from tercet.net.real.world import real_world

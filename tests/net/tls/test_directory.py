@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from cryptography import x509
 
 import tercet
-from tercet.net.dial import Dialer
+from tercet.net.connections.dial import Dialer
 from tercet.net.real.client_world import client_world
 from tercet.net.tls.authority import Authority, Pair
 from tercet.net.tls.commands import certs

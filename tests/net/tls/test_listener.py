@@ -14,7 +14,7 @@ import trio
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tercet.net.common.address import read_url
-from tercet.net.dial import Dialer
+from tercet.net.connections.dial import Dialer
 from tercet.net.real.world import real_world
 from tercet.net.tls.connection import client_common_name
 from tercet.net.tls.context import ClientCredentials, ServerCredentials

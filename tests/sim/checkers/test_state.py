@@ -12,9 +12,9 @@ from tercet.core.command import HEADER, Command
 from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.apply import Applier
-from tercet.net.parts import MemberParts
+from tercet.net.server.parts import MemberParts
 from tercet.net.server.services.key_waiters import KeyWaiters
 from tercet.net.server.services.watch_hub import WatchHub
 from tercet.net.storage.committer import Committer

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.jepsen_like.campaign.plan import run_plan
-from tercet.net.config import MemberConfig, SharedLimits
+from tercet.net.config.member_config import MemberConfig, SharedLimits
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.mixed_settings import SHARED_LIMITS, generate_settings
 from tercet.sim.simulation import Simulation

@@ -11,7 +11,7 @@ import pytest
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.net.client.rpc import RpcClient, open_client
-from tercet.net.lifecycle import running
+from tercet.net.membership.lifecycle import running
 from tercet.net.server.grpc.streams import GrpcUnaryTask
 from tercet.net.world import World
 from tercet.sim.faults import operator

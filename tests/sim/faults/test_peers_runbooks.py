@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from tercet.core import lifecycle
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.net.common.safeguards import Safeguard
+from tercet.net.membership.auto_promote import AutoPromoter
 from tercet.net.node.incarnation_guard import IncarnationGuard
-from tercet.net.startup.auto_promote import AutoPromoter
 
 
 def found_with_empty_majority(original: Any, own: Any, reports: Any) -> Any:

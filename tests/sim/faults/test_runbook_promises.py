@@ -14,8 +14,9 @@ from tercet.core.wire.peer import Purpose
 from tercet.jepsen_like.campaign.choices import OPENING_RUNS
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan, run_plan
 from tercet.net.client.rpc import RpcClient
+from tercet.net.membership import auto_promote, force_flag, survivors
 from tercet.net.peers.transport import Peer, Peers, _Route
-from tercet.net.startup import auto_promote, force_flag, restore, survivors
+from tercet.net.startup import restore
 from tercet.net.startup.identity_file import StoredIdentity
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, Purpose, SnapshotChunk, encode
-from tercet.net.channel import read_frames
+from tercet.net.connections.channel import read_frames
 from tercet.net.world import Connection, World
 from tercet.sim.engine.engine import SECOND, SimulationStuck
 from tercet.sim.world import connection as connections

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tercet.jepsen_like.real.port_reservation import hold_port
-from tercet.net.config import member_id
+from tercet.net.config.member_config import member_id
 
 from .recorder.diff import view
 from tests.support.e2e.processes import environment

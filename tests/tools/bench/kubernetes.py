@@ -28,7 +28,7 @@ from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.framing import ClientFraming, Event
 from tercet.net.common.exception_groups import only_leaf
-from tercet.net.dial import Dialer
+from tercet.net.connections.dial import Dialer
 from tercet.net.tls.authority import Authority
 from tercet.net.tls.settings import ClientTls
 

@@ -14,7 +14,7 @@ import trio
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.dial import Dialer
+from tercet.net.connections.dial import Dialer
 from tercet.net.real.world import real_world
 
 from .stalls import Figure, large_request, scale_client, slowest_put_during

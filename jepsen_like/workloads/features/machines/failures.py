@@ -20,7 +20,7 @@ from typing import Any, Final
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query
 from tercet.net.statemachine.definition import definition_of

@@ -23,7 +23,7 @@ from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.state_machines import Subscription
-from tercet.net.config import MemberConfig
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.objects import ObjectId
 

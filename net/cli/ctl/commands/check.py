@@ -21,7 +21,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.flags.goflags.go_format import duration_text, quoted
+from tercet.net.config.goflags.go_format import duration_text, quoted
 from tercet.net.telemetry.latencies import Latencies
 
 from ..calls import error_text, unary_call

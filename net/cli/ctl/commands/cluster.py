@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.flags.goflags.go_format import parse_uint
+from tercet.net.config.goflags.go_format import parse_uint
 
 from ..blocking_client import BlockingClient, call_once, check_login
 from ..context import Context

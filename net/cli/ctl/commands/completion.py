@@ -10,8 +10,8 @@ import os
 import sys
 from typing import Final
 
-from tercet.net.flags.goflags.go_format import quoted
-from tercet.net.flags.goflags.parser import FlagError
+from tercet.net.config.goflags.go_format import quoted
+from tercet.net.config.goflags.parser import FlagError
 
 from ..command_lookup import UnknownCommand, all_flags, find
 from ..context import Context

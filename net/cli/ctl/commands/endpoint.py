@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.flags.goflags.go_format import duration_text
+from tercet.net.config.goflags.go_format import duration_text
 
 from ..blocking_client import BlockingClient
 from ..calls import report_error

@@ -9,7 +9,7 @@ import google_crc32c
 from tercet.core.etcd.bbolt import Database
 from tercet.core.etcd.schema import decode_record
 from tercet.core.etcd.snapshot import Import
-from tercet.net.flags.goflags.go_format import parse_int, quoted
+from tercet.net.config.goflags.go_format import parse_int, quoted
 
 from ..backend_export import as_snapshot
 from ..context import Context

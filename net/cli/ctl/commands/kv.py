@@ -11,7 +11,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.range_stream import RANGE_STREAM, may_be_long
-from tercet.net.flags.goflags.go_format import parse_int, quoted
+from tercet.net.config.goflags.go_format import parse_int, quoted
 
 from ..blocking_client import BlockingClient, call_once
 from ..context import Context

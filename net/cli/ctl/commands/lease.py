@@ -6,7 +6,7 @@ from typing import Any
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.flags.goflags.go_format import parse_int
+from tercet.net.config.goflags.go_format import parse_int
 
 from ..blocking_client import call_once
 from ..calls import report_error

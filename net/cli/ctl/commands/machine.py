@@ -8,7 +8,7 @@ from typing import Any
 
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.flags.goflags.go_format import size_text
+from tercet.net.config.goflags.go_format import size_text
 
 from ..blocking_client import call_once
 from ..context import Context

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-from tercet.net.config import MemberConfig
-from tercet.net.dial import Dialer
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.connections.dial import Dialer
+from tercet.net.membership.recovery_hints import describe
+from tercet.net.membership.survivors import RecoveryRejected, open_survivors
 from tercet.net.startup.recovery import has_log
-from tercet.net.startup.recovery_hints import describe
-from tercet.net.startup.survivors import RecoveryRejected, open_survivors
 from tercet.net.storage.wal import DirectoryLocked, StorageFailed
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import World

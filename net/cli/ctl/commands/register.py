@@ -10,7 +10,7 @@ from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
 from tercet.net.client.recipes.registry import Registration, instance_value
 from tercet.net.client.rpc.identity import ClusterIdentity
 from tercet.net.common import portable
-from tercet.net.discovery.instance import parse_instance
+from tercet.net.proxies.dns.instance import parse_instance
 
 from ..connect import connect, world
 from ..context import Context

@@ -14,7 +14,7 @@ from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase, Database
 from tercet.net.common.safeguards import Safeguard
-from tercet.net.flags.goflags.go_format import size_text
+from tercet.net.config.goflags.go_format import size_text
 
 from ..calls import DEADLINE, report_error
 from ..context import Context

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import traffic_pb2 as rpc
-from tercet.net.flags.goflags.go_format import size_text
+from tercet.net.config.goflags.go_format import size_text
 
 from ..blocking_client import call_once
 from ..context import Context

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final, TypeVar
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.flags.goflags.go_format import parse_int, quoted
-from tercet.net.flags.goflags.parser import FlagError, by_name, parse_flags
+from tercet.net.config.goflags.go_format import parse_int, quoted
+from tercet.net.config.goflags.parser import FlagError, by_name, parse_flags
 
 from ..argify import split_line, unquoted
 from ..blocking_client import call_once

@@ -11,8 +11,8 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.flags.goflags.go_format import quoted
-from tercet.net.flags.goflags.parser import FlagError, Parsed, by_name, parse_flags
+from tercet.net.config.goflags.go_format import quoted
+from tercet.net.config.goflags.parser import FlagError, Parsed, by_name, parse_flags
 
 from ..argify import split_line
 from ..calls import report_error

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.flags.goflags.go_format import quoted
+from tercet.net.config.goflags.go_format import quoted
 
 from .kv import key_range
 

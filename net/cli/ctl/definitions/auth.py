@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tercet.net.flags.goflags.parser import bool_flag, text_flag
+from tercet.net.config.goflags.parser import bool_flag, text_flag
 
 from .command import Command, group
 

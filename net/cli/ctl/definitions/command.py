@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from tercet.net.flags.goflags.parser import Flag
+from tercet.net.config.goflags.parser import Flag
 
 
 class Command(NamedTuple):

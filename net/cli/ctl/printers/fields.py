@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from tercet.net.flags.goflags.go_format import quoted
+from tercet.net.config.goflags.go_format import quoted
 
 from ..output import write
 from .printer import unsupported

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from tercet.net.flags.goflags.go_format import size_text
+from tercet.net.config.goflags.go_format import size_text
 
 
 def _member_list(response: Any) -> list[list[str]]:

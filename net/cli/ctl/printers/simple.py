@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.flags.goflags.go_format import quoted
+from tercet.net.config.goflags.go_format import quoted
 
 from ..output import write, write_bytes, write_error
 from .printer import unsupported

@@ -10,7 +10,7 @@ from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import ClusterRestored, Compacted, WatchCancelled
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.common.tasks import in_background
-from tercet.net.flags.goflags.go_format import quoted
+from tercet.net.config.goflags.go_format import quoted
 
 from ..calls import cause_of, error_text, with_advice
 from ..errors import ERROR, INCOMPLETE, Failure

@@ -12,8 +12,8 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.backoff import Backoff
 from tercet.net.common.tasks import in_background
+from tercet.net.connections.backoff import Backoff
 
 from ...observe import is_transient
 from ...rpc.client import RpcClient

@@ -1,5 +1,5 @@
 // The service registry that `tercet dns` serves: the keys services/SERVICE/HOST:PORT, grouped by service.
-// The rules for a valid entry are those of net/discovery/instance.py.
+// The rules for a valid entry are those of net/proxies/dns/instance.py.
 
 import { abbreviate, bytesOf, decodeText, encodeText, escapeBytes } from "./bytes.js";
 import { h, meter, note, table } from "./dom.js";

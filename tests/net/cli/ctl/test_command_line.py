@@ -16,7 +16,7 @@ from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.cli.ctl.settings import Settings
 from tercet.net.cli.ctl.usage import help_text
-from tercet.net.flags.goflags.parser import Flag, FlagError, parse_flags
+from tercet.net.config.goflags.parser import Flag, FlagError, parse_flags
 
 FLAGS = {
     flag.name: flag

@@ -6,7 +6,7 @@ import pytest
 
 from tercet.net.cli.ctl_v2.client import key_path
 from tercet.net.cli.ctl_v2.definitions import ETCDCTL_V2
-from tercet.net.flags.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
+from tercet.net.config.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
 
 
 def parse(name: str, *words: str) -> Parsed:

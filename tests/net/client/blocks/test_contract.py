@@ -23,13 +23,13 @@ import anyio
 import pytest
 
 import tercet
-from tercet.net.backoff import Backoff
 from tercet.net.client import lease
 from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
 from tercet.net.client.recipes.spread import participant as spread
 from tercet.net.client.rpc import lease as rpc_lease
+from tercet.net.connections.backoff import Backoff
 
 from tests.support.net.client.blocks.member import BOUND, TTL, Member, Ticked, Ticker, member_options
 from tests.support.net.client.blocks.runs import (

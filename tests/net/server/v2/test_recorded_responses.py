@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from tercet.net.http_client import HttpExchange
+from tercet.net.connections.http_client import HttpExchange
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld

@@ -24,7 +24,7 @@ from tercet.core.wire.peer import (
     Ping,
     encode,
 )
-from tercet.net.channel import Identity
+from tercet.net.connections.channel import Identity
 from tercet.net.node.incarnation_guard import IncarnationGuard
 from tercet.net.peers.server import PeerServer
 from tercet.net.real.world import real_world

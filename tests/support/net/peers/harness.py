@@ -13,8 +13,8 @@ from tercet.core import rpc_errors
 from tercet.core.incarnation import NO_CLAIM
 from tercet.core.raft.types import Message
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.channel import Identity
-from tercet.net.dial import Dialer
+from tercet.net.connections.channel import Identity
+from tercet.net.connections.dial import Dialer
 from tercet.net.node.incarnation_guard import IncarnationGuard, Unverified
 from tercet.net.peers.server import PeerServer
 from tercet.net.peers.transport import Peers

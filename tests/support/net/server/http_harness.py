@@ -16,8 +16,8 @@ from tercet.core.mvcc.counters import Counters
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.call import StreamCall, UnaryCall, UnaryTask
-from tercet.net.handler_errors import Http1Handler
+from tercet.net.common.call import StreamCall, UnaryCall, UnaryTask
+from tercet.net.connections.handler_errors import Http1Handler
 from tercet.net.world import Connection, World
 
 from tests.support.net.fitness import FakeFitness

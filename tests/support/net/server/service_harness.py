@@ -23,10 +23,10 @@ from tercet.core.raft.types import Entry, EntryKind, Role, SnapshotMeta, SoftSta
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.call import Client, UnaryTask
-from tercet.net.config import MemberConfig
-from tercet.net.parts import MemberParts
+from tercet.net.common.call import Client, UnaryTask
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.loopback_call import CallbackCall, call_unary
+from tercet.net.server.parts import MemberParts
 from tercet.net.server.services import Services
 from tercet.net.storage.record_chunks import ChunkCommit
 from tercet.net.world import Backend, BackendView, World

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 
 import trio
 
-from tercet.net.call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from tercet.net.connection_limits import ConnectionLimiter
-from tercet.net.handler_errors import Http1Handler
+from tercet.net.common.call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
+from tercet.net.connections.connection_limits import ConnectionLimiter
+from tercet.net.connections.handler_errors import Http1Handler
 from tercet.net.real.world import real_world
 from tercet.net.server.limits import ServerLimits
 from tercet.net.server.mux import ClientServer

@@ -1,0 +1,4 @@
+"""How a node gets and loses its place in a cluster: bootstrap, discovery, joining, promotion and leaving.
+
+Recovery from a lost quorum is here too. Reading the data directory belongs in ``startup``.
+"""

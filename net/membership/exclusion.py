@@ -1,0 +1,76 @@
+"""Record that a member must not take part in its cluster again, and enforce that at every later start.
+
+A member learns four such facts only from its peers: its data is inconsistent with theirs, it has started
+before although its data directory is empty, it was removed, or it was superseded. If it only exited, its next
+start might reach no peer that knows, for example when all hosts boot together. It would then vote, and could
+elect a leader that lacks acknowledged entries. So the member stores the diagnosis in its identity file.
+
+A record applies to one member ID. It ends when the member is replaced, which gives it a new ID, or when an
+operator makes it the only member (``net.membership.survivors``).
+
+Diagnoses that need no peer, such as a bad checksum, are not recorded, because every start repeats them.
+"""
+
+from __future__ import annotations
+
+from tercet.core.errors import InconsistentData, Rejected
+
+from ..common.safeguards import Safeguard
+from ..config.member_config import MemberConfig
+from ..startup.identity_file import Cause, Exclusion, read_identity, update_identity
+from ..startup.recovery import has_log
+from ..world import World
+from .bootstrap import AlreadyStarted
+
+#: etcd's message, which scripts search the log for.
+REMOVED = "the member has been permanently removed from the cluster"
+
+SUPERSEDED = "the cluster was recovered or restored without it"
+
+
+class MemberRemoved(Rejected):
+    """An earlier start has learned that the member was removed, or its cluster was recovered without it."""
+
+
+def record_exclusion(world: World, data_dir: str, exclusion: Exclusion) -> None:
+    """Store a diagnosis durably. This blocks. A disk error is logged, so that it hides no other error."""
+    try:
+        update_identity(world.disk, data_dir, exclusion=exclusion)
+    except OSError as error:
+        message = "failed to record that this member must not start again; disable its automatic restart"
+        world.probe.log("error", message, data_dir=data_dir, error=str(error))
+
+
+def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> None:
+    """Repeat the stored diagnosis, if there is one for the member that is about to start as ``member_id``.
+
+    Raises:
+        InconsistentData, AlreadyStarted, MemberRemoved: The diagnosis. Nothing was written.
+        Corruption: The record is unreadable.
+    """
+    if not Safeguard.STORED_DIAGNOSIS.is_enabled(world.environment):
+        return
+    exclusion = read_identity(world.disk, config.data_dir).exclusion
+    if exclusion is None or exclusion.member_id != member_id:
+        return
+    match exclusion.cause:
+        case Cause.INCONSISTENT_DATA:
+            raise InconsistentData(f"{exclusion.message}; an earlier start has recorded this")
+        case Cause.MISSING_DATA:
+            # The WAL is back if its volume was only not mounted, or if --wal-dir was wrong.
+            if not has_log(world, config.wal_directory):
+                raise AlreadyStarted(member_id, exclusion.members)
+        case Cause.REMOVED:
+            step = "restart" if config.peers else "add a new member"
+            raise MemberRemoved(f"{REMOVED}. To use this host again, move {config.data_dir} aside and {step}")
+        case Cause.SUPERSEDED if Safeguard.STORED_SUCCESSOR.is_enabled(world.environment):
+            raise superseded_error(config)
+
+
+def superseded_error(config: MemberConfig) -> MemberRemoved:
+    return MemberRemoved(
+        f"{config.name} was removed from the cluster: {SUPERSEDED}. Its data may have acknowledged writes "
+        f"that the successor lacks. To join as a new member, move {config.data_dir} aside. To keep this "
+        "history instead, stop the successor, move its data aside, and start this member once with "
+        f"{Safeguard.STORED_SUCCESSOR.override}"
+    )

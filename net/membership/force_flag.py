@@ -1,0 +1,123 @@
+"""``--force-new-cluster``: run the recovery of ``net.membership.survivors`` once, at a member's start.
+
+The flag takes effect only when it is added: at a start with the flag that follows a start without it. The
+identity file records its use in between. The decision needs no peer, so it also holds when all
+hosts boot together. A member that is new, or was restored from a snapshot, counts as having had the flag,
+because its settings may be copied from those of a recovered member.
+
+Its use is stored after the recovery and before the member serves. After a crash in between, the next start
+repeats the recovery, which then has no member left to remove.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import partial
+
+import msgspec
+import trio
+
+from tercet.core.lifecycle import has_address
+from tercet.core.members import Members, MemberView
+from tercet.core.wire.peer import Inquiry, InquiryResponse
+
+from ..common.quorum_advice import LOST_QUORUM_ADVICE
+from ..common.safeguards import Safeguard
+from ..config.member_config import MemberConfig
+from ..connections.dial import Dialer
+from ..connections.listeners import Listeners
+from ..node.node import Node
+from ..peers.server import serve_before_start
+from ..startup.identity_file import read_identity, update_identity
+from ..startup.recovery import has_log
+from ..tls.context import peer_client_tls
+from ..world import World
+from .bootstrap import BootstrapError
+from .survivors import RecoveryRejected, Survey, open_survivor
+
+
+async def force_once(world: World, config: MemberConfig, listeners: Listeners) -> str:
+    """Make this member the only one and return "", or log and return why the flag has no effect.
+
+    Call it before the WAL is opened. Raises the errors of ``open_survivor``, after which the flag still
+    counts as unused.
+    """
+    reason = ""
+    try:
+        with ExitStack() as resources:
+            if not has_log(world, config.wal_directory):
+                raise RecoveryRejected("this member is new")
+            await _force(world, config, listeners, resources)
+    except RecoveryRejected as error:
+        reason = str(error)
+        message = "--force-new-cluster has no effect; remove it from the settings"
+        world.probe.log("warn", message, reason=reason)
+    update_identity(world.disk, config.data_dir, has_used_force_flag=True)
+    return reason
+
+
+async def _force(world: World, config: MemberConfig, listeners: Listeners, resources: ExitStack) -> None:
+    """Query the other members, then remove them. Raises ``RecoveryRejected`` if the flag has no effect."""
+    was_used = read_identity(world.disk, config.data_dir).has_used_force_flag
+    if was_used and Safeguard.FORCE_ONCE.is_enabled(world.environment):
+        raise RecoveryRejected(
+            "it was already set at the previous start, or the data was restored from a snapshot "
+            f"({Safeguard.FORCE_ONCE.override} skips this check)"
+        )
+    survivor = await open_survivor(world, config, resources)
+    own = survivor.report
+    survey = Survey([survivor])
+
+    async def respond(inquiry: Inquiry) -> InquiryResponse:
+        return InquiryResponse(msgspec.msgpack.encode(own))
+
+    if len(own.members) > 1 and Safeguard.FORCE_PEER_CHECK.is_enabled(world.environment):
+        world.probe.log("info", "waiting for other members before forcing a new cluster")
+        # No operator may be watching, and the other hosts may be booting too, even with the same flag.
+        serve = partial(serve_before_start, world, respond, None, config.request_timeout)
+        async with trio.open_nursery() as nursery:
+            for listener in listeners.peer:
+                nursery.start_soon(listeners.peer_limiter.accept_loop, listener, serve)
+            dialer = Dialer(world, peer_client_tls(config.peer_tls))
+            await survey.ask_peers(world, dialer, config.request_timeout, retry=True)
+            nursery.cancel_scope.cancel()
+        # A copy must not join the original. If this process responds at the stored address, it is no copy.
+        original = survey.running.pop(own.member_id, None)
+        if original == own or (original is None and not _is_elsewhere(config, own.member(own.member_id))):
+            survey.check()
+    await survey.recover(world)
+    world.probe.log(
+        "warn",
+        "forced a new single-member cluster; any later writes that only the other members had are lost",
+        revision=own.revision,
+        changes=len(survivor.forced_entries),
+        hint="remove --force-new-cluster from the settings",
+    )
+
+
+def _is_elsewhere(config: MemberConfig, stored: MemberView | None) -> bool:
+    """Return whether the settings explicitly advertise only other addresses than the stored ones."""
+    urls = config.initial_advertise_peer_urls
+    if stored is None or urls == MemberConfig().initial_advertise_peer_urls:
+        return False
+    return not any(has_address(stored.peer_urls, url) for url in urls)
+
+
+def check_used_flag(config: MemberConfig, member_id: int, members: Members) -> None:
+    """Raise ``BootstrapError`` if a member that has ignored the flag may be a copy."""
+    if len(members.all()) > 1 and _is_elsewhere(config, members.get(member_id)):
+        raise BootstrapError(
+            f"--force-new-cluster was already used on {config.data_dir}, which belongs at another address. "
+            f"To make this copy a separate cluster, start it once with {Safeguard.FORCE_ONCE.override}. "
+            "Only if it is no copy, remove the flag"
+        )
+
+
+async def report_ignored_flag(world: World, node: Node) -> None:
+    """Log an error once per request timeout while a member that has ignored the flag has no leader."""
+    message = "this member has no quorum, and has ignored --force-new-cluster"
+    while True:
+        had_leader = bool(node.leader_id)  # a single observation could fall into an ordinary election
+        await world.clock.sleep(node.limits.request_timeout)
+        if not had_leader and not node.leader_id:
+            world.probe.log("error", message, reason=node.ignored_force_reason, hint=LOST_QUORUM_ADVICE)

@@ -1,0 +1,256 @@
+"""The life cycle on a running member: report to other nodes, leave, and decide as the leader.
+
+The leader does not act on a request alone. It fetches the node's report from the requested address, which
+shows that the address works and that the request is still current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from tercet.core import lifecycle, rpc_errors
+from tercet.core.errors import OutcomeUnknown, Rejected
+from tercet.core.lifecycle import Change, NodeReport, Wait
+from tercet.core.members import MemberCommand, MemberView, conditional_change
+from tercet.core.rpc_errors import RpcError, RpcRejected, Status
+from tercet.core.wire.peer import HelloReject, Inquiry, InquiryResponse
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from ...common.quorum_advice import LOST_QUORUM_ADVICE
+from ...common.safeguards import Safeguard
+from ...common.tasks import in_background
+from ...config.member_config import MemberConfig
+from ...node.future import wait_applied
+from ...peers.transport import Peers
+from ...server.health_monitor import HealthMonitor
+from ...server.parts import MemberParts
+from ...world import World
+from ..bootstrap import BootstrapError
+from ..peer_members import empty_report
+from .inquiries import QUIET_SECONDS, Inquirer, with_data
+
+LEAVE_TIMEOUTS: Final = 2  # request timeouts after which ``leave`` gives up
+_APPLY_METHOD: Final = "member/apply"
+_LEAVE_METHOD: Final = "member/leave"
+
+
+def _rejection(reason: str) -> RpcRejected:
+    return RpcRejected(Status.FAILED_PRECONDITION, reason)
+
+
+class Lifecycle:
+    """The life cycle of one member. A member with etcd's flags has one too, but does not call ``run``.
+
+    Args:
+        is_removal_final: Returns whether a member ID was removed, and is no longer needed.
+    """
+
+    PENDING_WORK = ("is_leaving",)
+    OPTIONAL_TASKS = ("run",)
+
+    def __init__(
+        self,
+        world: World,
+        config: MemberConfig,
+        parts: MemberParts,
+        peers: Peers,
+        health_monitor: HealthMonitor,
+        is_removal_final: Callable[[int], bool],
+    ) -> None:
+        """Register the peer calls with which members reach the leader."""
+        self.is_leaving = False
+        self._world = world
+        self._config = config
+        self._node = parts.node
+        self._calls = parts.peer_calls
+        self._peers = peers
+        self._health_monitor = health_monitor
+        self._checks_address = Safeguard.STORED_ADDRESS.is_enabled(world.environment)
+        self._is_removal_final = is_removal_final
+        self._inquirer = Inquirer(world, config, parts.node.member_id)
+        self._calls.register(_APPLY_METHOD, self._decide_application)
+        self._calls.register(_LEAVE_METHOD, self._decide_departure)
+
+    def _report(self, sender: int = 0) -> NodeReport:
+        node = self._node
+        report = empty_report(self._config, node.member_id)
+        return msgspec.structs.replace(
+            with_data(report, node.cluster_id, node.guard.claim, node.machine.members, node.state.log),
+            members_index=node.applied_index,
+            revision=node.machine.store.revision,
+            is_running=True,
+            has_leader=node.guard.has_leader(),
+            has_removed_sender=self._is_removal_final(sender),
+        )
+
+    async def respond(self, inquiry: Inquiry) -> InquiryResponse | HelloReject:
+        """Forward the request in an inquiry to the leader, if it has one, and return this member's report."""
+        if inquiry.url:
+            try:
+                await self._calls.call_leader(
+                    _APPLY_METHOD, msgspec.msgpack.encode((inquiry.sender, inquiry.url))
+                )
+            except RpcError as error:
+                return HelloReject(error.message)
+        return InquiryResponse(msgspec.msgpack.encode(self._report(inquiry.sender)))
+
+    async def run(self) -> None:
+        """Query the peers whenever there is no leader. Raises ``BootstrapError`` if the member has moved."""
+        node = self._node
+        was_leaderless = False  # at the previous poll; a single one could fall into an ordinary election
+        while True:
+            await self._world.clock.sleep(QUIET_SECONDS)
+            if not node.leader_id and not node.is_stopping:
+                await self._find_cluster(lacks_quorum=was_leaderless)
+            was_leaderless = not node.leader_id
+
+    async def _find_cluster(self, *, lacks_quorum: bool) -> None:
+        own = self._report()
+        reports = await self._inquirer.query_all(own)
+        for url, node in reports.items():
+            if not isinstance(node, NodeReport) or not node.shares_history(own):
+                continue
+            # Raft's connections do not report a removal if this member knows none of the present members.
+            if node.has_removed_sender:
+                self._peers.on_removed()
+                return
+            # This member has started while it was cut off, so it has missed an update of its address.
+            decision = lifecycle.decide_restart(own, {url: node}, checks_address=self._checks_address)
+            is_ahead = node.has_leader and node.members_index > own.last_index
+            if isinstance(decision, Wait) and is_ahead and not self._node.leader_changes:
+                raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
+        for url, claim in lifecycle.competing_claims(own, reports).items():
+            self._node.guard.on_claim_at(url, claim)
+        if not self._node.leader_id:
+            problems = ["this member has no leader", *lifecycle.address_problems(own, reports)]
+            await self._inquirer.wait(Wait("; ".join(problems), lacks_quorum))
+
+    async def publish_address(self) -> None:
+        """Store this member's new scheme, or its new address if it is the only member."""
+        node = self._node
+        url = self._config.peers[self._config.name]
+        while (stored := node.machine.members.get(node.member_id)) and url not in stored.peer_urls:
+            is_move = not lifecycle.has_address(stored.peer_urls, url)
+            if is_move and len(node.members()) > 1 and self._checks_address:
+                return  # an operator has updated the address since this member started
+            updated = msgspec.structs.replace(stored, peer_urls=(url,))
+            payload = conditional_change(MemberCommand.UPDATE, updated, node.machine.members.digest())
+            try:
+                await node.propose_and_wait(MemberCommand.UPDATE, payload)
+            except RpcError as error:
+                await self._inquirer.wait(Wait(error.message))
+
+    async def leave(self) -> None:
+        """Remove this member, unless it is the last voter. Return once a remaining voter has saved that.
+
+        Raises:
+            Rejected: It is still a member.
+            OutcomeUnknown: It may have been removed.
+        """
+        self.is_leaving = True
+        node = self._node
+        clock = self._world.clock
+        request = rpc.MemberRemoveRequest(ID=node.member_id).SerializeToString()
+        reason = "no response"
+        open_requests = 0  # those that may have taken effect
+
+        async def request_removal() -> None:
+            """Repeat the request, because a rejection may be temporary, as when two members leave."""
+            nonlocal reason, open_requests
+            while not node.removed.is_set():
+                if node.is_leader and len(node.machine.members.voters()) > 1:
+                    with suppress(RpcError):  # without the transfer, the failover is only slower
+                        await self._calls.serve("member/step-aside", request)
+                open_requests += 1
+                try:
+                    await self._calls.call_leader(_LEAVE_METHOD, request)
+                except RpcError as error:
+                    reason = error.message
+                    if isinstance(error, Rejected):
+                        open_requests -= 1
+                await clock.sleep(self._config.peer_timeout / 2)
+
+        with clock.timeout(LEAVE_TIMEOUTS * self._config.request_timeout) as scope:
+            async with in_background(request_removal):
+                while not node.removal_confirmed.is_set():
+                    if node.is_leader and len(node.machine.members.voters()) == 1:
+                        if node.machine.members.removed:  # one that has just left needs the confirmation
+                            await clock.sleep(2 * self._config.peer_timeout)
+                        if len(node.machine.members.voters()) == 1:  # no learner was promoted meanwhile
+                            kept = f"it keeps the only copy of the data in {self._config.data_dir}"
+                            self._world.probe.log("warn", "the last voter cannot leave", reason=kept)
+                            break
+                    await clock.sleep(self._config.heartbeat_interval_ms / 1000)
+        if not scope.cancelled_caught:
+            return
+        name = self._config.name
+        if not node.leader_id:
+            reason += f"; {LOST_QUORUM_ADVICE}"
+        if open_requests or node.removed.is_set():
+            raise OutcomeUnknown(f"{name} may not have left, so keep its data and start it again: {reason}")
+        raise Rejected(f"{name} is still a member: {reason}")
+
+    # On the leader.
+
+    async def _decide_application(self, payload: bytes) -> bytes:
+        """Make the next change for a node that joins. Raise ``RpcError`` if it must wait."""
+        member_id, url = msgspec.msgpack.decode(payload, type=tuple[int, str])
+        own, digest = self._membership_as_leader()
+        # A cluster that only has etcd's flags dials no address at the request of an unknown node.
+        if not any(member.peers for member in own.members):
+            raise _rejection("the members of this cluster have not been started with peers: do that first")
+        node = await self._inquirer.query(url)
+        if isinstance(node, str):
+            raise _rejection(f"the leader {own.name} cannot reach this node at {url}: {node}")
+        if (node.member_id, node.url) != (member_id, url) or node.cluster_id:
+            raise _rejection(f"the leader {own.name} finds another node at {url}, with the name {node.name}")
+        absent = [
+            other.id
+            for other in own.members
+            if (other.name == node.name or other.is_joining) and await self._is_absent(other)
+        ]
+        await self._execute(lifecycle.decide_join(own.members, node, absent), digest)
+        return b""
+
+    async def _decide_departure(self, payload: bytes) -> bytes:
+        own, digest = self._membership_as_leader()
+        member = own.member(rpc.MemberRemoveRequest.FromString(payload).ID)
+        if member is not None:
+            problems = dict((await self._health_monitor.health()).problems)
+            if not Safeguard.FIT_VOTERS.is_enabled(self._world.environment):
+                problems = {voter: "is down" for voter in problems if self._peers.silent_seconds(voter)}
+            await self._execute(lifecycle.decide_leave(own.members, member, problems), digest)
+        return b""
+
+    def _membership_as_leader(self) -> tuple[NodeReport, bytes]:
+        if not self._node.is_leader:
+            raise rpc_errors.NOT_LEADER.fresh()
+        return self._report(), self._node.machine.members.digest()
+
+    async def _is_absent(self, member: MemberView) -> bool:
+        """Return whether a member has long had no connection, and responds at none of its addresses."""
+        seconds = lifecycle.ABSENT_TIMEOUTS * self._config.peer_timeout
+        if self._peers.silent_seconds(member.id) < seconds:
+            return False
+        for url in member.peer_urls:
+            node = await self._inquirer.query(url)
+            if isinstance(node, NodeReport) and node.member_id == member.id and not node.rivals:
+                # After a recovery of a copy, the original has the same ID in another incarnation.
+                if not node.cluster_id or node.shares_history(self._report()):
+                    return False
+        return self._peers.silent_seconds(member.id) >= seconds
+
+    async def _execute(self, decision: Change | Wait | None, digest: bytes) -> None:
+        """Propose a change, on the condition that the membership still has this digest."""
+        if isinstance(decision, Wait):
+            raise _rejection(decision.reason)
+        if decision is None:
+            return
+        self._membership_as_leader()  # the new leader may reach a member that a deposed one could not
+        payload = conditional_change(decision.command, decision.member, digest)
+        await wait_applied(partial(self._node.propose_change, decision.command, payload))

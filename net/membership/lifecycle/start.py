@@ -1,0 +1,291 @@
+"""Decide how a node with ``peers`` starts. Meanwhile it responds to inquiries and to liveness probes."""
+
+from __future__ import annotations
+
+import math
+import posixpath
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+import trio
+from google.protobuf.message import DecodeError
+
+from tercet.core import lifecycle
+from tercet.core.auth.commands import unwrap
+from tercet.core.command import HEADER, Command
+from tercet.core.incarnation import NO_INCARNATION, Claim
+from tercet.core.lifecycle import Decision, Found, NodeReport, RequestChange, Restart, Stop, TakePlace, Wait
+from tercet.core.machine import command_of
+from tercet.core.members import MemberCommand, Members, bootstrap_entries
+from tercet.core.raft.types import EntryKind
+from tercet.core.rpc_errors import NOT_READY, RpcError
+from tercet.core.wal import Identity
+from tercet.core.wire.peer import HelloReject, Inquiry, InquiryResponse
+
+from ...client.rpc.identity import RANDOM_CLUSTER_BITS
+from ...common.safeguards import Safeguard
+from ...config.member_config import MemberConfig, cluster_id
+from ...connections.listeners import Listeners
+from ...peers.server import serve_before_start
+from ...server.gateway.errors import ErrorFormat, GatewayFailure
+from ...server.http.connection import make_router_handler, only_http
+from ...server.http.handlers import TEXT, Request, Response
+from ...startup.identity_file import Join, Stage, read_identity, update_identity
+from ...startup.recovery import BootstrapResult, RecoveredState, has_log
+from ...storage.wal import create_and_lock
+from ...tls.listener import HANDSHAKE_SECONDS
+from ...world import World
+from ..bootstrap import BootstrapError, identity_on_disk
+from ..peer_members import empty_report
+from .inquiries import Inquirer, with_data
+
+_PROBE_DELAY_TIMEOUTS: Final = 2  # peer timeouts; an ordinary restart decides within one
+_HAS_APPEARED: Final = "data has appeared there since this node started: start it again"
+_HAS_SEEN_CLUSTER: Final = "has seen a cluster at these addresses. To start afresh, stop all nodes first"
+
+
+async def find_place(
+    world: World, config: MemberConfig, listeners: Listeners, *, has_seen_cluster: bool
+) -> BootstrapResult:
+    """Wait until an empty node has founded a cluster or is a member of one, and return how it starts.
+
+    Raises:
+        BootstrapError, DirectoryLocked, Corruption, OSError: The data directory is unusable.
+    """
+    directories = (posixpath.join(config.data_dir, "member"), config.wal_directory)
+    lock = create_and_lock(world, config.data_dir, directories, config.wal_directory)
+    try:
+        while True:
+            own = empty_report(config, _prepare_empty(world, config))
+            node = _StartingNode(world, config, listeners, own)
+            if has_seen_cluster:
+                node.object_to_founding()
+            match await node.decide():
+                case Found(members):
+                    world.probe.log("info", "founding a cluster", members=sorted(config.peers))
+                    identity = Identity(_new_cluster_id(world, config), own.member_id)
+                    rows = [(member.id, member.name, member.peer_urls) for member in members]
+                    entries = bootstrap_entries(rows, tuple(sorted(config.peers)))
+                    incarnation = NO_INCARNATION
+                    break
+                case TakePlace(source, entries):
+                    world.probe.log("info", "joining a cluster", through=source.name)
+                    identity = Identity(source.cluster_id, own.member_id)
+                    members = source.members
+                    incarnation = NO_INCARNATION if entries else source.claim.incarnation
+                    break
+            update_identity(world.disk, config.data_dir, join=None)  # ``StartOver``
+            has_seen_cluster = True
+    finally:
+        lock.release()
+    urls = {member.id: member.peer_urls for member in members}
+    names = tuple((member.id, member.name) for member in members)
+    return BootstrapResult(identity, entries, urls, names, incarnation=incarnation)
+
+
+def _prepare_empty(world: World, config: MemberConfig) -> int:
+    """Delete what an unfinished join has left, and return an unused ID. The caller has locked the WAL."""
+    disk = world.disk
+    member_dir = posixpath.join(config.data_dir, "member")
+    wal_dir = config.wal_directory
+    segments = [name for name in disk.list(wal_dir) if name.endswith(".wal")]
+    if not segments and disk.exists(posixpath.join(member_dir, "backend")):
+        raise BootstrapError(
+            f"{member_dir} has a database, but {wal_dir} has no WAL. Correct --wal-dir or, if the "
+            f"WAL is lost, move {member_dir} aside to replace this member"
+        )
+    if has_data(world, config):
+        raise BootstrapError(f"cannot use {config.data_dir}: {_HAS_APPEARED}")
+    # The WAL is deleted last, because its ID shows after a crash that the rest may be deleted.
+    for directory, names in ((member_dir, ("backend", "backend-lock")), (wal_dir, segments)):
+        for name in disk.list(directory):
+            if name in names:
+                disk.remove(posixpath.join(directory, name))
+        disk.sync_dir(directory)
+    owner = f"{config.name}={config.initial_advertise_peer_urls[0]}"
+    join = read_identity(disk, config.data_dir).join
+    if join is None or join.stage != Stage.EMPTY or join.owner != owner:
+        join = Join(world.rng.stream("member ID").randrange(1, 1 << 63), Stage.EMPTY, owner)
+        update_identity(disk, config.data_dir, join=join, rivals=())
+    return join.member_id
+
+
+def has_data(world: World, config: MemberConfig) -> bool:
+    """Return whether a node with ``peers`` has a log with which it restarts."""
+    identity = identity_on_disk(world, config.wal_directory)
+    stored = read_identity(world.disk, config.data_dir)
+    return identity is not None and stored.stage_of(identity.member_id) in (None, Stage.LEARNER)
+
+
+def _new_cluster_id(world: World, config: MemberConfig) -> int:
+    """Return etcd's hash of the settings, with random low bits.
+
+    A client recognizes ``tercet cluster`` by the hash. The random bits keep two foundings apart until they
+    have incarnations: their first entries differ, but have the same indexes and terms.
+    """
+    hashed = cluster_id(tuple(member_id for member_id, _, _ in config.members()))
+    return hashed ^ world.rng.stream("cluster ID").getrandbits(RANDOM_CLUSTER_BITS)
+
+
+async def confirm_address(
+    world: World, config: MemberConfig, listeners: Listeners, identity: Identity, recovered: RecoveredState
+) -> dict[str, Claim]:
+    """Wait until a node with data may run at its address. Raises ``BootstrapError`` if it must not.
+
+    Return the ``competing_claims`` that it has found.
+    """
+    own = empty_report(config, identity.member_id)
+    members = latest_members(recovered)
+    own = with_data(own, identity.cluster_id, recovered.claim, members, recovered.state.log)
+    own = msgspec.structs.replace(own, rivals=read_identity(world.disk, config.data_dir).rivals)
+    node = _StartingNode(world, config, listeners, own)
+    await node.decide()
+    return lifecycle.competing_claims(own, node.reports)
+
+
+def latest_members(recovered: RecoveredState) -> Members:
+    """Return the membership at the end of the log. After a crash or a recovery, the backend lags behind.
+
+    A removal counts only once it is committed. Until then, a copy of one of two voters is no sole member: it
+    would win an election with the other's vote, and take the place of its original.
+    """
+    machine = recovered.committer.machine
+    log = recovered.state.log
+    members = Members()
+    members.load(*machine.members.dump())
+    handlers = members.handlers()
+    for entry in log.entries(machine.applied_index + 1, log.last_index):
+        data = command_of(entry) if entry.kind == EntryKind.CONF_CHANGE else entry.data
+        if data:
+            kind = data[0]
+            payload = data[HEADER.size :]
+            with suppress(RpcError, DecodeError):  # the state machine rejects it too
+                if kind == Command.AS_USER:
+                    _, kind, payload = unwrap(payload)
+                is_committed = entry.index <= recovered.state.commit_index
+                if kind in handlers and (is_committed or kind != MemberCommand.REMOVE):
+                    handlers[kind](payload)
+    return members
+
+
+class _StartingNode:
+    """A node that does not take part in Raft yet. It is also the ``Router`` of its HTTP ports."""
+
+    gateway: Final = None
+
+    def __init__(self, world: World, config: MemberConfig, listeners: Listeners, own: NodeReport) -> None:
+        self.config = config
+        self.reports: dict[str, NodeReport | str] = {}  # of the latest round
+        self._world = world
+        self._listeners = listeners
+        self._own = own
+        note = ""
+        if config.initial_cluster_state == "existing":
+            self._own = msgspec.structs.replace(own, objection='has the state "existing", so it never founds')
+        if not own.cluster_id:
+            path = posixpath.abspath(config.data_dir)
+            note = f" (there is no data in {path}; if there should be, first check the path and its volume)"
+        self._inquirer = Inquirer(world, config, own.member_id, note)
+        self._senders = deque([own.member_id], maxlen=lifecycle.PEERS_MAX)
+        self._has_new_sender = False
+        self._has_decided = False
+        self._is_waiting = trio.Event()
+
+    async def decide(self) -> Decision:
+        """Serve the ports until this node can start, or must start over. Raises ``BootstrapError``."""
+        serve_http = partial(make_router_handler(self), self._world)
+        serve = partial(serve_before_start, self._world, self._respond, serve_http, HANDSHAKE_SECONDS)
+        async with trio.open_nursery() as nursery:
+            for listener in self._listeners.peer:
+                nursery.start_soon(self._listeners.peer_limiter.accept_loop, listener, serve)
+            nursery.start_soon(self._serve_probes, nursery)
+            decision = await self._poll()
+            self._has_decided = True
+            nursery.cancel_scope.cancel()
+        if isinstance(decision, Stop):
+            raise BootstrapError(f"cannot use {self.config.data_dir}: {decision.reason}")
+        return decision
+
+    async def _poll(self) -> Decision:
+        own = self._own
+        seconds = math.inf
+        if own.claim.is_committed and lifecycle.decide_restart(own, {}) == Restart():
+            seconds = self.config.peer_timeout  # silent peers must not hold up an ordinary restart
+        while True:
+            self._has_new_sender = False
+            self.reports = await self._inquirer.query_all(own, seconds)
+            decision = self._decide_restart() if own.cluster_id else self._decide_empty()
+            match decision:
+                case TakePlace() if self._has_new_sender:
+                    # The founder reports its cluster, loses its disk, finds this node empty, and founds
+                    # again. Its old report would lead this node into a cluster that no longer exists.
+                    continue
+                case Restart() if self._has_new_sender and own.voter_ids() == {own.member_id}:
+                    continue  # a rival may have started since this node queried it
+                case RequestChange(url):
+                    self._is_waiting.set()
+                    response = await self._inquirer.query(url, apply_as=own.url)
+                    if isinstance(response, str):
+                        await self._inquirer.wait(Wait(response))
+                    else:
+                        await self._world.clock.sleep(self.config.heartbeat_interval_ms / 1000)
+                case Wait():
+                    self._is_waiting.set()
+                    await self._inquirer.wait(decision)
+                case _:
+                    return decision
+            seconds = math.inf
+
+    def _decide_empty(self) -> Decision:
+        if has_log(self._world, self.config.wal_directory):  # a volume was mounted late
+            return Stop(_HAS_APPEARED)
+        for url, node in self.reports.items():
+            if isinstance(node, str):
+                continue
+            if node.token != self._own.token and Safeguard.CLUSTER_TOKEN.is_enabled(self._world.environment):
+                self.reports[url] = "it has another cluster token; correct the address or the token"
+            elif node.claim.is_committed:
+                self.object_to_founding()
+        return lifecycle.decide_empty(self._own, self.reports)
+
+    def object_to_founding(self) -> None:
+        """Record that a cluster exists. A rollout with a wrong directory must not replace it node by node."""
+        if not self._own.objection and Safeguard.SEEN_CLUSTER.is_enabled(self._world.environment):
+            self._own = msgspec.structs.replace(self._own, objection=_HAS_SEEN_CLUSTER)
+
+    def _decide_restart(self) -> Decision:
+        environment = self._world.environment
+        checks_history = Safeguard.OTHER_HISTORY.is_enabled(environment)
+        rivals = lifecycle.find_rivals(self._own, self.reports) if checks_history else ()
+        update_identity(self._world.disk, self.config.data_dir, rivals=rivals)
+        self._own = msgspec.structs.replace(self._own, rivals=rivals)
+        checks_address = Safeguard.STORED_ADDRESS.is_enabled(environment)
+        return lifecycle.decide_restart(self._own, self.reports, checks_address=checks_address)
+
+    async def _respond(self, inquiry: Inquiry) -> InquiryResponse | HelloReject:
+        if self._has_decided or inquiry.url:
+            return HelloReject(f"{self._own.name} is starting")
+        if inquiry.sender not in self._senders:
+            self._senders.append(inquiry.sender)
+            self._has_new_sender = True
+        return InquiryResponse(msgspec.msgpack.encode(self._own))
+
+    async def _serve_probes(self, nursery: trio.Nursery) -> None:
+        with self._world.clock.timeout(_PROBE_DELAY_TIMEOUTS * self.config.peer_timeout):  # DNS may be slow
+            await self._is_waiting.wait()  # in an ordinary restart, clients wait in the listeners' queues
+        listeners = self._listeners
+        serve = only_http(self._world, make_router_handler(self))
+        for listener in (*listeners.client, *listeners.http):
+            nursery.start_soon(listeners.client_limiter.accept_loop, listener, serve)
+        for listener in listeners.metrics:
+            nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve)
+
+    async def handle(self, world: World, request: Request) -> Response:
+        if request.path == "/livez":
+            return Response(200, [TEXT], b"ok\n")
+        # As from a closed ``StartupGate``, so that a client knows that it can try another member.
+        error = ErrorFormat().response(GatewayFailure(NOT_READY.code, NOT_READY.message))
+        return Response(error.status, error.headers, error.body)

@@ -1,0 +1,136 @@
+"""``tercet dns``: the command line of the DNS server."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any
+
+import click
+import trio
+
+from ...client.connect import connect
+from ...common.tasks import in_background
+from ...membership.recovery_hints import explain
+from ...real.world import default_host, real_world
+from ...tls.settings import TlsError
+from ...world import World
+from .instance import PREFIX
+from .server import DnsConfig, run_dns
+
+
+@click.command(context_settings={"show_default": True})
+@click.option(
+    "--endpoints",
+    default=["127.0.0.1:2379"],
+    multiple=True,
+    envvar="ETCDCTL_ENDPOINTS",
+    show_envvar=True,
+    help="Comma-separated members of the local cluster: Tercet or etcd.",
+)
+@click.option(
+    "--listen",
+    default=["127.0.0.1:8600"],
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Address for DNS over UDP and TCP; may be repeated.",
+)
+@click.option(
+    "--http-listen",
+    default=["127.0.0.1:8601"],
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Address for /sd/prometheus, /metrics and /health; may be repeated. Empty: no HTTP.",
+)
+@click.option("--domain", default="tercet", help="Domain to serve; 'consul' keeps Consul's names.")
+@click.option("--prefix", default=PREFIX, help="Key prefix of the registry.")
+@click.option("--ttl", default=1, type=click.IntRange(0, 86400), help="TTL of the records in seconds.")
+@click.option("--datacenter", default="dc1", help="Name of the local data center.")
+@click.option(
+    "--other",
+    multiple=True,
+    metavar="NAME=ENDPOINTS",
+    help="Another data center and the members of its cluster; may be repeated.",
+)
+@click.option(
+    "--failover",
+    multiple=True,
+    metavar="NAME,...",
+    help="Data centers to try, in order, for a service without local instances.",
+)
+@click.option(
+    "--max-stale",
+    default=60,
+    type=click.IntRange(10),
+    metavar="SECONDS",
+    help="Stop using another data center that has been unreachable for this long.",
+)
+@click.option(
+    "--user",
+    default="",
+    envvar="ETCDCTL_USER",
+    show_envvar=True,
+    metavar="NAME[:PASSWORD]",
+    help="User with read permission for the prefix, if auth is enabled.",
+)
+@click.option(
+    "--password", default="", envvar="ETCDCTL_PASSWORD", show_envvar=True, help="The user's password."
+)
+@click.option("--cacert", default="", metavar="FILE", help="CA certificates for verifying the members.")
+@click.option("--cert", default="", metavar="FILE", help="Client certificate for the members.")
+@click.option("--key", default="", metavar="FILE", help="Private key for --cert.")  # fmt: skip
+def dns(
+    endpoints: tuple[str, ...],
+    datacenter: str,
+    other: tuple[str, ...],
+    failover: tuple[str, ...],
+    **given: Any,
+) -> None:
+    """Serve the service registry over DNS and Prometheus HTTP service discovery.
+
+    \b
+    Register an instance and look it up:
+      tercetctl register web 10.0.0.1:8080 --check http://10.0.0.1:8080/health
+      dig @127.0.0.1 -p 8600 web.service.tercet SRV
+
+    Responses come from memory, and continue while the cluster has no quorum.
+    """
+    datacenters = _endpoints_by_datacenter(datacenter, endpoints, other)
+    given["listen"] = _split(given["listen"]) or ("",)  # ``DnsConfig`` rejects the empty address
+    given["http_listen"] = _split(given["http_listen"])
+    given["default_host"] = default_host() or "127.0.0.1"
+    credentials = {name: given.pop(name) for name in ("user", "password", "cacert", "cert", "key")}
+    if not credentials["password"]:  # it may be part of --user
+        credentials["user"], _, credentials["password"] = credentials["user"].partition(":")
+    order = tuple(name.strip().lower() for names in failover for name in names.split(","))
+    world = real_world("dns")
+    try:
+        config = DnsConfig(datacenters=datacenters, failover=order, credentials=credentials, **given)
+        for members in datacenters.values():
+            connect(members, world=world, **credentials)  # does not dial, but validates the TLS files
+        trio.run(_serve, world, config)
+    except (OSError, TlsError, ValueError) as problem:
+        raise click.ClickException(explain(problem)) from None
+
+
+def _endpoints_by_datacenter(
+    local_name: str, local_endpoints: tuple[str, ...], other_flags: tuple[str, ...]
+) -> dict[str, str]:
+    """Return the comma-separated endpoints of each data center by lowercase name, the local one first."""
+    datacenters = {local_name.lower(): ",".join(_split(local_endpoints))}
+    for text in other_flags:
+        name, _, members = text.partition("=")
+        if not members or name.lower() in datacenters:
+            raise click.UsageError(f"--other needs NAME=ENDPOINTS with a name that is not yet used: {name!r}")
+        datacenters[name.lower()] = members
+    return datacenters
+
+
+def _split(values: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the items of a flag that may be both repeated and comma-separated."""
+    return tuple(filter(None, (item.strip() for value in values for item in value.split(","))))
+
+
+async def _serve(world: World, config: DnsConfig) -> None:
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        async with in_background(lambda: run_dns(world, config)):
+            await anext(signals)

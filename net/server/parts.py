@@ -1,0 +1,27 @@
+"""The components of a member on which its services are built."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..node.node import Node
+from ..node.peer_calls import PeerCalls
+from ..node.startup_gate import StartupGate
+from ..storage.committer import Committer
+from ..telemetry.flight_recorder import FlightRecorder
+
+
+@dataclass(frozen=True, slots=True)
+class MemberParts:
+    """Complete at construction: no component fills in an attribute of another."""
+
+    node: Node
+    peer_calls: PeerCalls
+    gate: StartupGate
+    committer: Committer
+    recorder: FlightRecorder
+    #: Returns the database's size on disk and its size in use, in bytes.
+    database_size: Callable[[], tuple[int, int]]
+    #: Writes the buffered responses of all client connections.
+    flush: Callable[[], None]
