@@ -250,3 +250,13 @@ def test_package_docstring_repeats_its_layers_contract(package: str) -> None:
     docstring = ast.get_docstring(ast.parse((ROOT / package / "__init__.py").read_text()))
     rows = docstring.partition("::")[2].strip().splitlines()
     assert [row.split() for row in rows] == [row.split(" | ") for row in layers]
+
+
+def test_map_of_net_lists_its_few_entries_in_the_order_of_their_layers() -> None:
+    contracts = project()["tool"]["importlinter"]["contracts"]
+    (layers,) = (one["layers"] for one in contracts if one.get("containers") == ["tercet.net"])
+    depths = {name: depth for depth, row in enumerate(layers) for name in row.split(" | ")}
+    listed = re.findall(r"^\| `(\w+)(?:/|\.py)` \|", (ROOT / "net/README.md").read_text(), re.MULTILINE)
+    assert sorted(listed) == sorted(depths)
+    assert listed == sorted(listed, key=depths.__getitem__)
+    assert len(listed) <= 20, "put a new module into one of the packages"
