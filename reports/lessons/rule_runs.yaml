@@ -345,10 +345,14 @@ majority of votes:
   - deliver 2->1 HeartbeatRequest
   - deliver 1->2 HeartbeatReply
 candidate follows the winner:
-  seed: 13
+  seed: 1
   events:
-  - crash 3
+  - campaign 1
   - campaign 2
+  - drop 2->3
+  - deliver 1->3 VoteRequest
+  - deliver 3->1 VoteReply
+  - pass 15
   - retry write 1
 election retry:
   seed: 66

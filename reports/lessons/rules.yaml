@@ -373,14 +373,16 @@ groups:
           en: follows the leader, and accepts its request
           zh: 跟随领导者并接受其请求
         without:
-          en: A pre-candidate ignores the leader, and its log is too short to win. It never deposes that leader either, which needs it for a majority.
-          zh: 预候选人忽略领导者，而它的日志太短，无法当选。它也不会推翻该领导者，而领导者需要它才能构成多数派。
+          en: A candidate that has lost ignores the winner. Its timeout expires again, and its next term deposes that healthy leader. Clients wait for another election.
+          zh: 落选的候选人忽略当选者。它再次超时，其新任期迫使正常的领导者退位。客户端只能等待又一次选举。
+        is_outage: true
         scope:
           harm: no progress
-          cluster: 1 2 3 check_quorum=no
-          prefix: [crash 3]
-          events: [campaign N, write N]
-          ending: [retry write N]
+          start: []
+          prefix: [campaign 1, campaign 2, drop 2->3, deliver 1->3 VoteRequest, deliver 3->1 VoteReply]
+          events: [pass T]
+          ending: [retry write 1]
+          deadline_ticks: 10
       - name: election retry
         source: "5.2"
         rule:
