@@ -60,6 +60,9 @@ WITHOUT: Final[dict[str, tuple[str, str]]] = {
     "lease shorter than election timeout": ("raft_rules", "lease-outlasts-timeout"),
 }
 
+#: These rules, and those that a caption credits (``lessons.causes``) although the player has no switch.
+_ALL_RULES: Final = WITHOUT | {"current-term commit before reads": ("raft_reads", "read-before-term-commit")}
+
 
 def without(rule: str) -> AbstractContextManager[None]:
     """Return a context manager that disables ``rule`` in the Raft core, for the whole process.
@@ -67,11 +70,11 @@ def without(rule: str) -> AbstractContextManager[None]:
     Raises:
         BadCommand: The rule is unknown. The message lists the valid rules.
     """
-    if rule not in WITHOUT:
+    if rule not in _ALL_RULES:
         nearest = closest_match(rule, WITHOUT)
         hint = f"did you mean {nearest!r}? Valid rules" if nearest else "valid rules"
         raise BadCommand(f"unknown rule {rule!r}; {hint}: {'; '.join(WITHOUT)}")
-    module, name = WITHOUT[rule]
+    module, name = _ALL_RULES[rule]
     mutations = import_module(f"tercet.jepsen_like.mutations.{module}").MUTATIONS
     mutation = next(mutation for mutation in mutations if mutation.name == name)
     planted: AbstractContextManager[None] = mutation.apply()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from tercet.core.raft import Role
@@ -36,8 +35,8 @@ _REQUESTS: Final = ("propose", "read", "change", "transfer", "compact", "campaig
 #: The roles in an expectation.
 _ROLES: Final = (*(role.name.lower() for role in Role), "down")
 
-#: The numbers in an expectation, which are those that the command ``state`` prints.
-_VARIABLES: Final = ("term", "vote", "leader", "last", "commit")
+#: The numbers in an expectation.
+_VARIABLES: Final = ("term", "vote", "leader", "last", "last_term", "commit", "timer", "sent")
 
 
 def run_with_effect(transcript: Transcript, command: str) -> str:
@@ -128,11 +127,11 @@ def explain_rejection(command: str, rule: str) -> str:
     )
 
 
-def check_expectation(transcript: Transcript, expectation: str, rejections: Collection[str]) -> None:
-    """Check one line of ``expect``, after a stage whose requests were rejected by the rules ``rejections``.
+def check_expectation(transcript: Transcript, expectation: str, first_record: int) -> None:
+    """Check one line of ``expect``, after a stage whose records start at the position ``first_record``.
 
     The line starts with `broken:`, `rejected:` or a member. It holds if each of its other words occurs in the
-    violation, among the rules, or in the member's state, respectively.
+    violation, among the rules of the stage's rejections, or in the member's state, respectively.
 
     Raises:
         BadCommand: The line is malformed, or does not hold.
@@ -146,6 +145,8 @@ def check_expectation(transcript: Transcript, expectation: str, rejections: Coll
     elif not words:
         raise BadCommand(f"cannot parse the expectation {expectation!r}; write it as in `1: leader term=2`")
     elif subject == "rejected":
+        steps = [record for record in env.records[first_record:] if isinstance(record, Step)]
+        rejections = sorted({rejection.rule for step in steps for rejection in step.effects.rejections})
         actual = " ".join(rejections) or "no rejected request"
         holds = set(words) <= set(rejections)
     else:
@@ -162,13 +163,18 @@ def check_expectation(transcript: Transcript, expectation: str, rejections: Coll
 
 
 def _member_state(transcript: Transcript, member: str) -> str:
-    """Return the line that the command ``state`` prints for a member."""
+    """Return the line that the command ``state`` prints for a member, with the other ``_VARIABLES``."""
     if not transcript.env.number(member):
         raise BadCommand(
             f"an expectation starts with one member, `broken` or `rejected`, not with {member!r}"
         )
-    prefix = f"{transcript.env.node(member)}:"
-    return next(line for line in transcript.run(["state"]).splitlines() if line.startswith(prefix))
+    node = transcript.env.node(member)
+    printed = next(line for line in transcript.run(["state"]).splitlines() if line.startswith(f"{node}:"))
+    state = transcript.env.peers[node].state
+    if state is None:
+        return printed
+    sent_count = sum(message.sender == node for message in transcript.env.in_flight)
+    return f"{printed} last_term={state.log.last_term} timer={state.election_elapsed} sent={sent_count}"
 
 
 def _check_word(word: str) -> None:

@@ -15,6 +15,7 @@ from tercet.reports.player.page import Play
 from tercet.reports.player.server import PlayerServer, serve
 from tercet.sim.output_files import OutputFile
 
+from .causes import check_causes
 from .lesson import Lesson, course, in_language, load_lesson
 from .localized_help import LocalizedGroup, terminal_language
 from .rule_plays import named_rule_play, rule_index, rule_traces
@@ -107,6 +108,10 @@ def check_command(names: tuple[str, ...]) -> None:
     """Run lessons without displaying them. Every command must succeed and every expectation must hold."""
     for selected in _select_lessons(names):
         played = _run_lesson(selected)
+        try:
+            check_causes(selected)
+        except BadLesson as problem:
+            _fail(str(problem))
         click.echo(
             f"{selected.name}: {len(selected.stages)} stages, {len(played.trace.records)} steps, as expected"
         )

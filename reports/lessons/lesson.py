@@ -47,6 +47,7 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
     do: tuple[Line, ...] = ()  # transcript commands
     quiet: bool = False  # show only the resulting state, not each step
     expect: tuple[Line, ...] = ()  # the state after the stage: "1: leader term=2"
+    because: tuple[Line, ...] = ()  # the rules that the caption credits with that state
     introduces: tuple[str, ...] = ()  # hidden parts that are shown from this stage on
     question: LocalizedText = ""  # shown before the commands run
     correct: LocalizedText = ""
@@ -141,6 +142,7 @@ class _Parser:
             do=_optional_lines(fields, "do"),
             quiet=_optional_flag(fields, "quiet"),
             expect=_optional_lines(fields, "expect"),
+            because=_optional_lines(fields, "because"),
             introduces=_optional_parts(fields, "introduces", hides),
             question=self._optional_text(fields, "question"),
             correct=self._optional_text(fields, "correct"),

@@ -85,7 +85,7 @@ class _Runner:
                 rejected.setdefault(rejecting_rule, command)
             if stage.quiet or command.text.startswith(("quietly ", "cluster ")):
                 quiet.append((first_of_command, len(records)))
-        self._check_expectations(stage.expect, rejected)
+        self._check_expectations(stage.expect, rejected, first)
         return Span(first, len(records), tuple(quiet))
 
     def _run_command(self, command: Line) -> str:
@@ -107,7 +107,9 @@ class _Runner:
                 self.unexpected_violations[record.text] = self._error(command, message)
         return rule
 
-    def _check_expectations(self, expectations: tuple[Line, ...], rejected: dict[str, Line]) -> None:
+    def _check_expectations(
+        self, expectations: tuple[Line, ...], rejected: dict[str, Line], first_record: int
+    ) -> None:
         """Raise ``BadLesson`` for an unexpected rejection, or for an expectation that does not hold.
 
         Args:
@@ -120,7 +122,7 @@ class _Runner:
                 raise self._error(command, explain_rejection(command.text, rule))
         for expectation in expectations:
             try:
-                check_expectation(self.transcript, expectation.text, rejected)
+                check_expectation(self.transcript, expectation.text, first_record)
             except BadCommand as problem:
                 raise self._error(expectation, str(problem)) from None
             # The lesson intends this violation, so it is no error.

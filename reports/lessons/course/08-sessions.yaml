@@ -40,6 +40,7 @@ stages:
       en: n2 becomes leader. Committing its no-op entry also commits the deposit, so x is 5.
       zh: n2 成为领导者。它提交空操作条目时也提交了这笔存款，所以 x 为 5。
     expect: "2: leader commit=3"
+    because: no-op entry
   - do: |
       propose 2 x+=5
       quietly settle
@@ -60,8 +61,8 @@ stages:
         quietly campaign 2
         quietly settle
     caption:
-      en: In the same run with sessions, a command carries the client's ID and a sequence number. A1 is Ann's first command. Her session stores the number of her last executed command and its result, here 1 and x=5.
-      zh: 同样的运行，但使用会话：命令携带客户端 ID 和序列号。A1 是安的第一条命令。她的会话保存最后执行的命令的序列号及其结果，这里是 1 和 x=5。
+      en: The leader fails in the same way, but now a command carries the client's ID and a sequence number. A1 is Ann's first command. Her session stores the number of her last executed command and its result, here 1 and x=5.
+      zh: 领导者以同样的方式故障，但现在命令携带客户端 ID 和序列号。A1 是安的第一条命令。她的会话保存最后执行的命令的序列号及其结果，这里是 1 和 x=5。
     expect: "2: leader commit=3"
   - question:
       en: Where must the sessions be stored?

@@ -17,6 +17,8 @@ stages:
     caption:
       en: A client reads x. The leader appends nothing. It records its commitIndex, 2, as the read index and sends a new round of heartbeats.
       zh: 客户端读取 x。领导者不追加任何条目。它把自己的 commitIndex（2）记为读索引，并发送新一轮心跳。
+    expect: "1: last=2 sent=2"
+    because: ReadIndex quorum check
     difference:
       en: Section 8 of the paper only outlines this. The steps and the read index come from thesis 6.4. Tercet numbers the rounds to recognize responses to older heartbeats.
       zh: 论文第 8 节只给出概要。具体步骤和读索引出自博士论文 6.4 节。Tercet 给各轮心跳编号，以识别对更早心跳的响应。
@@ -75,6 +77,7 @@ stages:
       en: With ReadIndex, n1 records its commitIndex and sends heartbeats to confirm its leadership. No follower responds, so the read blocks instead of returning stale data.
       zh: 按照 ReadIndex，n1 记录自己的 commitIndex，并发送心跳确认领导权。没有跟随者响应，所以读请求被阻塞，而不会返回过期数据。
     expect: "1: commit=2"
+    because: ReadIndex quorum check
   - chapter: {en: Without the check, zh: 不做确认}
     do: |
       quietly without ReadIndex quorum check
@@ -83,6 +86,7 @@ stages:
       en: With the rule disabled, n1 immediately returns x=1. But x=2 was committed before the read started, so this stale read violates linearizability.
       zh: 禁用规则后，n1 立即返回 x=1。但 x=2 在读请求开始之前就已提交，这次过期读违反了线性一致性。
     expect: "broken: read linearizability: node"
+    because: ReadIndex quorum check
   - chapter: {en: A new leader, zh: 新领导者}
     quiet: true
     do: |
@@ -118,6 +122,7 @@ stages:
       en: n2 holds the read until its no-op is committed. It then confirms its leadership and serves the read at index 3, which includes x=1.
       zh: n2 暂缓该读请求，直到它的空操作条目提交。然后它确认领导权，在索引 3 处理读请求，结果包含 x=1。
     expect: "2: leader commit=3"
+    because: current-term commit before reads
 exercises:
   - en: After n2 is elected, read x from n3. Which member does it contact?
     zh: 在 n2 当选之后从 n3 读取 x。它会联系哪个成员？

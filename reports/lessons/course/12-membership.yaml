@@ -67,6 +67,7 @@ stages:
     expect: |
       rejected: conf/pending
       1: last=4
+    because: one membership change at a time
     difference:
       en: The rule for new leaders is not in the thesis. Its author added it in a correction in 2015.
       zh: 针对新领导者的这条规则不在博士论文中，是作者在 2015 年的勘误中补充的。
@@ -92,25 +93,23 @@ stages:
       en: Now n5 and n6 replace n2 and n3 in a single change. n1, n2 and n3 are a majority of the old voters, and n4, n5 and n6 are a disjoint majority of the new ones.
       zh: 现在 n5 和 n6 要同时取代 n2 和 n3。n1、n2、n3 是旧配置的多数派，n4、n5、n6 是与之不相交的新配置的多数派。
   - do: |
-      quietly deliver 1->2
-      quietly deliver 1->3
-      quietly deliver 1->4
-      quietly deliver 2->1
-      quietly deliver 3->1
+      quietly cut 1 | 5 6
+      quietly settle
     caption:
-      en: The cluster therefore passes through a joint configuration. Elections and commits need a majority of the old voters and a majority of the new voters. Once the joint configuration is committed, the leader appends a second entry to leave it.
-      zh: 因此集群先进入联合配置。选举和提交都需要旧配置的多数派和新配置的多数派。联合配置提交之后，领导者追加第二个条目以离开它。
-    expect: "1: last=7 commit=6"
+      en: The cluster therefore passes through a joint configuration, in which elections and commits need a majority of the old voters and one of the new voters. Entry 7 would leave it, but cannot reach n5 and n6. Four of six members store it, yet it is not committed, because only two are new voters.
+      zh: 因此集群先进入联合配置。选举和提交都需要旧配置的多数派和新配置的多数派。条目 7 用于离开联合配置，但无法到达 n5 和 n6。六个成员中有四个保存了它，却仍未提交，因为其中只有两个属于新配置。
+    expect: ["1: last=7 commit=6", "2: last=7", "3: last=7", "4: last=7"]
+    because: joint quorum
     difference:
       en: In the paper, the first entry needs both majorities, and the second only the new one. Tercet switches at apply time, so the first needs only the old majority, and the second needs both.
       zh: 在论文中，第一个条目需要两个多数派，第二个只需要新配置的多数派。Tercet 在应用时才切换，所以第一个只需要旧配置的多数派，第二个需要两个。
   - do: |
-      quietly settle
-      quietly tick 1
+      quietly heal
+      quietly tick 1 2
       quietly settle
     caption:
-      en: The second entry is committed. From now on, only the new voters count, and n2 and n3 can be shut down.
-      zh: 第二个条目已提交。此后只有新配置的投票成员参与计数，n2 和 n3 可以关闭。
+      en: The links work again, and entry 7 is committed. From now on, only the new voters count, and n2 and n3 can be shut down.
+      zh: 链路恢复，条目 7 已提交。此后只有新配置的投票成员参与计数，n2 和 n3 可以关闭。
     expect: "1: leader commit=7"
 exercises:
   - en: A leader removes itself. Why must it keep leading until that change is committed, and why must it not count its own copy? See thesis 4.2.2.

@@ -9,10 +9,11 @@ stages:
   - chapter: {en: Without CheckQuorum, zh: 没有 CheckQuorum}
     do:
       - &partition |
-        cluster 1 2 3 4 heartbeat_ticks=5
-        quietly campaign 1
+        cluster 1 2 3 4 heartbeat_ticks=5 seed=24445
+        quietly go 10 ticks
         quietly settle
         cut 1 | 3 4
+        quietly go 11 ticks
       - without CheckQuorum
     caption:
       en: A network fault cuts the leader n1 off from n3 and n4, but not from n2. A majority of four is three, so n1 cannot commit. n2, n3 and n4 still reach each other. In this run, a leader never checks whether it has a majority.
@@ -33,10 +34,7 @@ stages:
       en: A member that has an active leader rejects other candidates, as in the previous lesson. n2 cannot know that this leader has lost its majority.
       zh: 与上一课一样，有活跃领导者的成员会拒绝其他候选人。n2 无从得知这个领导者已经失去了多数派。
     do: |
-      quietly tick 1 5
-      quietly settle
-      quietly tick 4 10
-      campaign 3
+      go 1 tick
       deliver 3->4
       deliver 4->3
       deliver 3->2
@@ -47,9 +45,10 @@ stages:
     expect: |
       2: follower leader=1
       3: pre_candidate term=1
+    because: check_quorum
   - do: |
       propose 1 x=1
-      quietly go 80
+      quietly go 40 ticks
     caption:
       en: A client writes x=1, and several election timeouts pass. The entry is on only two members and stays uncommitted. n3 and n4 keep retrying, and n2 keeps rejecting them. No write succeeds until the network is repaired.
       zh: 客户端写入 x=1，随后过去了几个选举超时。该条目只在两个成员上，始终未提交。n3 和 n4 不断重试，n2 不断拒绝。网络修复之前，任何写入都不会成功。
@@ -58,6 +57,7 @@ stages:
       2: follower leader=1 last=2
       3: pre_candidate term=1
       4: pre_candidate term=1
+    because: CheckQuorum
   - chapter: {en: Without PreVote, zh: 没有预投票}
     do:
       - *partition
@@ -69,8 +69,8 @@ stages:
       en: CheckQuorum is not in the paper. It comes from section 6.2 of the thesis, and has its name from etcd.
       zh: 论文中没有 CheckQuorum。它出自博士论文 6.2 节，名称来自 etcd。
   - question:
-      en: For a whole election timeout, only n2 has responded to n1. What does n1 do?
-      zh: 在整整一个选举超时内，只有 n2 响应了 n1。n1 会怎么做？
+      en: At its next check, only n2 will have responded to n1. What does n1 do?
+      zh: 到下一次检查时，只有 n2 响应了 n1。n1 会怎么做？
     correct:
       en: It steps down and stops sending heartbeats
       zh: 退位，并停止发送心跳
@@ -83,34 +83,29 @@ stages:
       en: n1 and n2 are not a majority. A leader may step down at any time without harm to safety. Removing a member would need a majority.
       zh: n1 和 n2 不构成多数派。领导者随时退位都不会损害安全性。而移除成员本身就需要多数派。
     do: &step-down |
-      quietly tick 1 19
-      quietly settle
-      tick 1
+      quietly go 8 ticks
+      go 1 tick
     caption:
       en: n1 becomes a follower in the same term. Its heartbeats no longer keep n2 from voting.
       zh: n1 在同一任期内成为跟随者。它的心跳不再阻止 n2 投票。
     expect: "1: follower term=1 leader=0"
+    because: CheckQuorum
   - do: &elect |
-      quietly tick 2 10
-      quietly tick 4 10
-      campaign 3
+      quietly go 5 ticks
+      go 1 tick
       quietly settle
     caption:
-      en: After an election timeout without heartbeats, n2 is free to vote. n3 wins term 2, and the cluster can commit again.
-      zh: 一个选举超时内没有收到心跳之后，n2 可以投票了。n3 赢得任期 2，集群又可以提交了。
-    expect: "3: leader term=2 commit=2"
-  - do: &retry |
-      quietly campaign 1
-      quietly settle
-      quietly campaign 1
-      deliver 1->2
-      quietly settle
+      en: After an election timeout without heartbeats, n2 is free to vote. n3, whose first election has failed, wins term 3, and the cluster can commit again.
+      zh: 一个选举超时内没有收到心跳之后，n2 可以投票了。n3 的第一次选举失败了，这次它赢得任期 3，集群又可以提交了。
+    expect: "3: leader term=3 commit=2"
+  - do: &retry quietly go 30 ticks
     caption:
-      en: n1 receives nothing from the new leader, so it starts one election after another. n2 rejects it and stays in term 2, but the term of n1 keeps growing.
-      zh: n1 收不到新领导者的消息，于是一次次发起选举。n2 拒绝它并留在任期 2，但 n1 的任期不断增长。
+      en: n1 receives nothing from the new leader, so it starts one election after another. n2 rejects it and stays in term 3, but the term of n1 keeps growing.
+      zh: n1 收不到新领导者的消息，于是一次次发起选举。n2 拒绝它并留在任期 3，但 n1 的任期不断增长。
     expect: |
-      1: candidate term=3
-      2: follower term=2 leader=3
+      1: candidate term=4
+      2: follower term=3 leader=3
+    because: PreVote
   - question:
       en: The faulty link between n1 and n3 works for a moment. A heartbeat of n3 reaches n1, which responds. What happens?
       zh: n1 和 n3 之间的故障链路短暂恢复。n3 的心跳到达 n1，n1 作出响应。会发生什么？
@@ -119,27 +114,28 @@ stages:
       - {en: n1 follows n3, zh: n1 跟随 n3}
       - {en: n3 ignores n1 because it has a majority, zh: n3 拥有多数派，所以忽略 n1}
     explanation:
-      en: The response carries term 3, and a higher term always takes precedence. CheckQuorum does not prevent that.
-      zh: 响应带有任期 3，而更高的任期总是优先。CheckQuorum 无法阻止这一点。
+      en: The response carries term 4, and a higher term always takes precedence. CheckQuorum does not prevent that.
+      zh: 响应带有任期 4，而更高的任期总是优先。CheckQuorum 无法阻止这一点。
     do: &reconnect |
       heal 1 | 3
-      quietly tick 3 5
       deliver 3->1
       deliver 1->3
       cut 1 | 3
     caption:
       en: The cluster has lost a working leader, and writes wait for another election. An unreliable link can repeat this again and again.
       zh: 集群失去了一个正常的领导者，写入只能等待下一次选举。不稳定的链路会让这种情况反复发生。
-    expect: "3: follower term=3 leader=0"
+    expect: "3: follower term=4 leader=0"
+    because: [PreVote, step down on a higher term]
   - chapter: {en: With both, zh: 两者都启用}
     quiet: true
     do: [*partition, *step-down, *elect]
     caption:
-      en: Here is the same fault with both rules, which is the default in Tercet. CheckQuorum has made n1 step down, and n3 has won term 2.
-      zh: 同样的故障，这次两条规则都启用，这也是 Tercet 的默认设置。CheckQuorum 已让 n1 退位，n3 赢得了任期 2。
+      en: Here is the same run with both rules, which is the default in Tercet. CheckQuorum has made n1 step down, and n3 has won term 2.
+      zh: 同样的运行，这次两条规则都启用，这也是 Tercet 的默认设置。CheckQuorum 已让 n1 退位，n3 赢得了任期 2。
     expect: |
       1: follower term=1
       3: leader term=2
+    because: CheckQuorum
   - do: *retry
     caption:
       en: n1 times out as before, but now sends PreVote. It never gets a majority, so it starts no election, and its term never exceeds that of the leader.
@@ -147,6 +143,7 @@ stages:
     expect: |
       1: pre_candidate term=2
       3: leader term=2
+    because: PreVote
   - do: *reconnect
     caption:
       en: The link works for a moment again. This time n1 follows n3, which remains leader.

@@ -35,6 +35,7 @@ stages:
       en: If either member crashes, writes are unavailable. A two-member cluster is therefore down about twice as often as a single member, although it does keep a second copy of the data.
       zh: 任何一个成员崩溃都会导致无法写入。因此两成员集群的停机频率约是单个成员的两倍，不过它确实多保存了一份数据。
     expect: "1: commit=2"
+    because: majority for commit
   - chapter: {en: Add a third member, zh: 增加第三个成员}
     do: |
       restart 2
@@ -61,6 +62,7 @@ stages:
     caption:
       en: Now the cluster tolerates the failure of n2. Two of three are a majority, so writes still commit.
       zh: 现在集群能容忍 n2 故障。三个中的两个是多数派，写入仍能提交。
+    expect: "1: last=6 commit=6"
 exercises:
   - en: Two data centers have two members each. What happens when the link between them fails? Where would you put a fifth member?
     zh: 两个数据中心，四个成员，各放两个。它们之间的线路断开时会怎样？第五个你会放在哪里？

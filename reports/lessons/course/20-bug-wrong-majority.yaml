@@ -7,16 +7,17 @@ about:
 source: Raft 6; Howard et al., Smart Casual Verification of CCF, NSDI 2025
 stages:
   - chapter: {en: With the bug, zh: 有缺陷的版本}
-    do: |
-      cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly without joint quorum
-      quietly campaign 1
-      quietly settle
-      change 1 -2 -3
+    do:
+      - &start cluster 1 2 3 pre_vote=no check_quorum=no
+      - quietly without joint quorum
+      - &change |
+        quietly campaign 1
+        quietly settle
+        change 1 -2 -3
     caption:
       en: One change removes two of three members and leaves only n1. Until it completes, every decision needs a majority of the old configuration and of the new one, which is just n1.
       zh: 一次变更移除三个成员中的两个，只留下 n1。变更完成之前，每个决定都需要旧配置的多数派和新配置（只有 n1）的多数派。
-  - do: |
+  - do: &write |
       quietly deliver 1->2
       quietly deliver 2->1
       quietly deliver 1->2
@@ -46,7 +47,7 @@ stages:
     explanation:
       en: Two of three would be enough in a single configuration. A joint configuration has two sets of voters and needs a majority of each.
       zh: 在单一配置中，三个中的两个就够了。联合配置有两组投票成员，需要各自的多数派。
-    do: |
+    do: &election |
       campaign 2
       deliver 2->3
       deliver 3->2
@@ -56,29 +57,21 @@ stages:
     expect: |
       2: leader
       broken: leader completeness:
+    because: joint quorum
   - chapter: {en: With the fix, zh: 修复之后}
-    do: |
-      cluster 1 2 3 pre_vote=no check_quorum=no
-      quietly campaign 1
-      quietly settle
-      quietly change 1 -2 -3
-      quietly deliver 1->2
-      quietly deliver 2->1
-      quietly deliver 1->2
-      quietly deliver 1->2
-      quietly deliver 2->1
-      quietly lose
-      quietly cut 1
-      quietly propose 1 x=1
-      quietly campaign 2
-      deliver 2->3
-      deliver 3->2
+    quiet: true
+    do: [*start, *change, *write]
     caption:
-      en: In the same run with the fix, n2 has two votes but never gets the vote of n1. n1 remains the only leader.
-      zh: 同样的运行，但已修复。n2 有两票，却始终得不到 n1 的选票。n1 仍是唯一的领导者。
+      en: Here is the same run, just before n2 times out.
+      zh: 这是同样的运行，n2 即将超时。
+  - do: *election
+    caption:
+      en: With the fix, n2 has two votes but never gets the vote of n1. n1 remains the only leader.
+      zh: 修复之后，n2 有两票，却始终得不到 n1 的选票。n1 仍是唯一的领导者。
     expect: |
       1: leader
       2: candidate
+    because: joint quorum
 exercises:
   - en: Find the shortest such run with tercet explore --exhaustive and --mutation joint-single-majority.
     zh: 用 tercet explore --exhaustive 和 --mutation joint-single-majority 自己找出最短的这种过程。

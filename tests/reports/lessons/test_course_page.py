@@ -66,7 +66,7 @@ def test_no_label_overlaps_or_is_clipped(
 
 
 def test_overlap_check_detects_oversized_label(page: Browser) -> None:
-    page.evaluate("tercet.go('#majority/3')")
+    page.evaluate("tercet.go('#replication/3')")
     style = "<style id=spoiled>.node .role { font-size: 60px !important }</style>"
     page.evaluate(f"document.head.insertAdjacentHTML('beforeend', {style!r})")
     found: list[Any] = page.evaluate("checks.findOverlaps()")
@@ -77,11 +77,11 @@ def test_overlap_check_detects_oversized_label(page: Browser) -> None:
 def test_quiz_answer_is_graded_and_explained(page: Browser) -> None:
     page.emulate(1440, 900)
     set_language(page, "en")
-    page.evaluate("tercet.go('#majority/4')")
+    page.evaluate("tercet.go('#majority/8')")
     page.press("1")
     page.evaluate("document.querySelectorAll('.choice').forEach(each => each.click())")
     text = page.evaluate("document.getElementById('story').textContent")
-    assert "Two of three are a majority" in text
+    assert "Two copies survive" in text
     assert page.evaluate("document.querySelectorAll('.choice.right').length") == 1
 
 
@@ -89,7 +89,7 @@ def test_presenter_remote_keys_navigate_lesson(page: Browser) -> None:
     page.evaluate("tercet.go('#election/1')")
     page.press("PageDown")
     page.press("PageDown")
-    assert page.evaluate("document.getElementById('position').textContent") == "3 / 13"
+    assert page.evaluate("document.getElementById('position').textContent") == "3 / 18"
     page.press("PageUp")
     assert page.evaluate("document.body.dataset.stop") == "1"
     page.press(".")

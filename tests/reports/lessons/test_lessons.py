@@ -52,9 +52,15 @@ def test_show_prints_lesson_as_text() -> None:
     assert answer[:2] in [
         line.strip()[:2] for line in lines[question_line + 1 : question_line + 4] if line.endswith(" One")
     ]
-    assert lines.index(elected) < lines.index(answer)
+    assert lines.index(answer) < lines.index(elected)
     assert max(map(len, lines)) <= 80
-    assert "领导者选举" in pages["zh"] and "n1 崩溃" in pages["zh"]
+    assert "领导者选举" in pages["zh"] and "领导者崩溃" in pages["zh"]
+
+
+def test_show_prints_the_steps_between_a_question_and_its_answer() -> None:
+    text = CliRunner().invoke(command, ["show", "replication", "--language", "en"]).output
+    step = text.index("- n2: receives from n1: heartbeat")
+    assert text.index("? Does n2 already know") < step < text.index("n2 does not know")
 
 
 @pytest.mark.costly

@@ -103,6 +103,8 @@ def test_lesson_branch_respects_drawn_cuts_and_invariants(lesson: Lesson) -> Non
         transcript = fork(run.trace, at, without)
         env = transcript.env
         names = rng.sample([env.name(node) for node in env.peers], len(env.peers))
+        if len(names) == 1:  # the first lesson begins with a single server, which has no links
+            continue
         links = partitions(names)[kinds[turn % len(kinds)]]
         transcript.run(f"cut {sender}->{to}" for sender, to in sorted(links))
         for action in rng.sample(["propose {0} new", "campaign {0}", "read {0} 1000"], 3):
@@ -177,7 +179,7 @@ def test_vote_is_not_drawn_before_its_disk_write_completes() -> None:
 @pytest.mark.costly
 def test_election_timeouts_in_a_branch_also_expire_the_lease() -> None:
     run = play_lesson(load_lesson("leases"))
-    at = run.spans[2].end - 1
+    at = next(at for at, step in enumerate(view_of(run.trace).steps) if step.cuts)  # the lease is valid
     transcript = fork(run.trace, at)
     transcript.run(["campaign 3", "settle", "campaign 2", "settle", "propose 2 new", "settle", "read 1 9"])
     assert transcript.env.running(2).commit_index > transcript.env.running(1).commit_index
