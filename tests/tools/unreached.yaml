@@ -118,7 +118,7 @@ net/server/machines/leader.py:
   Leader._reject_waiting: A leader that cannot evaluate usually steps down before a queued request expires.
   Leader._count_results: An entry of a long request must fail while its next calls are being evaluated, which is rare.
   Leader._admit: A request must expire or lose an earlier entry while it is queued on a member that still leads, which is rare.
-  Leader._report_batch: A call must be the first write to exceed the quota, which few runs draw.
+  Leader._evaluate: A call must be the first write to exceed the quota, which few runs draw.
   Leader._retire_evaluator: A schema must change while a partly evaluated request waits, which is rare.
   Leader._check_lock: The leader must apply slowly right after a lock was created, which few runs draw.
 net/server/machines/queries.py:

@@ -29,6 +29,7 @@ from tercet.net.statemachine.conversion import stamp_prefix
 from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
+from tercet.sim.world import user_code
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.statemachine.harness import Harness
@@ -239,6 +240,30 @@ def test_delete_works_in_a_full_database_and_a_deployed_class_starts_again() -> 
             assert len((await run(db, delete("votes"))).members) == 1
             assert await db.call(Votes.counts) == [0, 0, 0]
             assert {row.group for row in (await export(db, "votes"))[1]} == {""}
+
+    with_cluster(test, options=options(Votes))
+
+
+def test_command_that_the_alarm_has_rejected_does_not_raise_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The operator disarms the alarm while the command runs."""
+
+    async def add_in_vain(db: tercet.Client) -> None:
+        with pytest.raises(tercet.Rejected, match="database space exceeded"):
+            await db.call(Votes.add, 50)
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Votes.add, 1)
+            alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
+            await call_unary(db._client, "Maintenance/Alarm", alarm)
+            monkeypatch.setattr(user_code, "_SLOW_RATE", 1)
+            monkeypatch.setattr(user_code, "_STOP_SECONDS", (0.4,))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(add_in_vain, db)
+                await trio.sleep(0.2)
+                alarm.action = rpc_pb2.AlarmRequest.DEACTIVATE
+                await call_unary(db._client, "Maintenance/Alarm", alarm)
+            assert await db.call(Votes.add, 1) == 2
 
     with_cluster(test, options=options(Votes))
 
