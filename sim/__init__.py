@@ -5,6 +5,7 @@ This package runs simulations and model checks, checks members from the inside, 
 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
+    applications
     search
     model  testbed  run  commands
     schedules  shrink  simulation  story

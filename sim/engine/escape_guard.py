@@ -50,7 +50,7 @@ _READING = frozenset({
     "os.listdir", "os.scandir", "os.getxattr", "os.listxattr", "socket.gethostname", "socket.__new__",
 })  # fmt: skip
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_SQLITE_STAND_IN = "tercet.sim.host_os.databases.sqlite"  # opens databases on the simulated disk
+_SQLITE_STAND_IN = "tercet.sim.applications.sqlite.connections"  # opens databases on the simulated disk
 _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
     "process_time_ns", "thread_time", "thread_time_ns", "sleep", "clock_gettime", "clock_gettime_ns",

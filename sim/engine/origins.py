@@ -35,7 +35,12 @@ _IMPORT_SYSTEM: Final = (
 #: pytest's ``pluggy`` is missing on purpose, because programs use it for their own plugins.
 _TEST_RUNNER: Final = ("_pytest.", "hypothesis.", "coverage.", "execnet.")
 
-_HARNESS: Final = (*_TEST_RUNNER, *_IMPORT_SYSTEM, *_TRIO_CORE, "tercet.sim.host_os.commands.seeded_hash.")
+_HARNESS: Final = (
+    *_TEST_RUNNER,
+    *_IMPORT_SYSTEM,
+    *_TRIO_CORE,
+    "tercet.sim.applications.commands.seeded_hash.",
+)
 #: The generated ``__new__`` of a named tuple has a module name of its own, such as "namedtuple_Point".
 _LIBRARIES: Final = (*_TERCET, *_TRIO, "namedtuple_")
 _SIMULATOR_AND_TRIO: Final = (*_SIMULATOR, *_TRIO)
@@ -44,6 +49,10 @@ _INTERNAL: Final = (*_TERCET, *_TRIO, "contextlib.")
 _CALL_FORWARDERS: Final = (
     "tercet.sim.engine.",
     "tercet.sim.host_os.",
+    "tercet.sim.applications.commands.",
+    "tercet.sim.applications.memory_map.",
+    "tercet.sim.applications.servers.",
+    "tercet.sim.applications.sqlite.",
     "tercet.sim.testbed.call_log.",
     "outcome.",
 )
@@ -56,8 +65,9 @@ _REAL_DISK_USERS: Final = (
 )
 _FILE_STAND_INS: Final = (
     "tercet.sim.host_os.fs.",
-    "tercet.sim.host_os.databases.",
     "tercet.sim.host_os.io.descriptors.",
+    "tercet.sim.applications.memory_map.",
+    "tercet.sim.applications.sqlite.",
 )
 
 #: The directories into which pip and Debian install packages.
@@ -72,10 +82,10 @@ REAL_FILE_READERS: Final = frozenset({
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
 ENTRY_POINT_MODULES: Final = (
     "tercet.sim.testbed.host",
-    "tercet.sim.host_os.commands.main",
-    "tercet.sim.host_os.commands.children",
-    "tercet.sim.host_os.commands.gunicorn_workers",
-    "tercet.sim.host_os.commands.multiprocess",
+    "tercet.sim.applications.commands.main",
+    "tercet.sim.applications.commands.children",
+    "tercet.sim.applications.commands.gunicorn_workers",
+    "tercet.sim.applications.commands.multiprocess",
     "tercet.sim.host_os.process.hashes",
 )
 #: The modules in which the simulator resumes a task, or calls a state machine.

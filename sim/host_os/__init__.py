@@ -27,8 +27,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
 
     patches
     stand_ins
-    servers
-    commands  trio_api  databases  isolation
+    trio_api  isolation
     network  process
     fs
     io

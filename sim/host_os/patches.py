@@ -23,11 +23,11 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from ..applications.commands.main import current_commands
+from ..applications.sqlite import connections as sqlite
 from ..engine.escape_guard import harness, is_guarded_thread
 from ..engine.origins import part_of_importlib
 from . import trio_api
-from .commands.main import current_commands
-from .databases import sqlite
 from .fs import file_objects
 from .io import descriptors
 from .isolation import mocking

@@ -21,14 +21,16 @@ from weakref import WeakKeyDictionary
 
 from tercet.net.common.portable import IS_UNIX
 
+from ..applications import memory_map
+from ..applications.commands import children, fork_hints, gunicorn_workers, multiprocess, subprocesses
+from ..applications.commands.main import current_commands
+from ..applications.servers import libpq
+from ..applications.sqlite import connections as sqlite
 from ..engine.escape_guard import NOT_ON_WINDOWS, harness, refuse
 from ..engine.origins import passes_calls_on, uses_real_disk
 from ..world.host import ProcessDied
 from . import trio_api
-from .commands import children, fork_hints, gunicorn_workers, multiprocess, subprocesses
-from .commands.main import current_commands
-from .databases import sqlite
-from .fs import directories, file_objects, files, locks, memory_map, metadata
+from .fs import directories, file_objects, files, locks, metadata
 from .fs.procfs import CPU_COUNT
 from .io import buffering, descriptors, polling
 from .isolation import mocking
@@ -50,7 +52,6 @@ from .process import (
     thread_locks,
     threads,
 )
-from .servers import libpq
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from . import grpc, http, postgresql, redis
+from ..applications.protocols import postgresql, redis
+from . import grpc, http
 from .exchange import Exchange, Protocol
 
 __all__ = ["GREETING_BYTES", "Exchange", "Protocol", "decode", "recognize"]

@@ -28,13 +28,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from hypothesis.strategies import DataObject
 from msgspec.structs import replace
 
-from ..host_os import patches
-from ..host_os.commands.import_cache import ImportCache, WarmUp
-from ..host_os.commands.main import Commands
-from ..host_os.kernel import Kernel
-from ..host_os.preemption import Preemptor
-from ..testbed.world import SavedWorld, SimulatedWorld, WorldControl
-from .error_transfer import (
+from ..applications.commands.import_cache import ImportCache, WarmUp
+from ..applications.commands.main import Commands
+from ..applications.forked_runs.error_transfer import (
     ClassDescription,
     ErrorDescription,
     describe_class,
@@ -43,7 +39,11 @@ from .error_transfer import (
     rebuild_class,
     rebuild_error,
 )
-from .fork_server import STATUS_FILE, ForkServer, ForkServerFailed, Response, serve
+from ..applications.forked_runs.fork_server import STATUS_FILE, ForkServer, ForkServerFailed, Response, serve
+from ..host_os import patches
+from ..host_os.kernel import Kernel
+from ..host_os.preemption import Preemptor
+from ..testbed.world import SavedWorld, SimulatedWorld, WorldControl
 from .hypothesis_calls import forget_current_example, target_scores
 from .plan import TestPlan
 from .progress_line import ProgressLine

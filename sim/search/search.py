@@ -32,6 +32,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from msgspec.structs import replace
 
+from ..applications.forked_runs.fork_server import cpu_seconds
 from ..engine.seeds import stream
 from ..faults.catalog import Schedule
 from ..host_os.isolation.watchdog import RunStopped
@@ -39,7 +40,6 @@ from .baselines import BaselinePool
 from .budget import SearchBudget, Shard
 from .distinct_failures import DistinctFailures, error_signature
 from .fault_lengths import choose_fault_lengths
-from .fork_server import cpu_seconds
 from .hypothesis_calls import draw_integer, target_coverage, target_scores
 from .last_failure import LastFailure
 from .placement import DrawnRandom, FaultPlacer

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from tercet.net.common.exception_groups import only_leaf
 
+from ..applications.forked_runs.fork_server import cpu_seconds
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault
 from ..host_os.isolation.watchdog import RunStopped
@@ -31,7 +32,6 @@ from ..shrink import (
     simpler_kinds,
     with_fault_replaced,
 )
-from .fork_server import cpu_seconds
 from .plan import TestPlan, sorted_by_time
 from .runs import RunPlan, SimulationResult
 

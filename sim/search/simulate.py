@@ -33,11 +33,11 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import machine_classes
 
+from ..applications.servers.programs import require_valid_servers
 from ..engine.origins import is_internal
 from ..faults.catalog import LEADER, Environment, parse_kinds
 from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
-from ..host_os.servers.programs import require_valid_servers
 from ..schedules import require_valid_schedule
 from ..story.selection import tell_story
 from .budget import Shard, TimeIsUp

@@ -25,11 +25,16 @@ import trio
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.world import World
 
+from ..applications.commands.command_line import (
+    default_environment,
+    find_target,
+    parse_command,
+    reject_launcher,
+)
+from ..applications.commands.main import print_exit_message, print_uncaught_error, run_command
+from ..applications.commands.output import Output, open_standard_streams
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import harness
-from ..host_os.commands.command_line import default_environment, find_target, parse_command, reject_launcher
-from ..host_os.commands.main import print_exit_message, print_uncaught_error, run_command
-from ..host_os.commands.output import Output, open_standard_streams
 from ..host_os.kernel import current_kernel, current_process
 from ..host_os.process import family, shutdown, signals
 from ..host_os.process.shutdown import exit_status

@@ -32,6 +32,8 @@ from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.schema import stored_schemas
 from tercet.net.statemachine.transaction import Transaction
 
+from ..applications.servers.programs import require_valid_servers
+from ..applications.servers.relay import Relay, running_servers
 from ..cluster import SimMember, port_of
 from ..engine.engine import SECOND, seconds_to_ns
 from ..engine.escape_guard import Escape, escapes_first, harness, is_guarded_thread
@@ -46,8 +48,6 @@ from ..host_os.kernel import Kernel, current_process
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import ignored_errors, signals
 from ..host_os.scheduler_hook import HostScheduler, Priorities
-from ..host_os.servers.programs import require_valid_servers
-from ..host_os.servers.relay import Relay, running_servers
 from ..host_os.start_time import WALL_START_NS
 from ..schedules import require_valid_schedule, target_problem
 from ..simulation import Simulation

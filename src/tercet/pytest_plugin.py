@@ -300,8 +300,8 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
     """
     from multiprocessing.connection import Connection
 
+    from tercet.sim.applications.forked_runs.fork_server import ForkServer
     from tercet.sim.search.fixtures import Fixtures
-    from tercet.sim.search.fork_server import ForkServer
     from tercet.sim.search.runner import PytestSession
 
     option = item.config.getoption

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tercet.sim.host_os.databases import sqlite_vfs
+from tercet.sim.applications.sqlite import sqlite_vfs
 
 from tests.support.contract.machines import on_both_systems
 

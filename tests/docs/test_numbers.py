@@ -73,8 +73,8 @@ from tercet.net.storage import committer, defrag_schedule, disk_space, quota
 from tercet.net.tls import commands as certs
 from tercet.reports.lab import grader, parts
 from tercet.sim import run
+from tercet.sim.applications.servers import lockstep
 from tercet.sim.host_os.isolation import watchdog
-from tercet.sim.host_os.servers import lockstep
 from tercet.sim.model.lab.election_rules import MAX_IDLE_TIMEOUTS
 from tercet.sim.model.lab.scenarios import store as store_scenarios
 from tercet.sim.search import distinct_failures, search, shrinking

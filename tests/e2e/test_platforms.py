@@ -54,8 +54,8 @@ NOT_ON_WINDOWS = {"trio.lowlevel.FdStream", "trio.open_unix_socket", "select.sel
 #: Modules that manage processes. They run only after ``require_unix``, but Windows imports them.
 UNIX_ONLY = (
     "net/cli/cluster/", "net/real/user_code.py", "net/real/watchdog.py",
-    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py", "sim/search/fork_server.py",
-    "sim/host_os/commands/subprocesses.py",
+    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py",
+    "sim/applications/forked_runs/fork_server.py", "sim/applications/commands/subprocesses.py",
 )  # fmt: skip
 #: These use ``os.open`` for text, where newline translation is harmless.
 ALLOWED = {
@@ -83,17 +83,17 @@ ALLOWED |= {
 #: These name a file of a simulated host, or tolerate its absence.
 ALLOWED |= {
     "net/real/cgroup.py: /proc",
-    "sim/host_os/commands/output.py: os.open",
+    "sim/applications/commands/output.py: os.open",
     "sim/host_os/fs/procfs.py: /proc",
     "sim/host_os/native_threads.py: /proc",
     "sim/host_os/native_threads.py: os.open",
-    "sim/search/fork_server.py: /proc",
+    "sim/applications/forked_runs/fork_server.py: /proc",
 }
 #: Only the fork server makes these calls, and it does not start on Windows.
 ALLOWED |= {"sim/search/runner.py: os.open", "sim/search/runner.py: os.pwrite"}
 #: Simulated servers raise an error on other systems before these modules run.
 ALLOWED |= {
-    f"sim/host_os/servers/{module}.py: {name}"
+    f"sim/applications/servers/{module}.py: {name}"
     for module, names in {
         "import_table": "mmap.PROT_READ mmap.PROT_WRITE os.RTLD_NOLOAD",
         "libpq": "os.O_NONBLOCK socket.SOCK_NONBLOCK",

@@ -191,11 +191,18 @@ def _classifies_modules(source: str) -> bool:
 
 def test_one_module_tells_whose_code_a_frame_runs() -> None:
     """Separate lists drift apart. Call a function of ``sim.engine.origins``, or add one there."""
-    packages = ("sim/engine", "sim/host_os", "sim/search", "sim/testbed", "jepsen_like/testing")
+    packages = (
+        "sim/engine",
+        "sim/host_os",
+        "sim/applications",
+        "sim/search",
+        "sim/testbed",
+        "jepsen_like/testing",
+    )
     paths = [path for package in packages for path in python_files(package)]
     assert [str(path.relative_to(ROOT)) for path in paths if _classifies_modules(path.read_text())] == [
         "sim/engine/origins.py",
-        "sim/host_os/commands/sharing.py",  # which packages a command shares with the test; not about frames
+        "sim/applications/commands/sharing.py",  # the packages that commands share; not about frames
     ]
 
 

@@ -39,11 +39,11 @@ WHITE_BOX = (
 FOREIGN_NAMES = {"_fields", "_replace"}  # of named tuples
 FOREIGN_NAMES_BY_MODULE = {
     "tercet.net.client.bridges.trio_thread": {"_runner"},  # of Trio
-    "tercet.sim.host_os.commands.import_cache": {"_path"},  # of importlib.metadata
-    "tercet.sim.host_os.commands.multiprocess": {"_name"},  # of multiprocessing
+    "tercet.sim.applications.commands.import_cache": {"_path"},  # of importlib.metadata
+    "tercet.sim.applications.commands.multiprocess": {"_name"},  # of multiprocessing
     "tercet.sim.host_os.process.library_state": {"_name"},  # of Trio
     "tercet.sim.host_os.process.threads": {"_threads"},  # of concurrent.futures
-    "tercet.sim.host_os.servers.import_table": {"_handle"},  # of ctypes
+    "tercet.sim.applications.servers.import_table": {"_handle"},  # of ctypes
     "tercet.sim.search.fixtures": {"_request"},  # of pytest
     "tercet.sim.testbed.task_awaits": {"_callback", "_context"},  # of asyncio
 }

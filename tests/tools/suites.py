@@ -22,7 +22,7 @@ from tests.support.paths import ROOT, TOOLS
 _BIN: Final = ROOT / VENV / "bin"
 _PARALLEL: Final = f"-n {os.environ.get('WORKERS', '4')} --dist loadgroup --no-loadscope-reorder"
 _PUBLISHED: Final = "tests/sim/host_os/published"
-_SERVERS: Final = "tests/sim/host_os/servers"
+_SERVERS: Final = "tests/sim/applications/servers"
 _BLOCKS: Final = "tests/net/client/blocks"
 _NEW_PYTHON_TESTS: Final = (
     "tests/sim/host_os/test_public_names.py tests/sim/host_os/test_new_python.py"
@@ -160,7 +160,7 @@ def _test_on(python: str, arguments: Arguments) -> None:
     make(f"PYTHON={python}", venv=venv)
     run_pytest(f"-n 2 {_BLOCKS}", arguments, venv, EVERY_POINT="1")
     run_pytest(f"{_PARALLEL} --tier=basic tests/core tests/net", arguments, venv)
-    run_pytest(f"{_PARALLEL} tests/sim/host_os", arguments, venv)
+    run_pytest(f"{_PARALLEL} tests/sim/host_os tests/sim/applications", arguments, venv)
     run_pytest("tests/e2e/test_crash.py", arguments, venv)
 
 

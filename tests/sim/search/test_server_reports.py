@@ -1,6 +1,6 @@
 """A failure report shows what real PostgreSQL and Redis servers executed, and explains the waits for them.
 
-The clients speak the protocols themselves. ``tests/sim/protocols`` has the bytes of real drivers.
+The clients speak the protocols themselves. ``tests/sim/applications/protocols`` has real drivers' bytes.
 """
 
 from __future__ import annotations

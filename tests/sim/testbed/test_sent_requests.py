@@ -14,7 +14,7 @@ from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.testbed.sent_requests import Effect, SentRequests
 
-from tests.support.sim.protocols.sessions import SESSIONS
+from tests.support.sim.applications.protocols.sessions import SESSIONS
 
 
 def listed(session: Callable[[], list[tuple[bytes, bytes]]]) -> SentRequests:

@@ -37,8 +37,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from tercet.sim.applications.commands.command_line import default_environment
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.host_os.commands.command_line import default_environment
 from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld

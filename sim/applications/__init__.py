@@ -1,0 +1,1 @@
+"""Support for applications that were not written for Tercet."""
