@@ -14,5 +14,5 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     cluster  timeline  protocols
     world
     engine  violation  ddmin  output_files  process_pool  progress_bar
-    objects
+    objects  extensions
 """

@@ -11,7 +11,8 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from .protocols import GREETING_BYTES, Protocol, recognize
+from .protocols import Protocol
+from .protocols.decoders import GREETING_BYTES, recognize
 from .timeline import SourceLine
 from .world.connection import Ending, Endpoint
 from .world.host import Process

@@ -53,6 +53,7 @@ _CALL_FORWARDERS: Final = (
     "tercet.sim.applications.memory_map.",
     "tercet.sim.applications.servers.",
     "tercet.sim.applications.sqlite.",
+    "tercet.sim.applications.stand_ins.",
     "tercet.sim.testbed.call_log.",
     "outcome.",
 )
@@ -82,6 +83,7 @@ REAL_FILE_READERS: Final = frozenset({
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
 ENTRY_POINT_MODULES: Final = (
     "tercet.sim.testbed.host",
+    "tercet.sim.applications.programs",
     "tercet.sim.applications.commands.main",
     "tercet.sim.applications.commands.children",
     "tercet.sim.applications.commands.gunicorn_workers",

@@ -3,11 +3,12 @@
 There is no kernel boundary: a run replaces Python functions, classes and variables in the test's own process,
 and restores them afterwards. ``stand_ins`` has the table, and ``patches`` installs it. A run replaces:
 
-- the system calls in ``os``, ``time``, ``socket``, ``select``, ``fcntl``, ``signal``, ``mmap`` and ``io``;
-- the parts of ``threading``, ``subprocess``, ``ssl``, ``sqlite3`` and Trio that reach the system from C;
+- the system calls in ``os``, ``time``, ``socket``, ``select``, ``fcntl``, ``signal`` and ``io``;
+- the parts of ``threading``, ``ssl`` and Trio that reach the system from C;
 - parts of the interpreter: the methods of locks, finalizers, hashes by address, and the loading of modules;
 - single functions of ``asyncio``, ``logging``, ``random``, ``platform`` and others, so that runs repeat;
-- parts of ``multiprocessing``, gunicorn, psycopg and psutil, and of ``monkeypatch`` and ``unittest.mock``.
+- parts of psutil, ``monkeypatch`` and ``unittest.mock``;
+- whatever ``sim.applications`` adds, such as child processes, ``mmap`` and ``sqlite3``.
 
 The code above those runs unchanged, including asyncio's event loop, ``pathlib`` and ``queue``. Each
 subpackage lists its own share. Other calls that would reach the real system raise ``Escape``. Tercet's

@@ -200,6 +200,8 @@ class Kernel(ThreadTable):
         self.saved_files: dict[str, Any] = {}
         #: Called right before a command starts.
         self.on_command: Callable[[], None] = lambda: None
+        #: Returns whether the caller runs with the modules of a command.
+        self.is_in_command: Callable[[], bool] = lambda: False
         #: Top-level packages that the user wants commands to share with the test, instead of importing anew.
         self.shared_packages: tuple[str, ...] = ()
         #: The kinds of fault that have taken effect so far, apart from preemptions.

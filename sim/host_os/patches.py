@@ -23,10 +23,9 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from ..applications.commands.main import current_commands
-from ..applications.sqlite import connections as sqlite
 from ..engine.escape_guard import harness, is_guarded_thread
 from ..engine.origins import part_of_importlib
+from ..extensions import load_extension
 from . import trio_api
 from .fs import file_objects
 from .io import descriptors
@@ -44,7 +43,6 @@ from .process import (
     thread_locks,
 )
 from .stand_ins import (
-    ADAPTERS,
     MAY_USE_REAL_FILES,
     STABLY_HASHED_CLASSES,
     STAND_INS,
@@ -52,11 +50,14 @@ from .stand_ins import (
     ClassStandIn,
     ConditionalStandIn,
     FreshValue,
+    FurtherStandIns,
     stand_ins_by_name,
 )
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
+_FURTHER: Final = load_extension("stand_ins", default=FurtherStandIns())
+ALL_STAND_INS: Final = {**STAND_INS, **_FURTHER.table}
 #: The sets in ``os`` in which programs look up whether a function supports an argument.
 _CAPABILITIES: Final = (
     "supports_dir_fd",
@@ -78,7 +79,7 @@ def _load_module(spec: Any) -> object:
     A package that is first imported during a run was not there when the stand-ins were installed, so it gets
     its stand-ins here.
     """
-    if current_commands().is_in_command:
+    if current_kernel().is_in_command():
         # A process that was started with a command line imports its own copy of each module.
         module = _real_load_module(spec)
         _adapt_private_copy(spec.name, module)
@@ -95,7 +96,7 @@ def _adapt_private_copy(name: str, module: Any) -> None:
 
     Each command imports its own copies of modules.
     """
-    adapt = ADAPTERS.get(name)  # a few modules, such as those of gunicorn, need special changes
+    adapt = _FURTHER.adapters.get(name)  # a few modules, such as those of gunicorn, need special changes
     if adapt is not None:
         adapt(module)
     else:
@@ -120,9 +121,9 @@ def _patch_private_copy(package: str) -> None:
 
 @cache
 def _stand_ins_by_package() -> dict[str, list[tuple[str, Any]]]:
-    """Return the qualified names and stand-ins in ``STAND_INS``, grouped by top-level package."""
+    """Return the qualified names and stand-ins in ``ALL_STAND_INS``, grouped by top-level package."""
     packages: dict[str, list[tuple[str, Any]]] = {}
-    for names, stand_in in STAND_INS.items():
+    for names, stand_in in ALL_STAND_INS.items():
         for name in names.split():
             package = name.partition(".")[0]
             packages.setdefault(package, []).append((name, stand_in))
@@ -259,7 +260,7 @@ def _restore_attributes(saved: list[_Attribute]) -> None:
 
 
 class _Patches:
-    """``STAND_INS`` with its names resolved to attributes, ready to be installed for a run.
+    """``ALL_STAND_INS`` with its names resolved to attributes, ready to be installed for a run.
 
     A real process has one instance, so that it recognizes a replacement that is left from an earlier run.
     """
@@ -282,7 +283,7 @@ class _Patches:
         self.module_count = 0
 
         #: The stand-ins that are not in ``targets`` yet, by qualified name.
-        self._unresolved = stand_ins_by_name()
+        self._unresolved = stand_ins_by_name(ALL_STAND_INS)
         # The installer hooks into the import system, to reach the packages that are imported during a run.
         self._unresolved["importlib._bootstrap._load_unlocked"] = _load_module
 
@@ -517,10 +518,10 @@ def installed(kernel: Kernel) -> Iterator[None]:
         stack.callback(_run_cleanups, kernel)
         # Programs can change settings of the real process, such as its environment and ``sys.stdout``.
         stack.enter_context(environment.restored_settings())
-        # Subclasses of the file and SQLite classes that were defined before the run must be simulated too.
+        # Subclasses of the file classes that were defined before the run must be simulated too.
         restore_subclasses = file_objects.adopt_subclasses()
         stack.callback(restore_subclasses)
-        stack.enter_context(sqlite.simulated_subclasses())
+        stack.enter_context(_FURTHER.around_run())
         # The watchdog ends a run in which a thread waits for something real, or computes forever.
         stack.enter_context(watch(kernel, loop))
         # Make ``datetime.now`` and ``time.time`` read the clock of the caller's simulated host.
@@ -608,7 +609,7 @@ def _install_stand_ins(stack: ExitStack, kernel: Kernel, barrier: Barrier) -> No
     stack.enter_context(thread_locks.simulated_locks(kernel))
     stack.enter_context(thread_locks.without_coverage_lock())
     # If the run starts a command, the import system is patched to give it its own modules. Undo that too.
-    stack.callback(current_commands().close)
+    stack.callback(_FURTHER.undo_patches, kernel)
 
 
 def _report_unless_dead(report: Callable[[Any], object], unraisable: Any) -> None:
@@ -616,7 +617,7 @@ def _report_unless_dead(report: Callable[[Any], object], unraisable: Any) -> Non
     if finalizers.is_silenced(unraisable.exc_value):
         return
     # ``report`` is the hook of pytest, which under ``-W error`` would fail a program that goes on correctly.
-    if current_commands().is_in_command or current_kernel().has_had_fault():
+    if current_kernel().is_in_command() or current_kernel().has_had_fault():
         report = sys.__unraisablehook__
     report(unraisable)
     ignored_errors.report("a finalizer", unraisable.exc_value)

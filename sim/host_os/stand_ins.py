@@ -12,7 +12,7 @@ import random
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from importlib import import_module
 from itertools import count
@@ -21,11 +21,6 @@ from weakref import WeakKeyDictionary
 
 from tercet.net.common.portable import IS_UNIX
 
-from ..applications import memory_map
-from ..applications.commands import children, fork_hints, gunicorn_workers, multiprocess, subprocesses
-from ..applications.commands.main import current_commands
-from ..applications.servers import libpq
-from ..applications.sqlite import connections as sqlite
 from ..engine.escape_guard import NOT_ON_WINDOWS, harness, refuse
 from ..engine.origins import passes_calls_on, uses_real_disk
 from ..world.host import ProcessDied
@@ -86,6 +81,18 @@ class ConditionalStandIn(NamedTuple):
     stand_in: Callable[..., Any]
 
 
+class FurtherStandIns(NamedTuple):
+    """What ``sim.applications`` adds to the operating system."""
+
+    table: Mapping[str, Any] = {}  # like ``STAND_INS``
+    #: By the name of a module, the function that changes a command's copy of it, in place of the tables.
+    adapters: Mapping[str, Callable[[Any], None]] = {}
+    #: Returns a context that encloses a whole run.
+    around_run: Callable[[], AbstractContextManager[None]] = nullcontext
+    #: Undoes the patches that were added during a run. It is called just before the stand-ins are removed.
+    undo_patches: Callable[[Kernel], None] = lambda kernel: None
+
+
 def _has_simulated_descriptor(args: tuple[Any, ...]) -> bool:
     """Return whether a call's first argument is a simulated descriptor, or an object that has one."""
     if not args:
@@ -110,7 +117,7 @@ def _has_simulated_directory(args: tuple[Any, ...]) -> bool:
 
     ``args`` is unused. Every such predicate receives the arguments of the call.
     """
-    return current_commands().is_in_command or _is_called_by_a_program()
+    return current_kernel().is_in_command() or _is_called_by_a_program()
 
 
 def _has_simulated_descriptor_or_caller(args: tuple[Any, ...]) -> bool:
@@ -146,9 +153,9 @@ def _is_called_by_a_program() -> bool:
     return True
 
 
-def _is_in_command(args: tuple[Any, ...]) -> bool:
+def is_in_command(args: tuple[Any, ...]) -> bool:
     """Return whether the caller is a program that was started as a command, and has its own modules."""
-    return current_commands().is_in_command
+    return current_kernel().is_in_command()
 
 
 def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
@@ -256,8 +263,6 @@ class _UvloopStandIn(asyncio.SelectorEventLoop):
             Kernel.current.untested_assumptions.add("uvloop (asyncio's loop ran in its place)")
 
 
-#: By the name of a module, the function that changes a command's copy of it, in place of ``STAND_INS``.
-ADAPTERS: Final = multiprocess.ADAPTERS | gunicorn_workers.ADAPTERS
 _REASON_NEEDS_COMMAND: Final = (
     "a function shares its modules with the test; run this program as a command, such as 'python -m app'"
 )
@@ -299,11 +304,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "platform.node": lambda: current_process().host.name,
     "os.sched_yield": lambda: threads.sleep(0),
     "socket.gethostname": lambda: current_process().host.name,
-    # A command's variables, for ``os.reload_environ`` and ``os.environ.clear``
-    "os._create_environ": ConditionalStandIn(_is_in_command, subprocesses.encoded_environment),
-    "os._clearenv": ConditionalStandIn(
-        _is_in_command, lambda: current_kernel().state().changed_variables.clear()
-    ),
     # Queries about the machine
     "platform._uname_cache platform._os_release_cache": FreshValue(lambda: None),
     "platform._platform_cache": FreshValue(dict),
@@ -370,18 +370,15 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "weakref.finalize.__init__": finalizers.create_finalizer,
     "warnings._showwarnmsg": finalizers.show_warning,
     "atexit.register": ConditionalStandIn(_is_exit_handler_of_a_program, shutdown.register),
-    "threading._register_atexit": ConditionalStandIn(_is_in_command, shutdown.register_before_join),
+    "threading._register_atexit": ConditionalStandIn(is_in_command, shutdown.register_before_join),
     "threading._shutdown": shutdown.end_threads,
     # Child processes
-    "subprocess.Popen._execute_child": subprocesses.execute_child,
     "subprocess._active": FreshValue(list),
     "subprocess._CAN_USE_PIDFD_OPEN subprocess._CAN_USE_KQUEUE": FreshValue(lambda: False),
     "asyncio.unix_events.can_use_pidfd": _returns(False),
     # Until Python 3.14, asyncio's loop needs this method, which uvloop's policy does not implement.
     "asyncio.events.AbstractEventLoopPolicy.get_child_watcher": lambda _: asyncio.ThreadedChildWatcher(),
-    "os.execv os.execve": subprocesses.execute,
-    "os.system": subprocesses.system,
-    "os._exit": children.os_exit,
+    "os._exit": shutdown.os_exit,
     "os.waitpid": family.wait_for_pid,
     "os.wait": lambda: family.wait_for_pid(-1, 0),
     "os.wait3": lambda options: os.wait4(-1, options),
@@ -392,7 +389,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.setpgid": family.set_group,
     "os.setpgrp": lambda: family.set_group(0, 0),
     "os.setsid": family.start_session,
-    **{name: partial(fork_hints.reject_fork, name) for name in fork_hints.FORKING_CALLS},
     # Threads
     "threading.Thread.start": threads.start,
     "threading.Thread.join": threads.join,
@@ -538,22 +534,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "tempfile.tempdir": FreshValue(lambda: "/tmp"),
     "dbm._defaultmod": FreshValue(lambda: _DBM_MODULES[_DBM_NAMES[0]]),
     "dbm._modules": FreshValue(_DBM_MODULES.copy),
-    "mmap.mmap": ClassStandIn(memory_map.MemoryMap),
-    "sqlite3.Connection": ClassStandIn(sqlite.Connection),
-    "sqlite3.Cursor": ClassStandIn(sqlite.Cursor),
-    "sqlite3.connect": sqlite.connect,
-    # The drivers that use libpq
-    **{
-        name: libpq.redirecting(name)
-        for name in (
-            "psycopg.connection.conninfo_attempts",
-            "psycopg.connection_async.conninfo_attempts_async",
-            "psycopg2._connect",
-        )
-    },
-    "psycopg.waiting.wait": libpq.in_python("wait_poll"),
-    "psycopg.waiting.wait_connect": libpq.in_python("wait_connect_gen"),
-    "psycopg.waiting._ready": libpq.in_python("_ready_poll"),
     # Trio
     "tercet.net.tls.context.load_chain": tls.load_chain,
     "trio.run": trio_api.run,
@@ -577,7 +557,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     **_rejecting_each("sys.remote_exec", _REASON_REAL_SYSTEM),
     **_rejecting_each("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
     **_rejecting_each("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
-    **_rejecting_each("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),
     **_rejecting_each("multiprocessing.process.BaseProcess.start", _REASON_NEEDS_COMMAND),
     **_rejecting_each("concurrent.futures.process.ProcessPoolExecutor.__init__", _REASON_NEEDS_COMMAND),
     **_rejecting_each("dbm.ndbm.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
@@ -613,13 +592,13 @@ _UNIX_ONLY_CALLS: Final = (
 )
 
 
-def stand_ins_by_name() -> dict[str, Any]:
-    """Return the stand-in of each qualified name in ``STAND_INS``, and of each unlisted system call.
+def stand_ins_by_name(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stand-in of each qualified name in ``table``, and of each unlisted system call.
 
     An unlisted call is neither simulated nor known to be harmless, so its stand-in fails the test.
     """
     stand_ins: dict[str, Any] = {}
-    for names, stand_in in STAND_INS.items():
+    for names, stand_in in table.items():
         for name in names.split():
             stand_ins[name] = stand_in
     if not IS_UNIX:

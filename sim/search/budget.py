@@ -15,6 +15,17 @@ class TimeIsUp(BaseException):
     """Ends a test with ``@given`` whose time is up, because Hypothesis has no time limit of its own."""
 
 
+class OtherProcesses:
+    """The processes that have made runs for this one."""
+
+    cpu_seconds = 0.0
+
+
+def cpu_seconds() -> float:
+    """Return the CPU time of this process, plus that of the runs which others have made for it."""
+    return time.process_time() + OtherProcesses.cpu_seconds
+
+
 class Shard(NamedTuple):
     """One of ``total`` processes that divide a search. ``number`` starts at 1."""
 

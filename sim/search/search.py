@@ -32,12 +32,11 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from msgspec.structs import replace
 
-from ..applications.forked_runs.fork_server import cpu_seconds
 from ..engine.seeds import stream
 from ..faults.catalog import Schedule
 from ..host_os.isolation.watchdog import RunStopped
 from .baselines import BaselinePool
-from .budget import SearchBudget, Shard
+from .budget import SearchBudget, Shard, cpu_seconds
 from .distinct_failures import DistinctFailures, error_signature
 from .fault_lengths import choose_fault_lengths
 from .hypothesis_calls import draw_integer, target_coverage, target_scores

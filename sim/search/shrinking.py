@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from tercet.net.common.exception_groups import only_leaf
 
-from ..applications.forked_runs.fork_server import cpu_seconds
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault
 from ..host_os.isolation.watchdog import RunStopped
@@ -32,6 +31,7 @@ from ..shrink import (
     simpler_kinds,
     with_fault_replaced,
 )
+from .budget import cpu_seconds
 from .plan import TestPlan, sorted_by_time
 from .runs import RunPlan, SimulationResult
 

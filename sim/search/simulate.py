@@ -33,13 +33,14 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import machine_classes
 
-from ..applications.servers.programs import require_valid_servers
 from ..engine.origins import is_internal
+from ..extensions import load_extension
 from ..faults.catalog import LEADER, Environment, parse_kinds
 from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
 from ..schedules import require_valid_schedule
 from ..story.selection import tell_story
+from ..testbed.world import PROGRAM_KINDS
 from .budget import Shard, TimeIsUp
 from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
@@ -57,6 +58,8 @@ from .summary import Summary
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
+#: The plugin creates the session of each test from this class, which selects the runner.
+SESSION_CLASS = load_extension("runner", default=PytestSession)
 _SEEDS_PER_EXAMPLE = range(2)
 #: If ``assume`` discards the run without faults, seeds up to this one are tried instead.
 _BASELINE_SEED_MAX = 20
@@ -176,7 +179,8 @@ def simulate(
     _require_valid_longest_fault(longest_fault)
     parse_kinds(faults)  # reports a mistake before the test runs
     required_situations = parse_situations(sometimes)
-    require_valid_servers(servers or {})
+    if servers:
+        PROGRAM_KINDS.require_valid_servers(servers)
     # A string is iterable too, and each of its characters would count as a package.
     if isinstance(shared_packages, str):
         raise ValueError(f"shared_packages must be a list of names, such as [{shared_packages!r}]")
@@ -390,8 +394,9 @@ class DecoratedTest:
         """
         if self.required_situations and _is_called_by_given() and not self.generated_names:
             raise TypeError(_SOMETIMES_NEEDS_PLUGIN)
+        runner_class = Runner if self.session is None else self.session.runner_class
         with self._server_directory() as directory:
-            runner = Runner(
+            runner = runner_class(
                 test=test,
                 set_up_function=self.set_up_function,
                 world_config=self.world_config,
@@ -401,13 +406,7 @@ class DecoratedTest:
                 directory=directory,
                 progress=self._progress_line(),
             )
-            # The fork server executes the same test, so it gets here too. Only that process has a connection.
-            # It does not search, but makes the runs that are requested.
-            if self.session is not None and self.session.connection is not None:
-                runner.serve(self.session.connection)
-                # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
-                # do that, because Hypothesis would catch it.
-                raise KeyboardInterrupt
+            runner.prepare()
             self._apply_time_limit(runner)
             summary = self.summary or self.create_summary()
             try:
@@ -586,7 +585,8 @@ class DecoratedTest:
         Return None if nothing suggests that.
         """
         # A replay is the only run in its interpreter, and so is each run in a child of the fork server.
-        if self.replay_plan_text is not None or runner.fork_server is not None:
+        is_forked = self.session is not None and self.session.hash_seed_of_forks is not None
+        if self.replay_plan_text is not None or is_forked:
             return None
         # The check repeats the run in a new interpreter, where ``@given`` would generate other arguments.
         if _is_called_by_given():
@@ -664,8 +664,8 @@ class DecoratedTest:
         Python's hash seed decides the order of sets, so a failure may depend on it.
         """
         # If the fork server has made the runs, its hash seed applies, and not that of this process.
-        if self.session is not None and self.session.fork_server.is_needed:
-            hash_seeds = str(self.session.fork_server.hash_seed)
+        if self.session is not None and self.session.hash_seed_of_forks is not None:
+            hash_seeds = str(self.session.hash_seed_of_forks)
         else:
             # This is a range of seeds to try if Python has drawn a random one, which cannot be recovered.
             hash_seeds = _hash_seeds_for_replay()

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from ..protocols import Exchange, Protocol, decode
+from ..protocols import Exchange, Protocol
+from ..protocols.decoders import decode
 from ..protocols.exchange import abbreviate
 from ..timeline import FaultEvent, PreemptionEvent, RequestEvent
 from ..traffic import Author, Moment, RecordedConnection, RecordedEnd, Traffic

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
-from typing import Any, Final, Generic, TypeAlias, TypeVar, cast, overload
+from pathlib import Path
+from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeAlias, TypeVar, cast, overload
 
 import outcome
 import trio
@@ -25,17 +26,9 @@ import trio
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.world import World
 
-from ..applications.commands.command_line import (
-    default_environment,
-    find_target,
-    parse_command,
-    reject_launcher,
-)
-from ..applications.commands.main import print_exit_message, print_uncaught_error, run_command
-from ..applications.commands.output import Output, open_standard_streams
 from ..engine.engine import seconds_to_ns
 from ..engine.escape_guard import harness
-from ..host_os.kernel import current_kernel, current_process
+from ..host_os.kernel import Kernel, current_kernel, current_process
 from ..host_os.process import family, shutdown, signals
 from ..host_os.process.shutdown import exit_status
 from ..host_os.process.threads import run_in_thread
@@ -51,10 +44,6 @@ Function: TypeAlias = Callable[..., Awaitable[T]] | Callable[..., T]
 CommandLine: TypeAlias = str | Sequence[str]
 #: How long after a fatal signal a program restarts, as with the default ``RestartSec`` of systemd.
 _RESTART_NS: Final = 100_000_000
-#: How long after its first failure a command restarts. The delay doubles with each further one.
-_BACKOFF_NS: Final = 1_000_000_000
-_SIGNAL_STATUS_OFFSET: Final = 128  # a shell adds the number of a fatal signal to this
-_ERROR_LINES: Final = 20  # of standard error, in the message of ``ProgramExited``
 
 
 class ProgramExited(Exception):
@@ -286,30 +275,18 @@ class Program(Generic[T]):
             self._finished.set()
 
 
-class CommandProgram(Program[str]):
+class CommandProgram(Program[str], ABC):
     """A command that runs on a host with its own modules. Its result is its standard output."""
 
-    def __init__(self, host: SimulatedHost, line: CommandLine) -> None:
-        """Parse the command and find its program. ``SimulatedHost.start`` lists the errors."""
-        environment = default_environment(host.name) | host._sim.environment | host.env
-        self._command = parse_command(line, environment, host.directory)
-        reject_launcher(self._command)
-        self._target = find_target(self._command)
-        self._stdout = Output(self._on_line)
-        self._stderr = Output(self._on_error_line)
-        self._newest_error_line = ""  # of the present start
-        self._crash_count = 0  # how often it has exited with an error and was restarted
-        super().__init__(host, host._unique_name(self._target.name), self._main, ())
-
     @property
+    @abstractmethod
     def stdout(self) -> str:
         """The last MiB of the standard output of the command and its children, across restarts."""
-        return self._stdout.text
 
     @property
+    @abstractmethod
     def stderr(self) -> str:
         """The same for standard error."""
-        return self._stderr.text
 
     async def wait(self) -> str:
         """Return the standard output once the command has exited with status 0, across any crashes.
@@ -321,78 +298,22 @@ class CommandProgram(Program[str]):
         await super().wait()
         return self.stdout
 
-    def _exit_process(self, status: int) -> None:
-        self._record_result(current_process(), outcome.Error(SystemExit(status)))
-        self._end_process(current_process())
 
-    def _main(self) -> str:
-        """Run the command in the calling thread, and return its standard output."""
-        current_kernel().state().exit_process = self._exit_process
-        self._newest_error_line = ""
-        open_streams = partial(open_standard_streams, self._stdout, self._stderr)
-        try:
-            run_command(self._command, self._target, open_streams)
-        except SystemExit as request:
-            print_exit_message(request)
-            raise
-        except Exception as error:
-            # The test receives the error, so only a hook of the program's own has anything to add.
-            if sys.excepthook is not sys.__excepthook__ and current_process().alive:
-                print_uncaught_error(error)
-            raise
-        return self.stdout
+def _reject(*_: object) -> NoReturn:
+    raise NotImplementedError("commands and servers need tercet.sim.applications; reinstall Tercet")
 
-    def _on_end(self, process: Process) -> None:
-        """Also report a fatal signal that an awaited command has sent itself, and the exit of a service."""
-        state = current_kernel().state(process)
-        # A program that has handled a signal often raises it again, to end as the sender has intended.
-        if self.awaited and state.has_killed_itself and not state.has_caught_signal:
-            self._fail_with_signal(process.fatal_signal)
-        if self.exited and not self.awaited and not isinstance(self._result, outcome.Error):
-            self.host.log(f"{self.name} exits with status 0, and is not restarted")
-        super()._on_end(process)
 
-    def _fail_with_signal(self, name: str) -> None:
-        """Report a signal that the command has sent to itself. After a restart, it would send it again."""
-        failure = ProgramExited(f"{self.name} has sent itself {name}")
-        failure.status = _SIGNAL_STATUS_OFFSET + getattr(signal, name, 0)
-        self._result = outcome.Error(failure)
-        self.exited = True
+class ProgramKinds(NamedTuple):
+    """The programs that ``sim.applications`` adds to functions: commands and real servers."""
 
-    def _on_error_line(self, line: str) -> None:
-        self._newest_error_line = line.strip() or self._newest_error_line
-        self._on_line(line)
-
-    def _on_line(self, line: str) -> None:
-        if line and not current_kernel().state().is_logging:  # the timeline already has the log record
-            self.host.on_output(line)
-
-    def _accept_as_crash(self, process: Process, error: BaseException) -> bool:
-        """Return whether an error counts as a crash. If any fault may excuse it, also set the restart delay.
-
-        A command that has no waiter is a service. Many services exit after a fault and rely on being
-        restarted, so such a command restarts with exponential backoff. A waiter receives the error instead.
-        """
-        if super()._accept_as_crash(process, error):
-            return True
-        has_succeeded = isinstance(error, SystemExit) and not exit_status(error)
-        if self.awaited or has_succeeded or not current_kernel().tolerates_error(process, error):
-            return False
-        self._restart_ns = _BACKOFF_NS * 2**self._crash_count
-        self._crash_count += 1
-        return True
-
-    def _last_error_line(self) -> str:
-        return self._newest_error_line
-
-    def _describe_exit(self, status: object) -> str:
-        # The first line has the text of ``sys.exit("text")``, which also ends standard error.
-        errors = self.stderr.removesuffix(f"{status}\n") if isinstance(status, str) else self.stderr
-        last_lines = errors.splitlines()[-_ERROR_LINES:]
-        return "\n  ".join([super()._describe_exit(status), *last_lines])
-
-    def _on_threads_left_running(self) -> None:
-        """A command has no result before its process ends. Many servers leave their work to other threads."""
+    #: Its last argument makes the program's name unique on the host.
+    create_command: Callable[[SimulatedHost, CommandLine, Callable[[str], str]], CommandProgram] = _reject
+    #: Raises ``ValueError`` for a mistake in the argument ``servers`` of a test.
+    require_valid_servers: Callable[[Mapping[str, str]], None] = _reject
+    #: Runs the servers around a run, and yields the function that each of their hosts runs.
+    running_servers: Callable[
+        [Kernel, Mapping[str, str], Path | None, bool], AbstractContextManager[Mapping[str, Function[None]]]
+    ] = lambda *_: nullcontext({})
 
 
 async def _in_main_thread(function: Callable[[], T]) -> T:
@@ -426,6 +347,7 @@ class SimulatedHost:
         log: Callable[[str], None],
         on_output: Callable[[str], None],
         on_exit: Callable[[str, BaseException, str], None],
+        program_kinds: ProgramKinds,
     ) -> None:
         """Add the host to ``sim``, and start its service manager. Tests call ``world.host`` instead."""
         self.name = name
@@ -441,6 +363,7 @@ class SimulatedHost:
         self.on_unhandled = on_unhandled  # called with the exception of a program that has no waiter
         self.is_shared = False  # it has run several processes at once
         self._sim = sim
+        self._program_kinds = program_kinds
         self._programs: list[Program[Any]] = []  # unfinished programs
         self._names: Counter[str] = Counter()  # how many programs it has started with each function name
         self._changed = trio.Event()  # set when a program may have to be started
@@ -484,7 +407,7 @@ class SimulatedHost:
             started = Program(self, self._unique_name(_name_of(program)), program, args)
         elif isinstance(program, str | list | tuple) and not args:
             current_kernel().on_command()
-            started = CommandProgram(self, program)
+            started = self._program_kinds.create_command(self, program, self._unique_name)
         else:
             raise TypeError(f"expected a command, or a function and its arguments, got {(program, *args)!r}")
         self._programs.append(started)

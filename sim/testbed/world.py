@@ -32,13 +32,12 @@ from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.schema import stored_schemas
 from tercet.net.statemachine.transaction import Transaction
 
-from ..applications.servers.programs import require_valid_servers
-from ..applications.servers.relay import Relay, running_servers
 from ..cluster import SimMember, port_of
 from ..engine.engine import SECOND, seconds_to_ns
 from ..engine.escape_guard import Escape, escapes_first, harness, is_guarded_thread
 from ..engine.origins import is_user_code
 from ..engine.seeds import stream
+from ..extensions import load_extension
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
 from ..host_os.fs.file_system import FileSystem, SavedFiles
@@ -72,7 +71,7 @@ from .call_log import CallLog, name_of_caller
 from .client_calls import ADDRESS, describe_error, report_client_calls
 from .fault_effects import NEEDS_STANDALONE, effect_check, obstacle_to
 from .fault_handle import FaultHandle
-from .host import CommandLine, Program, SimulatedHost
+from .host import CommandLine, Function, Program, ProgramKinds, SimulatedHost
 from .local_calls import LocalCall, observing_local_calls
 from .nemesis import HostIo, TestbedNemesis
 from .own_code import is_own, note_submitter, own_frame, responsible_line
@@ -83,6 +82,7 @@ from .task_awaits import AwaitObserver
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 T = TypeVar("T")
+PROGRAM_KINDS: Final = load_extension("programs", default=ProgramKinds())
 
 _POLL_SECONDS = 0.05
 _TEST = "test"
@@ -156,7 +156,8 @@ class SimulatedWorld:
         """Build the simulation. No host or member starts before ``run``."""
         if file_system not in MODELS:
             raise ValueError(unknown_name_message("file system", file_system, MODELS))
-        require_valid_servers(servers or {})
+        if servers:
+            PROGRAM_KINDS.require_valid_servers(servers)
         #: The kind of each real server, by host.
         self._servers = dict(servers or {})
         #: Holds the servers' initial data from run to run. None uses a temporary directory.
@@ -322,6 +323,7 @@ class SimulatedWorld:
             log=partial(self._log_event, name),
             on_output=self._on_output,
             on_exit=partial(self._on_exit, name),
+            program_kinds=PROGRAM_KINDS,
         )
         self._sim.host(name).disk.on_loss = lambda text: self._timeline.note(name, text, LostWriteEvent)
 
@@ -548,7 +550,7 @@ class SimulatedWorld:
         """Run the test. A violation by a member takes precedence, because it may have made the test fail."""
         try:
             with (
-                running_servers(
+                PROGRAM_KINDS.running_servers(
                     self._kernel, self._servers, self._server_directory, self._saves_servers
                 ) as relays,
                 patches.installed(self._kernel),
@@ -606,7 +608,9 @@ class SimulatedWorld:
             lines.append(f"The test also failed, possibly as a consequence: {type(leaf).__name__}: {leaf}")
         raise PropertyViolation(violations[0].property, "\n".join(lines)) from test_error
 
-    async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]], relays: Mapping[str, Relay]) -> T:
+    async def _main(
+        self, test: Callable[[SimulatedWorld], Awaitable[T]], relays: Mapping[str, Function[None]]
+    ) -> T:
         """Start the hosts and the members, and run the test under the schedule and the time limit."""
         await self._start_hosts_and_members(relays)
         # The test's clock, its schedule and its time limit start only when the members are ready.
@@ -632,7 +636,7 @@ class SimulatedWorld:
             raise self._error
         return result[0]
 
-    async def _start_hosts_and_members(self, relays: Mapping[str, Relay]) -> None:
+    async def _start_hosts_and_members(self, relays: Mapping[str, Function[None]]) -> None:
         """Create the hosts of the test, its clients and its real servers, and wait for the members."""
         self._sim.on_failure = self._on_member_failure
         if self._cluster.names:
@@ -644,7 +648,7 @@ class SimulatedWorld:
         for number in range(self._clients):
             self.host(f"c{number + 1}")
         for name, relay in relays.items():
-            self.host(name, relay.serve)
+            self.host(name, relay)
         await self._simulation.boot()
 
     def _fault_seconds(self) -> float:

@@ -300,14 +300,14 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
     """
     from multiprocessing.connection import Connection
 
-    from tercet.sim.applications.forked_runs.fork_server import ForkServer
     from tercet.sim.search.fixtures import Fixtures
-    from tercet.sim.search.runner import PytestSession
+    from tercet.sim.search.simulate import SESSION_CLASS
 
     option = item.config.getoption
-    session = PytestSession(
+    session = SESSION_CLASS(
         fixtures=Fixtures(item),
-        fork_server=ForkServer(command, item.config.invocation_params.dir, os.environ),
+        command=command,
+        working_directory=item.config.invocation_params.dir,
         progress=item.config.stash[_PROGRESS],
         shows_all_output=option("capture", "no") in ("no", "tee-sys")
         or option("--tercet-replay") is not None,
@@ -316,7 +316,8 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
     address = option("--tercet-fork-server")
     if address:  # this process is the fork server
         descriptor, _, directory = address.partition(":")
-        return session._replace(connection=Connection(int(descriptor)), directory=Path(directory, "servers"))
+        session.connection = Connection(int(descriptor))
+        session.directory = Path(directory, "servers")
     return session
 
 
@@ -368,7 +369,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     from tercet.sim.search.budget import TimeIsUp
 
     # Close these here, because pytest calls no teardown hook after Ctrl-C.
-    with closing(simulation.session.fork_server), closing(simulation.session.progress), suppress(TimeIsUp):
+    with closing(simulation.session), closing(simulation.session.progress), suppress(TimeIsUp):
         yield
         # With ``@given``, Hypothesis decides when the test ends. Repeat it until it raises ``TimeIsUp``.
         while simulation.generated_names and simulation.search_ends_at and not simulation.has_failed:

@@ -215,6 +215,22 @@ def test_simulated_test_of_the_service_passes(project: Path) -> None:
     _assert_has_shown_lines(TEST_SERVICE, _run(TEST_SERVICE, project).stdout)
 
 
+#: Makes the package impossible to find or import.
+WITHOUT_APPLICATIONS = """
+import sys
+
+assert "tercet.sim.applications" not in sys.modules
+sys.modules["tercet.sim.applications"] = None
+"""
+
+
+@pytest.mark.costly
+def test_simulated_test_passes_without_the_applications_package(project: Path) -> None:
+    (project / "conftest.py").write_text(WITHOUT_APPLICATIONS)
+    result = _run(f"{TEST_SERVICE} --tercet-replay 1", project)
+    assert "1 passed" in result.stdout, result.stdout + result.stderr
+
+
 @pytest.mark.costly
 def test_simulated_test_finds_the_crash_that_breaks_the_service_without_its_if(project: Path) -> None:
     service = project / "seats.py"

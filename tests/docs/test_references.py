@@ -37,6 +37,7 @@ RECIPES = [
         "jepsen_like",
         "net",
         "reports",
+        "sim",
         "sim/host_os",
         "tests",
         "tests/tools",

@@ -90,7 +90,7 @@ ALLOWED |= {
     "sim/applications/forked_runs/fork_server.py: /proc",
 }
 #: Only the fork server makes these calls, and it does not start on Windows.
-ALLOWED |= {"sim/search/runner.py: os.open", "sim/search/runner.py: os.pwrite"}
+ALLOWED |= {"sim/applications/runner.py: os.open", "sim/applications/runner.py: os.pwrite"}
 #: Simulated servers raise an error on other systems before these modules run.
 ALLOWED |= {
     f"sim/applications/servers/{module}.py: {name}"

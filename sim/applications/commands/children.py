@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final
 
 from tercet.net.common.exception_groups import only_leaf
 
@@ -274,14 +274,3 @@ def log_event(text: str) -> None:
     manager = current_process().host.service_manager
     if manager is not None:
         manager.log(text)
-
-
-def os_exit(status: int) -> NoReturn:
-    """Stand in for ``os._exit``."""
-    process = system_call()
-    exit_process = current_kernel().state().exit_process
-    if exit_process is None:
-        refuse("os._exit", "only a command can call it; use sys.exit")
-    exit_process(status)
-    # The simulated process is dead now, but its real thread still has to unwind.
-    raise ProcessDied(process.host.name)

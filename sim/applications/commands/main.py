@@ -64,11 +64,6 @@ class Commands:
         #: Restores the parts of Python, such as the import system, that ``_patch_python`` has replaced.
         self._undo_patches = ExitStack()
 
-    @property
-    def is_in_command(self) -> bool:
-        """Whether the caller runs with the modules of a command."""
-        return self._switcher is not None and self._switcher.is_in_command
-
     def begin(self, command: Command) -> None:
         """Prepare the calling process to run a command line: give it its own modules and environment."""
         # The switcher puts a process's modules and environment in place whenever that process runs. Python is
@@ -132,6 +127,7 @@ class Commands:
         # A task that needs a lock can resume the thread that holds it (``HostThread.hurry``). Trio does not
         # see that switch, so the kernel reports it.
         current_kernel().activate_modules_of = switcher.switch_to
+        current_kernel().is_in_command = lambda: switcher.is_in_command
 
     def close(self) -> None:
         """Restore the real process at the end of the run."""

@@ -17,8 +17,9 @@ from typing import Any, Final, NoReturn
 from ...engine.escape_guard import is_importing, refuse
 from ...host_os.io import descriptors
 from ...host_os.kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
+from ...host_os.process.shutdown import os_exit
 from ...world.host import Process
-from .children import INHERITED, log_event, os_exit, start_child
+from .children import INHERITED, log_event, start_child
 from .command_line import Command, NotPython, Target, find_target, is_executable, parse_command
 from .fork_hints import HINTS
 

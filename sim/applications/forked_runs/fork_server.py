@@ -32,6 +32,8 @@ from typing import IO, Any, Final, NamedTuple, NoReturn
 
 from tercet.net.common.portable import require_unix
 
+from ...search.budget import OtherProcesses
+
 __tracebackhide__ = True  # pytest shows only the test's frames
 
 #: Real seconds in which the server must tear down its fixtures and exit. After that, it is killed.
@@ -61,11 +63,6 @@ class Response(NamedTuple):
     cpu_seconds: float  # including that of the processes that it has started, and of the server
 
 
-def cpu_seconds() -> float:
-    """Return the CPU time of this process, plus that of all runs in its fork servers."""
-    return time.process_time() + ForkServer.total_cpu_seconds
-
-
 class ForkServer:
     """The user's end of a fork server. The first request starts it.
 
@@ -74,9 +71,6 @@ class ForkServer:
         directory: The working directory of that command.
         environment: Its variables.
     """
-
-    #: The CPU time of all responses that this process has received.
-    total_cpu_seconds = 0.0
 
     def __init__(self, command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> None:
         """Choose the server's environment and hash seed, without starting it."""
@@ -119,7 +113,7 @@ class ForkServer:
             self.close()
             raise
         # The budget of a search is in CPU time, which must include the work of the other processes.
-        ForkServer.total_cpu_seconds += response.cpu_seconds
+        OtherProcesses.cpu_seconds += response.cpu_seconds
         return response
 
     def _exchange(self, request: object, on_wait: Callable[[str], None]) -> Response:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import _socket
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -300,8 +300,8 @@ async def _wait_with_timeout(waiter: Waiter, clock: HostClock, timeout_ns: int |
 @contextmanager
 def running_servers(
     kernel: Kernel, servers: Mapping[str, str], directory: Path | None, saves: bool
-) -> Iterator[dict[str, Relay]]:
-    """Run the real servers during the body, and yield their relays by host. No run may be in progress.
+) -> Iterator[dict[str, Callable[[], Awaitable[None]]]]:
+    """Run the real servers during the body, and yield ``Relay.serve`` by host. No run may be in progress.
 
     Args:
         servers: By the name of its host, the kind of each server, such as "postgresql".
@@ -332,7 +332,7 @@ def running_servers(
             # The usual drivers connect through the C library libpq, which would bypass the simulated network.
             libpq.enable(kernel, build_library("trampolines", directory))
 
-        yield relays
+        yield {name: relay.serve for name, relay in relays.items()}
 
         if saves:
             for server in started:

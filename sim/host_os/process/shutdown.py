@@ -11,13 +11,13 @@ import threading
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import trio
 
-from ...engine.escape_guard import is_importing
+from ...engine.escape_guard import is_importing, refuse
 from ...world.host import Process, ProcessDied
-from ..kernel import Kernel, current_kernel, current_process
+from ..kernel import Kernel, current_kernel, current_process, system_call
 from ..process_state import ExitHandler, ProcessState
 from ..waiting import WaitQueue
 from .finalizers import current_owners, register_for_module
@@ -217,3 +217,14 @@ def _run_reporting_errors(step: Callable[[], object]) -> None:
         # This raises if the process was killed meanwhile. The error may then only be a result of the kill.
         process.check()
         current_kernel().on_thread_error(f"an exit handler on {process.host.name}", error)
+
+
+def os_exit(status: int) -> NoReturn:
+    """Stand in for ``os._exit``."""
+    process = system_call()
+    exit_process = current_kernel().state().exit_process
+    if exit_process is None:
+        refuse("os._exit", "only a command can call it; use sys.exit")
+    exit_process(status)
+    # The simulated process is dead now, but its real thread still has to unwind.
+    raise ProcessDied(process.host.name)

@@ -13,14 +13,15 @@ from pathlib import Path
 import pytest
 
 from tercet.sim.host_os.isolation.real_calls import unlisted_calls
-from tercet.sim.host_os.stand_ins import STAND_INS, ClassStandIn, stand_ins_by_name
+from tercet.sim.host_os.patches import ALL_STAND_INS
+from tercet.sim.host_os.stand_ins import ClassStandIn, stand_ins_by_name
 
 from tests.support.sim.host_os import public_names
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the names are those of Linux")
 
 CLASSIFICATION = tomllib.loads(Path(__file__).with_name("public_names.toml").read_text())
-WITH_STAND_IN = {name for names in STAND_INS for name in names.split()}
+WITH_STAND_IN = {name for names in ALL_STAND_INS for name in names.split()}
 
 
 def classified_as(*categories: str) -> set[str]:
@@ -40,7 +41,7 @@ def is_public_in_standard_library(owner: str) -> bool:
 
 def patched_owners() -> set[str]:
     """Return the public modules and classes of the standard library that are patched or classified."""
-    stand_ins = stand_ins_by_name()
+    stand_ins = stand_ins_by_name(ALL_STAND_INS)
     owners = {name for name, stand_in in stand_ins.items() if isinstance(stand_in, ClassStandIn)}
     for name in stand_ins.keys() | classified_as(*CLASSIFICATION):
         while "." in name:

@@ -7,7 +7,8 @@ import random
 import pytest
 
 from tercet.sim.applications.protocols import postgresql, redis
-from tercet.sim.protocols import Exchange, Protocol, decode, recognize
+from tercet.sim.protocols import Exchange, Protocol
+from tercet.sim.protocols.decoders import decode, recognize
 
 from tests.support.sim.applications.protocols.sessions import SESSIONS
 

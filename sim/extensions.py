@@ -1,0 +1,21 @@
+"""The only way in which the simulator reaches ``sim.applications``. README.md lists the interfaces."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Final, Literal, TypeVar, cast
+
+T = TypeVar("T")
+_PACKAGE: Final = "tercet.sim.applications"
+
+
+def load_extension(name: Literal["stand_ins", "programs", "decoders", "runner"], default: T) -> T:
+    """Return the ``EXTENSION`` of a module of that package, or ``default`` if the package has been deleted.
+
+    Call this at the top level of a module. Extensions save real functions, which a test or a run replaces.
+    """
+    spec = find_spec(_PACKAGE)
+    if spec is None or spec.origin is None:  # a leftover directory with bytecode has no origin
+        return default
+    return cast("T", import_module(f"{_PACKAGE}.{name}").EXTENSION)
