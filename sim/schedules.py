@@ -152,7 +152,7 @@ def _can_precede_its_event(fault: Fault) -> bool:
         return False
     if fault.event == "send":
         targets_sender = fault.targets in ((fault.host,), (SELF,))
-        return fault.kind == "pause" and targets_sender
+        return KINDS[fault.kind].aimed_as == "pause" and targets_sender
     return fault.event in ("write", "sync")
 
 

@@ -9,34 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
 from math import ceil
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
 from .ddmin import ddmin
 from .faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from .timeline import FaultEvent, TimelineEvent
-
-_CRASHES: Final = ("kill", "power-cut")
-#: The kinds that may replace each kind, the simplest first. They lose less data, affect fewer hosts or links,
-#: or do not count operations.
-_SIMPLER_KINDS: Final = {
-    "power-cut": ("kill",),
-    "power-cut-all": _CRASHES,
-    "crash-at-disk": _CRASHES,
-    "crash-at-network": _CRASHES,
-    "crash-at-point": _CRASHES,
-    "crash-at-rare-point": _CRASHES,
-    "crash-in-sync": _CRASHES,
-    "torn-write": _CRASHES,
-    "pause-at-step": ("pause",),
-    "partition": ("isolate", "cut-link"),
-    "bridge": ("isolate", "cut-link"),
-    "ring": ("isolate", "cut-link"),
-    "isolate": ("cut-link",),
-    "deaf": ("one-way",),
-    "mute": ("one-way",),
-}
 
 
 class HasSchedule(Protocol):
@@ -103,8 +82,7 @@ def _kind_complexity(kind: str) -> int:
 
 
 def _kinds_simpler_than(kind: str) -> tuple[str, ...]:
-    name, _, _failpoint = kind.partition(":")
-    return _SIMPLER_KINDS.get(name, ())
+    return KINDS[kind].simpler if kind in KINDS else ()  # a preemption has no record
 
 
 class ObservedFaults(msgspec.Struct, frozen=True):
@@ -189,15 +167,14 @@ def _targets_for(kind: str, fault: Fault, hosts: Sequence[str]) -> list[tuple[st
     For example, "kill" can hit each host of "power-cut-all", and "cut-link" each link of an isolated host.
     """
     affected: Sequence[str] = fault.targets
-    if not affected or fault.kind == "bridge":  # the target of a bridge is the only host that keeps its links
+    if not affected or has_trait(fault, Trait.SPARES_TARGET):
         affected = [name for name in hosts if name not in fault.targets]
         affected = sorted(affected, key=lambda name: name != fault.host)  # the host of the trigger first
     if KINDS[kind].targets == "one":
         return [(name,) for name in affected]
     peers = [name for name in hosts if name not in fault.targets]
     links: list[tuple[str, ...]] = [(name, peer) for name in affected for peer in peers if peer != name]
-    # A deaf host loses what its peers send to it, so it is the destination of each link.
-    if fault.kind == "deaf":
+    if has_trait(fault, Trait.INBOUND):
         return [(peer, name) for name, peer in links]
     return links
 

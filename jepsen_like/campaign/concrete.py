@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import LEADER, Fault
+from tercet.sim.faults.catalog import LEADER, Fault, Trait, has_trait
 from tercet.sim.faults.knobs import KNOBS
 from tercet.sim.faults.triggers import OTHER, SELF
 from tercet.sim.violation import Checker
@@ -200,7 +200,7 @@ def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:
     knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"].values[0]
     knobs["limits.max_append_entries"] = 1  # so that a follower acknowledges each entry separately
     workloads = ["register"]
-    if any(fault.kind == "grow" for fault in faults):
+    if any(has_trait(fault, Trait.ADDS_MEMBER) for fault in faults):
         workloads.append("members")  # without its settings, a young cluster may reject every change
     plan = Plan(
         seed=original.seed,

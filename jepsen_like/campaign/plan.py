@@ -145,7 +145,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     @property
     def hosts(self) -> tuple[str, ...]:
         """The names that a fault can have as its targets."""
-        added = sum(fault.kind == "grow" for fault in self.schedule)
+        added = sum(has_trait(fault, Trait.ADDS_MEMBER) for fault in self.schedule)
         return (*member_names(self.nodes + added), *client_names(self.clients), LEADER)
 
     @property
@@ -495,7 +495,7 @@ def _max_clock_speedup(schedule: Schedule, *, wall_clock: bool) -> float:
     leaps = Trait.CLOCK_LEAP | (Trait.WALL_CLOCK if wall_clock else Trait.NONE)
     if any(has_trait(fault, leaps) for fault in member_faults):
         return 1.0
-    rates_ppm = [fault.amount for fault in member_faults if fault.kind == "clock-rate"]
+    rates_ppm = [fault.amount for fault in member_faults if has_trait(fault, Trait.CLOCK_RATE)]
     return max([0, *rates_ppm]) / 1_000_000
 
 

@@ -338,7 +338,7 @@ def _pacing(draft: _Draft, calls: int) -> Pacing:
     """Spread the calls over the run, and draw the feature workloads that skip their final iteration."""
     plan = draft.plan
     optional = [name for name in plan.features if not WORKLOADS[name].needs_final]
-    if any(fault.kind == "database-full" for fault in plan.schedule):
+    if any(KINDS[fault.kind].acts_on == "quota" for fault in plan.schedule):
         # Timers wait while the database is full, and only a final iteration checks that all of them fire.
         optional = [name for name in optional if name not in TABLE["machine"]]
     brief = tuple(name for name in optional if draft.rng.random() > _FINAL_FRACTION)

@@ -16,17 +16,9 @@ from msgspec.structs import replace
 
 from tercet.net.common.failpoint_names import POINTS
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import (
-    AT_POINTS,
-    LEADER,
-    Fault,
-    Schedule,
-    Trait,
-    failpoint_of,
-    generate_fault,
-    has_trait,
-)
-from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY
+from tercet.sim.faults.catalog import AT_POINTS, KINDS, LEADER, Fault, Schedule, failpoint_of, generate_fault
+from tercet.sim.faults.kind import INSTANT
+from tercet.sim.faults.knobs import SHORT_LOG
 
 #: The failpoints that simulated members reach. They never migrate etcd's data.
 FAILPOINTS: Final = tuple(name for name in POINTS if not name.startswith("adopt."))
@@ -43,8 +35,6 @@ _EAGER_DEFRAGMENTATION: Final = {
     "defrag.percent_min": 0,
     "backend.defragment_step_bytes": 8_192,
 }
-#: With these knobs, members truncate their logs and rotate their WAL segments several times per second.
-_SHORT_LOG: Final = {"snapshot_count": 5, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
 
 #: Takes a random generator, the members, and the time in ms at which the scenario starts.
 Scenario = Callable[[random.Random, Sequence[str], int], list[Fault]]
@@ -139,11 +129,11 @@ def _left_behind(rng: random.Random, nodes: Sequence[str], at: int) -> list[Faul
     victim = rng.choice(nodes)
     duration_ms = rng.randint(4000, 7000)
     kind = rng.choice(("isolate", "power-cut", "kill", "deaf", "cut-snapshot"))
-    faults = [Fault(at, kind, duration_ms, (victim,), rng.randint(1, 4) if kind == "cut-snapshot" else 0)]
+    faults = [Fault(at, kind, duration_ms, (victim,), rng.randint(1, 4) if KINDS[kind].unit else 0)]
     if rng.random() < 0.5:
         second_kind = rng.choice(("crash-at-rare-point", "crash-at-disk", "isolate", "reset"))
-        amount = rng.randint(1, 8) if second_kind.startswith("crash") else 0
-        duration = 0 if second_kind == "reset" else rng.randint(500, 2500)
+        amount = rng.randint(1, 8) if KINDS[second_kind].unit else 0
+        duration = 0 if KINDS[second_kind].durations == INSTANT else rng.randint(500, 2500)
         faults.append(Fault(at + duration_ms + rng.randint(0, 400), second_kind, duration, (victim,), amount))
     if rng.random() < 0.4:
         compact_at = at + rng.randint(0, duration_ms)
@@ -187,8 +177,8 @@ def _compacting(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault
     faults = [Fault(at, "compact", duration_ms, (rng.choice(nodes),), rng.choice((0, 0, 1, 5, 20)))]
     for _ in range(rng.randint(1, 3)):
         kind = rng.choice(("kill", "power-cut", "crash-at-rare-point", "defragment", "crash-at-disk"))
-        amount = rng.randint(1, 20) if kind.startswith("crash") else 0
-        duration = 0 if kind == "defragment" else rng.randint(200, 1200)
+        amount = rng.randint(1, 20) if KINDS[kind].unit else 0
+        duration = 0 if KINDS[kind].durations == INSTANT else rng.randint(200, 1200)
         faults.append(Fault(at + rng.randint(0, duration_ms), kind, duration, (victim,), amount))
     return faults
 
@@ -294,7 +284,7 @@ def _stale_leader(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fau
     """Leave a deposed leader unaware of its successor by stalling it or cutting it off from its peers."""
     kind = rng.choice(("mute", "isolate-leader", "pause", "slow-disk"))
     duration_ms = rng.randint(2500, 5000)
-    return [Fault(at, kind, duration_ms, (LEADER,), 200 if kind == "slow-disk" else 0)]
+    return [Fault(at, kind, duration_ms, (LEADER,), 200 if KINDS[kind].unit else 0)]
 
 
 def _auth_enable_lag(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -428,7 +418,7 @@ def reach_failpoint(rng: random.Random, kind: str, nodes: Sequence[str], target:
     # Only the random amount of this fault is used, so its times do not matter.
     amount = generate_fault(rng, kind, tuple(nodes), total_ms=1).amount
     fault = Fault(start, kind, _FAILPOINT_WINDOW_MS, (target,), amount)
-    if kind.startswith("crash") and not point.startswith(_FREQUENT_FAILPOINTS):
+    if KINDS[kind].symptom == "power-cut" and not point.startswith(_FREQUENT_FAILPOINTS):
         fault = replace(fault, amount=1)  # crash at the first hit, because there may be no second one
     if point.startswith(_STARTUP_FAILPOINTS):
         # Kill the member, and arm the failpoint while it is down, so that its restart reaches it.
@@ -448,16 +438,18 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
     """Return the knobs without which these faults and scenarios would rarely have their effect."""
     knobs: dict[str, int] = {}
     if "left-behind" in scenarios or "two-snapshots" in scenarios:
-        knobs |= _SHORT_LOG
+        knobs |= SHORT_LOG
     if "two-snapshots" in scenarios:  # one chunk, so that the transfer completes on a slow disk
         knobs["snapshot.chunk_bytes"] = 1 << 20
     if "compacting" in scenarios:  # the members also defragment by themselves, between the crashes
         knobs |= _EAGER_DEFRAGMENTATION
     for fault in schedule:
+        if fault.kind in KINDS:  # ``require_valid_plan`` reports a misspelled kind
+            knobs |= KINDS[fault.kind].knobs
         point = fault.event or failpoint_of(fault.kind)
         needs_segment_turnover = ".rotate." in point or ".release." in point
-        if has_trait(fault, Trait.SHORT_LOG) or needs_segment_turnover:
-            knobs |= _SHORT_LOG
+        if needs_segment_turnover:
+            knobs |= SHORT_LOG
         if point.startswith("snapshot."):  # many chunks, so that a fault can strike in the middle
             knobs |= {
                 "snapshot.chunk_bytes": 500,
@@ -468,8 +460,6 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
             # random generator, so the fault's random start time selects the former in a third of the runs.
             has_single_attempt = fault.at % 3 == 0
             knobs["snapshot.attempts_max"] = 1 if has_single_attempt else 5
-        if fault.kind == "stalled-readers":
-            knobs |= SMALL_RESPONSE_MEMORY
         if point.startswith("committer.purge."):
             knobs["compaction_batch_limit"] = 2
     return knobs

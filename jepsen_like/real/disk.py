@@ -7,14 +7,10 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from tercet.net.common import portable
 
 from .processes import ProcessCluster
-
-#: The kinds in ``sim.faults.catalog.KINDS`` that ``ProcessDisk.damage`` supports.
-DAMAGES: Final = ("rot", "cut-tail")
 
 
 class ProcessDisk:

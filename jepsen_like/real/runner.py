@@ -20,12 +20,7 @@ import trio
 
 from tercet.net.common import portable
 from tercet.sim.cluster import member_names
-from tercet.sim.faults.catalog import (
-    KINDS,
-    Fault,
-    Trait,
-    parse_kinds,
-)
+from tercet.sim.faults.catalog import KINDS, Fault, Trait, parse_kinds
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
@@ -54,7 +49,7 @@ from .world import Members, Processes
 
 #: The kinds in ``sim.faults.catalog.KINDS`` that can be injected into processes on one host.
 SUPPORTED_FAULTS: Final = tuple(name for name, kind in KINDS.items() if Trait.REAL in kind.traits)
-_POWER_CUTS: Final = frozenset({"power-cut", "power-cut-all"})
+_POWER_CUTS: Final = frozenset(name for name in SUPPORTED_FAULTS if KINDS[name].symptom == "power-cut")
 _BACKGROUND_WORKLOAD: Final = "heavy-writes"  # keeps members busy while they are killed
 #: ``MemberConfig`` fields for which every etcd has a flag. Feature workloads may need only these.
 _ETCD_OPTIONS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from tercet.core import rpc_errors as errors
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
+from tercet.sim.faults.catalog import KINDS
 from tercet.sim.objects import Component, ObjectId
 from tercet.sim.timeline import FaultEvent
 from tercet.sim.violation import Violation
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
     from tercet.sim.run import Result
 
     from ..history.format import History
-
-_FULL_DISKS: Final = ("disk-full", "small-disk")
 
 
 class ErrorCause(Enum):
@@ -114,8 +113,8 @@ def _periods_without_space(result: Result) -> list[tuple[float, float]]:
     """
     periods: list[tuple[float, float]] = []
     for event in result.timeline:
-        if isinstance(event, FaultEvent) and event.fault == "database-full":
+        if isinstance(event, FaultEvent) and event.fault in KINDS and KINDS[event.fault].acts_on == "quota":
             periods.append((event.at * 1e9, result.recovered or inf))
-    if any(fault.kind in _FULL_DISKS for fault in result.schedule):
+    if any(KINDS[fault.kind].acts_on == "disk space" for fault in result.schedule):
         periods.append((0, inf))
     return periods

@@ -21,7 +21,7 @@ from tercet.net.common.failpoint_names import POINTS
 
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds
-from .kind import DNS, IO_ERROR, NO_SPACE, REGISTERED, SHORT_WRITE, Fault, Kind, Trait, failpoint_of
+from .kind import REGISTERED, Fault, Kind, Trait, failpoint_of
 
 __all__ = [
     "AT_POINTS",
@@ -39,6 +39,7 @@ __all__ = [
     "generate_fault",
     "generate_schedule",
     "has_trait",
+    "kinds_aimed_as",
     "needs_of",
     "parse_kinds",
     "require_campaign_kinds",
@@ -60,24 +61,6 @@ AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.failpoint_amount_
 _FAILPOINT_PROBABILITY = 0.6  # that a generated fault of these kinds names a failpoint
 _DNS_PROBABILITY = 0.25  # that a schedule of other faults also gets DNS faults
 _LEADER_PROBABILITY = 0.3  # that a fault with one target has ``LEADER`` as that target
-#: In a test with programs, each key also selects these kinds, which aim the same errors at single calls.
-_FOR_PROGRAMS = {"disk-errors": (NO_SPACE, IO_ERROR), "disk-full": (NO_SPACE, SHORT_WRITE)}
-#: Excluding a key also excludes these kinds, because a program could not distinguish them from it.
-_VARIANTS = {
-    "pause": ("pause-at-step", "long-pause"),
-    "kill": ("kill-process", "new-address", "stale-dns"),
-    "power-cut": (
-        "power-cut-all",
-        "crash-at-disk",
-        "crash-in-sync",
-        "torn-write",
-        "crash-at-point",
-        "crash-at-rare-point",
-        "crash-at-network",
-    ),
-    "partition": ("cut-link", "black-hole", "cut-snapshot"),
-    "loss": ("loss-all",),
-}
 
 Schedule: TypeAlias = tuple[Fault, ...]
 
@@ -119,6 +102,11 @@ def has_trait(fault: Fault, traits: Trait) -> bool:
     return fault.kind in KINDS and bool(KINDS[fault.kind].traits & traits)
 
 
+def kinds_aimed_as(aim: str, kinds: Iterable[str]) -> list[str]:
+    """Return those of ``kinds`` that the search may use where its rules name the kind ``aim``."""
+    return [name for name in dict.fromkeys(kinds) if KINDS[name].aimed_as == aim]
+
+
 def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> tuple[str, ...]:
     """Parse ``none``, or a comma-separated list of ``all``, kinds and families, into a tuple of kinds.
 
@@ -146,9 +134,9 @@ def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> t
     if excluded and not selected:
         raise ValueError(f"the faults {text!r} only exclude kinds; to keep all others, write 'all,{text}'")
     if Environment.PROGRAMS in environment:
-        selected = _with_related_kinds(selected, _FOR_PROGRAMS)
-        excluded = _with_related_kinds(excluded, _FOR_PROGRAMS)
-    excluded = _with_related_kinds(excluded, _VARIANTS)
+        selected = _with_kinds_for_programs(selected)
+        excluded = _with_kinds_for_programs(excluded)
+    excluded += [name for name, kind in KINDS.items() if kind.symptom in excluded]
     # "crash-at-point:NAME" is excluded together with "crash-at-point".
     return tuple(name for name in selected if name not in excluded and name.partition(":")[0] not in excluded)
 
@@ -170,11 +158,12 @@ def _kinds_named(word: str) -> list[str]:
     raise ValueError(unknown_name_message("fault", word, (*families, *KINDS)))
 
 
-def _with_related_kinds(names: list[str], related: Mapping[str, tuple[str, ...]]) -> list[str]:
-    """Return the names, followed by the kinds that ``related`` lists for them, without repetitions."""
+def _with_kinds_for_programs(names: list[str]) -> list[str]:
+    """Return the names, followed by their kinds for programs, without repetitions."""
     extended = list(names)
     for name in names:
-        extended += related.get(name, ())
+        if not failpoint_of(name):  # only members have failpoints
+            extended += KINDS[name].for_programs
     return list(dict.fromkeys(extended))
 
 
@@ -194,7 +183,7 @@ def split_dns(kinds: Sequence[str]) -> tuple[list[str], list[str]]:
     A program looks up a name when it connects, so DNS faults matter most together with faults that break
     connections. If ``kinds`` has only DNS faults, the schedule consists of them.
     """
-    dns = [name for name in kinds if KINDS[name].family == DNS]
+    dns = [name for name in kinds if KINDS[name].acts_on == "dns"]
     others = [name for name in kinds if name not in dns]
     return (others, dns) if others else (dns, [])
 
@@ -254,7 +243,7 @@ def generate_fault(
             duration = min(duration, total_ms - at)
     targets = _generate_targets(rng, kind, nodes, may_be_leader=leader)
     amount = rng.randint(*kind.amounts)
-    if name in AT_POINTS and rng.random() < _FAILPOINT_PROBABILITY:
+    if kind.failpoint_amount_max and not failpoint_of(name) and rng.random() < _FAILPOINT_PROBABILITY:
         name = f"{name}:{rng.choice(list(POINTS))}"
     if failpoint_of(name):
         # The amount counts the hits of the failpoint, or the operations after it. The first few matter

@@ -18,7 +18,6 @@ from ..world.world import SimWorld
 from .context import FaultContext, Heal, affected_hosts, cut, nodes_except
 from .hosts import Hosts
 from .kind import (
-    DNS,
     INSTANT,
     IO_ERROR,
     NO_SPACE,
@@ -30,11 +29,12 @@ from .kind import (
     fault_kind,
     grace_period,
 )
+from .knobs import SHORT_LOG
 from .limits import expire_tokens, fill_database, reject_own_work, revoke_permission
 from .message_faults import install_proxies, isolate_until_snapshot_needed, withhold
 from .operator import Job, Operator
 from .rare_point import fault_at_rare_point
-from .slow_work import apply_slowly, read_slowly, stop_reading
+from .slow_work import SMALL_RESPONSE_MEMORY, apply_slowly, read_slowly, stop_reading
 
 _SLOW_WORK_TRAITS = Trait.LOCAL | Trait.MEMBER_ONLY | Trait.ON_REQUEST
 _LIMIT_TRAITS = Trait.FOR_WORKLOADS | Trait.ON_REQUEST
@@ -43,7 +43,10 @@ _FAILED_CALLS_MAX = 32
 _MS = 1_000_000
 
 
-@fault_kind("partition", "partition", "some", Trait.REAL)
+@fault_kind(
+    "partition", "partition", "some", Trait.REAL, acts_on="network", symptom="partition",
+    aimed_as="partition", simpler=("isolate", "cut-link"), search_weight=2,
+)  # fmt: skip
 def _partition(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Partition a group of members from the rest, in both directions. Clients reach all members."""
     peers = nodes_except(context, targets)
@@ -52,40 +55,58 @@ def _partition(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
     return cut(links) if links else None
 
 
-@fault_kind("isolate", "partition", "one", Trait.REAL, client_weight=3)
+@fault_kind(
+    "isolate", "partition", "one", Trait.REAL, client_weight=3, acts_on="network", symptom="partition",
+    aimed_as="isolate", simpler=("cut-link",), search_weight=2,
+)  # fmt: skip
 def _isolate(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Partition one member from the rest."""
     return _partition(context, fault, targets)
 
 
-@fault_kind("isolate-leader", "partition", "leader", Trait.REAL | Trait.MEMBER_ONLY)
+@fault_kind(
+    "isolate-leader", "partition", "leader", Trait.REAL | Trait.MEMBER_ONLY, acts_on="network",
+    symptom="partition", search_weight=2,
+)  # fmt: skip
 def _isolate_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate the current leader. No effect without a leader."""
     return _partition(context, fault, targets)
 
 
-@fault_kind("one-way", "partition", "pair", Trait.REAL)
+@fault_kind(
+    "one-way", "partition", "pair", Trait.REAL, acts_on="network", symptom="partition", aimed_as="one-way",
+    search_weight=2,
+)  # fmt: skip
 def _one_way(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from one member to another."""
     links = context.sim.network.links(targets[:1], targets[1:])
     return cut(links) if links else None
 
 
-@fault_kind("deaf", "partition", "one", Trait.REAL)
+@fault_kind(
+    "deaf", "partition", "one", Trait.REAL | Trait.INBOUND, acts_on="network", symptom="partition",
+    aimed_as="deaf", simpler=("one-way",), search_weight=2,
+)  # fmt: skip
 def _deaf(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from all members to the target."""
     links = context.sim.network.links(nodes_except(context, targets), targets)
     return cut(links) if links else None
 
 
-@fault_kind("mute", "partition", "one", Trait.REAL)
+@fault_kind(
+    "mute", "partition", "one", Trait.REAL, acts_on="network", symptom="partition", simpler=("one-way",),
+    search_weight=2,
+)  # fmt: skip
 def _mute(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from the target to all members."""
     links = context.sim.network.links(targets, nodes_except(context, targets))
     return cut(links) if links else None
 
 
-@fault_kind("bridge", "partition", "one", Trait.REAL)
+@fault_kind(
+    "bridge", "partition", "one", Trait.REAL | Trait.SPARES_TARGET, acts_on="network", symptom="partition",
+    simpler=("isolate", "cut-link"), search_weight=2,
+)  # fmt: skip
 def _bridge(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Split the cluster into two halves that both reach the target."""
     peers = nodes_except(context, targets)
@@ -95,7 +116,10 @@ def _bridge(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]
     return cut(links) if links else None
 
 
-@fault_kind("ring", "partition", "all", Trait.REAL)
+@fault_kind(
+    "ring", "partition", "all", Trait.REAL, acts_on="network", symptom="partition",
+    simpler=("isolate", "cut-link"), search_weight=2,
+)  # fmt: skip
 def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Let each member receive only from the successors that form a majority with it."""
     nodes = context.nodes
@@ -109,32 +133,37 @@ def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     return cut(links) if links else None
 
 
-@fault_kind("latency", "delay", "one", Trait.REAL, unit="ms", amounts=(1, 100), client_weight=2)
+@fault_kind(
+    "latency", "delay", "one", Trait.REAL, unit="ms", amounts=(1, 100), client_weight=2, acts_on="network"
+)
 def _latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add latency, and half as much jitter, to all links of the host, including client links."""
     return _add_latency(_links_of(context, targets[0]), fault)
 
 
-@fault_kind("wan-latency", "delay", "all", Trait.REAL, unit="ms", amounts=(5, 100), durations=(1000, 8000))
+@fault_kind(
+    "wan-latency", "delay", "all", Trait.REAL, unit="ms", amounts=(5, 100), durations=(1000, 8000),
+    acts_on="network",
+)  # fmt: skip
 def _wan_latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add latency, and half as much jitter, between members but not to clients."""
     return _add_latency(context.sim.network.links(context.nodes, context.nodes), fault)
 
 
-@fault_kind("loss", "loss", "one", Trait.REAL, unit="%", amounts=(1, 30))
+@fault_kind("loss", "loss", "one", Trait.REAL, unit="%", amounts=(1, 30), acts_on="network", symptom="loss")
 def _loss(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay segments on the host's links by TCP retransmission (200 ms, doubling)."""
     return _set_on_links(context, _links_of(context, targets[0]), "loss", fault.amount / 100)
 
 
-@fault_kind("bandwidth", "delay", "one", Trait.REAL, unit="kB/s", amounts=(10, 500))
+@fault_kind("bandwidth", "delay", "one", Trait.REAL, unit="kB/s", amounts=(10, 500), acts_on="network")
 def _bandwidth(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Limit the bandwidth of the host's links."""
     rate = max(1, fault.amount) * 1000
     return _set_on_links(context, _links_of(context, targets[0]), "bytes_per_second", rate)
 
 
-@fault_kind("clog", "clog", "one", Trait.REAL)
+@fault_kind("clog", "clog", "one", Trait.REAL, acts_on="network")
 def _clog(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Hold traffic to the host, then deliver it in a burst."""
     links = context.sim.network.links(affected_hosts(context), targets)
@@ -148,57 +177,59 @@ def _clog(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     return heal
 
 
-@fault_kind("duplicate", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50))
+@fault_kind(
+    "duplicate", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50), acts_on="peer messages"
+)
 def _duplicate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Deliver peer messages again, including old ones, up to 4 s later."""
     return install_proxies(context, targets[0], "duplicate_rate", fault.amount / 100, default=0.0)
 
 
-@fault_kind("reorder", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50))
+@fault_kind("reorder", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50), acts_on="peer messages")
 def _reorder(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Hold peer messages for up to 4 s while others pass."""
     return install_proxies(context, targets[0], "delay_rate", fault.amount / 100, default=0.0)
 
 
-@fault_kind("corrupt", "damage", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 20))
+@fault_kind("corrupt", "damage", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 20), acts_on="peer messages")
 def _corrupt(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Flip a bit in a peer frame. The checksum detects it and the peers reconnect."""
     return install_proxies(context, targets[0], "corrupt_rate", fault.amount / 100, default=0.0)
 
 
-@fault_kind("no-appends", "filter", "one", Trait.MEMBER_ONLY)
+@fault_kind("no-appends", "filter", "one", Trait.MEMBER_ONLY, acts_on="peer messages")
 def _no_appends(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold AppendEntries requests to and from the member."""
     return withhold(context, targets[0], "AppendRequest")
 
 
-@fault_kind("no-responses", "filter", "one", Trait.MEMBER_ONLY)
+@fault_kind("no-responses", "filter", "one", Trait.MEMBER_ONLY, acts_on="peer messages")
 def _no_responses(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold AppendEntries responses."""
     return withhold(context, targets[0], "AppendReply")
 
 
-@fault_kind("no-heartbeats", "filter", "one", Trait.MEMBER_ONLY)
+@fault_kind("no-heartbeats", "filter", "one", Trait.MEMBER_ONLY, acts_on="peer messages")
 def _no_heartbeats(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold heartbeats and their responses."""
     return withhold(context, targets[0], "HeartbeatReply", "HeartbeatRequest")
 
 
-@fault_kind("no-votes", "filter", "one", Trait.MEMBER_ONLY)
+@fault_kind("no-votes", "filter", "one", Trait.MEMBER_ONLY, acts_on="peer messages")
 def _no_votes(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold vote requests, votes and TimeoutNow messages."""
     return withhold(context, targets[0], "TimeoutNow", "VoteReply", "VoteRequest")
 
 
-@fault_kind("no-reads", "filter", "one", Trait.MEMBER_ONLY)
+@fault_kind("no-reads", "filter", "one", Trait.MEMBER_ONLY, acts_on="peer messages")
 def _no_reads(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Withhold ReadIndex requests and responses."""
     return withhold(context, targets[0], "ReadIndexReply", "ReadIndexRequest")
 
 
 @fault_kind(
-    "black-hole", "snapshot", "one", Trait.REAL | Trait.MEMBER_ONLY | Trait.SHORT_LOG,
-    durations=(2000, 10000),
+    "black-hole", "snapshot", "one", Trait.REAL | Trait.MEMBER_ONLY | Trait.ENDS_EARLY,
+    durations=(2000, 10000), symptom="partition", knobs=SHORT_LOG,
 )  # fmt: skip
 def _black_hole(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate a member until it needs a snapshot to catch up."""
@@ -206,8 +237,8 @@ def _black_hole(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, 
 
 
 @fault_kind(
-    "cut-snapshot", "snapshot", "one", Trait.REAL | Trait.MEMBER_ONLY | Trait.SHORT_LOG, unit="frames",
-    amounts=(1, 4), durations=(3000, 10000),
+    "cut-snapshot", "snapshot", "one", Trait.REAL | Trait.MEMBER_ONLY | Trait.ENDS_EARLY, unit="frames",
+    amounts=(1, 4), durations=(3000, 10000), acts_on="peer messages", symptom="partition", knobs=SHORT_LOG,
 )  # fmt: skip
 def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Like ``black-hole``, then break each snapshot transfer after k frames."""
@@ -218,7 +249,7 @@ def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str
     return _combine_heals(reconnect, allow_snapshots)
 
 
-@fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80))
+@fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80), acts_on="network")
 def _tcp_split(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Split deliveries into two parts, 50 us apart."""
     hosts = affected_hosts(context)
@@ -226,7 +257,7 @@ def _tcp_split(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
     return _set_on_links(context, links, "split_rate", fault.amount / 100)
 
 
-@fault_kind("reset", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT)
+@fault_kind("reset", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT, acts_on="network")
 def _reset(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset all connections of the host."""
     sim = context.sim
@@ -235,7 +266,7 @@ def _reset(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...])
     return _nothing_to_heal if count else None
 
 
-@fault_kind("half-open", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT)
+@fault_kind("half-open", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT, acts_on="network")
 def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop the host's connections without notifying the other ends."""
     sim = context.sim
@@ -244,7 +275,7 @@ def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
     return _nothing_to_heal if count else None
 
 
-@fault_kind("refuse", "reset", "one", Trait.REAL | Trait.LOCAL)
+@fault_kind("refuse", "reset", "one", Trait.REAL | Trait.LOCAL, acts_on="network")
 def _refuse(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reject new connections."""
     host = context.sim.host(targets[0])
@@ -258,7 +289,10 @@ def _refuse(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]
     return heal
 
 
-@fault_kind("kill", "crash", "one", Trait.REAL | Trait.LOCAL, client_weight=6)
+@fault_kind(
+    "kill", "crash", "one", Trait.REAL | Trait.LOCAL, client_weight=6, symptom="kill", aimed_as="kill",
+    search_weight=6,
+)  # fmt: skip
 def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the process with SIGKILL. The page cache survives and the kernel closes the connections."""
     name = targets[0]
@@ -266,7 +300,10 @@ def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     return partial(_restart, context, name) if was_running else None
 
 
-@fault_kind("power-cut", "crash", "one", Trait.REAL | Trait.LOCAL)
+@fault_kind(
+    "power-cut", "crash", "one", Trait.REAL | Trait.LOCAL, symptom="power-cut", aimed_as="power-cut",
+    simpler=("kill",), search_weight=6,
+)  # fmt: skip
 def _power_cut(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power. Unsynced writes survive fully, not at all, as a torn prefix or as random sectors."""
     name = targets[0]
@@ -274,7 +311,10 @@ def _power_cut(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
     return partial(_restart, context, name) if has_crashed else None
 
 
-@fault_kind("power-cut-all", "crash", "all", Trait.REAL | Trait.LOCAL)
+@fault_kind(
+    "power-cut-all", "crash", "all", Trait.REAL | Trait.LOCAL, symptom="power-cut", aimed_as="power-cut-all",
+    simpler=("kill", "power-cut"), search_weight=6,
+)  # fmt: skip
 def _power_cut_all(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power of all members simultaneously."""
     down = []
@@ -291,8 +331,8 @@ def _power_cut_all(context: FaultContext[Hosts], fault: Fault, targets: tuple[st
 
 
 @fault_kind(
-    "crash-at-disk", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k",
-    amounts=(1, 200),
+    "crash-at-disk", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 200), acts_on="files",
+    symptom="power-cut", aimed_as="crash-at-disk", simpler=("kill", "power-cut"), search_weight=6,
 )  # fmt: skip
 def _crash_at_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th disk operation from now."""
@@ -300,7 +340,8 @@ def _crash_at_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 
 
 @fault_kind(
-    "crash-in-sync", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 20),
+    "crash-in-sync", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 20), acts_on="files",
+    symptom="power-cut", simpler=("kill", "power-cut"), search_weight=6,
 )  # fmt: skip
 def _crash_in_sync(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power just before the k-th fsync completes."""
@@ -308,7 +349,8 @@ def _crash_in_sync(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 
 
 @fault_kind(
-    "torn-write", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 20),
+    "torn-write", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 20), acts_on="files",
+    symptom="power-cut", simpler=("kill", "power-cut"), search_weight=6,
 )  # fmt: skip
 def _torn_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power during the k-th fsync, keeping only some sectors of the last write."""
@@ -322,7 +364,8 @@ def _torn_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 
 @fault_kind(
     "crash-at-point", "crash", "one", Trait.ARMED | Trait.LOCAL | Trait.MEMBER_ONLY, unit="k",
-    amounts=(1, 100), failpoint_amount_max=12,
+    amounts=(1, 100), failpoint_amount_max=12, symptom="power-cut", simpler=("kill", "power-cut"),
+    search_weight=6,
 )  # fmt: skip
 def _crash_at_point(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th failpoint hit."""
@@ -331,7 +374,7 @@ def _crash_at_point(context: FaultContext[SimWorld], fault: Fault, targets: tupl
 
 @fault_kind(
     "crash-at-rare-point", "crash", "one", Trait.ARMED | Trait.LOCAL | Trait.MEMBER_ONLY, unit="k",
-    amounts=(1, 8),
+    amounts=(1, 8), symptom="power-cut", simpler=("kill", "power-cut"), search_weight=6,
 )  # fmt: skip
 def _crash_at_rare_point(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
@@ -343,13 +386,19 @@ def _crash_at_rare_point(
     return context.arm(targets[0], "rare-point", fault.amount)
 
 
-@fault_kind("crash-at-network", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 400))
+@fault_kind(
+    "crash-at-network", "crash", "one", Trait.ARMED | Trait.LOCAL, unit="k", amounts=(1, 400),
+    symptom="power-cut", aimed_as="crash-at-network", simpler=("kill", "power-cut"), search_weight=6,
+)  # fmt: skip
 def _crash_at_network(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power at the k-th network operation."""
     return context.arm(targets[0], "network", fault.amount)
 
 
-@fault_kind("pause", "pause", "one", Trait.REAL | Trait.LOCAL, client_weight=6)
+@fault_kind(
+    "pause", "pause", "one", Trait.REAL | Trait.LOCAL, client_weight=6, symptom="pause", aimed_as="pause",
+    search_weight=3,
+)  # fmt: skip
 def _pause(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause the process with SIGSTOP. The kernel continues to receive."""
     name = targets[0]
@@ -361,21 +410,24 @@ def _pause(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...])
 
 @fault_kind(
     "pause-at-step", "step", "one", Trait.ARMED | Trait.TESTBED, unit="k", amounts=(1, 50),
-    durations=(200, 8000),
+    durations=(200, 8000), symptom="pause", simpler=("pause",), search_weight=8,
 )  # fmt: skip
 def _pause_at_step(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause the process just before the k-th task step from now."""
     return context.arm(targets[0], "step", fault.amount)
 
 
-@fault_kind("slow-cpu", "pause", "one", Trait.LOCAL, unit="us", amounts=(50, 5000))
+@fault_kind("slow-cpu", "pause", "one", Trait.LOCAL, unit="us", amounts=(50, 5000), search_weight=3)
 def _slow_cpu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add a cost to every task wake-up."""
     host = context.sim.host(targets[0])
     return context.overrides.put(host, "step_ns", max(1, fault.amount) * 1000, default=0)
 
 
-@fault_kind("stall-after-fsync", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400))
+@fault_kind(
+    "stall-after-fsync", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400),
+    acts_on="member",
+)  # fmt: skip
 def _stall_after_fsync(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
 ) -> Heal | None:
@@ -383,7 +435,10 @@ def _stall_after_fsync(
     return _stall(context, targets[0], "wal.append.after", fault.amount)
 
 
-@fault_kind("stall-after-apply", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400))
+@fault_kind(
+    "stall-after-apply", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400),
+    acts_on="member",
+)  # fmt: skip
 def _stall_after_apply(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
 ) -> Heal | None:
@@ -392,35 +447,46 @@ def _stall_after_apply(
 
 
 @fault_kind(
-    "slow-apply", "stall", "one", _SLOW_WORK_TRAITS, unit="ms", amounts=(20, 3000), durations=(1000, 5000)
-)
+    "slow-apply", "stall", "one", _SLOW_WORK_TRAITS, unit="ms", amounts=(20, 3000), durations=(1000, 5000),
+    acts_on="member",
+)  # fmt: skip
 def _slow_apply(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make applying each batch of entries take time, while the event loop keeps running."""
     return context.operate(Job(apply_slowly), fault, targets)
 
 
 @fault_kind(
-    "slow-reads", "stall", "all", _SLOW_WORK_TRAITS, unit="ms", amounts=(5, 300), durations=(1000, 5000)
-)
+    "slow-reads", "stall", "all", _SLOW_WORK_TRAITS, unit="ms", amounts=(5, 300), durations=(1000, 5000),
+    acts_on="member",
+)  # fmt: skip
 def _slow_reads(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Queue every read, and make each of its first 2 steps take time, while the event loop keeps running."""
     return context.operate(Job(read_slowly), fault, targets)
 
 
-@fault_kind("stalled-readers", "stall", "one", _SLOW_WORK_TRAITS, durations=(1000, 5000))
+@fault_kind(
+    "stalled-readers", "stall", "one", _SLOW_WORK_TRAITS, durations=(1000, 5000), acts_on="member",
+    knobs=SMALL_RESPONSE_MEMORY,
+)  # fmt: skip
 def _stalled_readers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Open 144 watches and reads on 8 connections and read no response. The run gets small memory limits."""
     return context.operate(Job(stop_reading), fault, targets)
 
 
-@fault_kind("clock-rate", "clock", "one", Trait.LOCAL, unit="ppm", amounts=(-50000, 50000), client_weight=3)
+@fault_kind(
+    "clock-rate", "clock", "one", Trait.LOCAL | Trait.CLOCK_RATE, unit="ppm", amounts=(-50000, 50000),
+    client_weight=3, acts_on="clock",
+)  # fmt: skip
 def _clock_rate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the host's clocks run fast or slow."""
     clock = context.sim.host(targets[0]).clock
     return context.overrides.put(clock, "rate_ppm", 1_000_000 + fault.amount, default=1_000_000)
 
 
-@fault_kind("clock-skew", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(-60000, 60000))
+@fault_kind(
+    "clock-skew", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(-60000, 60000),
+    acts_on="clock",
+)  # fmt: skip
 def _clock_skew(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Offset the wall clock."""
     clock = context.sim.host(targets[0]).clock
@@ -430,7 +496,7 @@ def _clock_skew(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 
 @fault_kind(
     "clock-jump", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(4, 262000),
-    client_weight=1,
+    client_weight=1, acts_on="clock",
 )  # fmt: skip
 def _clock_jump(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Step the wall clock, and step it back at the end."""
@@ -439,7 +505,7 @@ def _clock_jump(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 
 @fault_kind(
     "clock-leap", "clock", "one", Trait.LOCAL | Trait.CLOCK_LEAP, unit="ms", amounts=(100, 5000),
-    durations=INSTANT, client_weight=2,
+    durations=INSTANT, client_weight=2, acts_on="clock",
 )  # fmt: skip
 def _clock_leap(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Advance the wall and monotonic clocks permanently, as after a suspend."""
@@ -447,7 +513,10 @@ def _clock_leap(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
     return _nothing_to_heal
 
 
-@fault_kind("clock-strobe", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(10, 5000))
+@fault_kind(
+    "clock-strobe", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(10, 5000),
+    acts_on="clock",
+)  # fmt: skip
 def _clock_strobe(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Step the wall clock back and forth every 20 ms."""
     clock = context.sim.host(targets[0]).clock
@@ -473,7 +542,7 @@ def _clock_strobe(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
     return heal
 
 
-@fault_kind("slow-disk", "disk", "one", Trait.LOCAL, unit="times", amounts=(2, 200))
+@fault_kind("slow-disk", "disk", "one", Trait.LOCAL, unit="times", amounts=(2, 200), acts_on="files")
 def _slow_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Multiply the duration of fsync."""
     disk = context.sim.host(targets[0]).disk
@@ -506,22 +575,25 @@ def _compact(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...
 
 @fault_kind(
     "defragment", "compaction", "one", Trait.REAL | Trait.LOCAL | Trait.ON_REQUEST | Trait.GENTLE,
-    durations=INSTANT,
+    durations=INSTANT, acts_on="member",
 )  # fmt: skip
 def _defragment(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Defragment a member."""
     return context.operate(Job(Operator.defragment), fault, targets)
 
 
-@fault_kind("move-leader", "transfer", "one", Trait.REAL | Trait.ON_REQUEST | Trait.GENTLE, durations=INSTANT)
+@fault_kind(
+    "move-leader", "transfer", "one", Trait.REAL | Trait.ON_REQUEST | Trait.GENTLE, durations=INSTANT,
+    acts_on="leadership",
+)  # fmt: skip
 def _move_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Transfer leadership to the member."""
     return context.operate(Job(Operator.move_leader), fault, targets)
 
 
 @fault_kind(
-    "grow", "members", "all", Trait.REAL | Trait.ON_REQUEST, unit="learner", amounts=(0, 1),
-    durations=(1000, 6000),
+    "grow", "members", "all", Trait.REAL | Trait.ON_REQUEST | Trait.ADDS_MEMBER, unit="learner",
+    amounts=(0, 1), durations=(1000, 6000), acts_on="membership",
 )  # fmt: skip
 def _grow(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Add a voter, or add and promote a learner. Remove it at the end. With 2, it stays a learner.
@@ -531,7 +603,9 @@ def _grow(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     return context.operate(Job(Operator.grow, reconfigures=True), fault, targets)
 
 
-@fault_kind("replace", "members", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT)
+@fault_kind(
+    "replace", "members", "one", Trait.REAL | Trait.ON_REQUEST, durations=INSTANT, acts_on="membership"
+)
 def _replace(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Replace a member with a new one on a new host.
 
@@ -540,15 +614,17 @@ def _replace(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...
     return context.operate(Job(Operator.replace, reconfigures=True), fault, targets)
 
 
-@fault_kind("leave", "leave", "some", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
+@fault_kind(
+    "leave", "leave", "some", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT, acts_on="campaign"
+)
 def _leave(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Let members with ``--peers`` leave their cluster, and join it again with empty disks."""
     return context.operate(Job(Operator.leave, reconfigures=True), fault, targets)
 
 
 @fault_kind(
-    "rolling-restart", "members", "all", Trait.REAL | Trait.ON_REQUEST, unit="k", amounts=(1, 4),
-    durations=INSTANT,
+    "rolling-restart", "members", "all", Trait.REAL | Trait.ON_REQUEST | Trait.OPTIONAL_AMOUNT, unit="k",
+    amounts=(1, 4), durations=INSTANT,
 )  # fmt: skip
 def _rolling_restart(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Restart each member with a new peer URL and other flags (``sim.faults.operator.CONFIGURATIONS``).
@@ -600,7 +676,7 @@ def _auth(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     return context.operate(Job(Operator.authenticate), fault, targets)
 
 
-@fault_kind("long-pause", "client", "client", Trait.ON_REQUEST, durations=(3000, 9000))
+@fault_kind("long-pause", "client", "client", Trait.ON_REQUEST, durations=(3000, 9000), symptom="pause")
 def _long_pause(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause a client for longer than the TTL of its leases."""
     return _pause(context, fault, targets)
@@ -628,15 +704,15 @@ def _slow_watcher(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
     return heal
 
 
-@fault_kind("client-retry", "client", "all", Trait.ON_REQUEST, durations=(1000, 8000))
+@fault_kind("client-retry", "client", "all", Trait.ON_REQUEST, durations=(1000, 8000), acts_on="campaign")
 def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make clients retry indeterminate calls. Each retry is a separate operation in the history."""
     return context.overrides.put(context.sim, "clients_retry", True, default=False)
 
 
 @fault_kind(
-    "disk-full", "full", "one", Trait.ARMED | Trait.REAL | Trait.LOCAL | Trait.ON_REQUEST | Trait.SHORT_LOG,
-    unit="kB", amounts=(0, 2),
+    "disk-full", "full", "one", Trait.ARMED | Trait.REAL | Trait.LOCAL | Trait.ON_REQUEST, unit="kB",
+    amounts=(0, 2), acts_on="disk space", for_programs=(NO_SPACE, SHORT_WRITE), knobs=SHORT_LOG,
 )  # fmt: skip
 def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Leave almost no space, without reporting that. The member stops, and restarts at the end."""
@@ -652,8 +728,8 @@ def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 
 
 @fault_kind(
-    "small-disk", "full", "one", Trait.FOR_WORKLOADS | Trait.LOCAL | Trait.ON_REQUEST | Trait.SHORT_LOG,
-    unit="kB", amounts=(80, 160), durations=(3000, 10000),
+    "small-disk", "full", "one", Trait.FOR_WORKLOADS | Trait.LOCAL | Trait.ON_REQUEST, unit="kB",
+    amounts=(80, 160), durations=(3000, 10000), acts_on="disk space", knobs=SHORT_LOG,
 )  # fmt: skip
 def _small_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Leave this much free space, and report it. The member must keep running."""
@@ -663,7 +739,7 @@ def _small_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 
 @fault_kind(
     "disk-errors", "errors", "one", Trait.ARMED | Trait.LOCAL | Trait.ON_REQUEST, unit="k", amounts=(1, 20),
-    failpoint_amount_max=6,
+    failpoint_amount_max=6, for_programs=(NO_SPACE, IO_ERROR),
 )  # fmt: skip
 def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail the k-th disk operation with EIO or ENOSPC.
@@ -690,15 +766,16 @@ def _lying_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
     return context.overrides.put(disk, "lying", True, default=False)
 
 
-@fault_kind("overload", "full", "leader", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
+@fault_kind("overload", "full", "leader", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, acts_on="member")
 def _overload(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make the leader reject its own proposals as too many, including the expiry of leases."""
     return context.operate(Job(Operator.overload), fault, targets)
 
 
 @fault_kind(
-    "database-full", "limit", "all", _LIMIT_TRAITS, unit="bytes", amounts=(0, 600), durations=(1000, 3000)
-)
+    "database-full", "limit", "all", _LIMIT_TRAITS, unit="bytes", amounts=(0, 600), durations=(1000, 3000),
+    acts_on="quota",
+)  # fmt: skip
 def _database_full(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Lower every member's quota until this much is free. Restore it and disarm NOSPACE at the end."""
     return context.operate(Job(fill_database), fault, targets)
@@ -710,13 +787,13 @@ def _reject_own_work(context: FaultContext[SimWorld], fault: Fault, targets: tup
     return context.operate(Job(reject_own_work), fault, targets)
 
 
-@fault_kind("expire-tokens", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000))
+@fault_kind("expire-tokens", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000), acts_on="campaign")
 def _expire_tokens(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Wait until ``auth`` has enabled authentication, then end the TTL of all simple tokens once."""
     return context.operate(Job(expire_tokens), fault, targets)
 
 
-@fault_kind("revoke-permission", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000))
+@fault_kind("revoke-permission", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000), acts_on="campaign")
 def _revoke_permission(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
 ) -> Heal | None:
@@ -724,15 +801,18 @@ def _revoke_permission(
     return context.operate(Job(revoke_permission), fault, targets)
 
 
-@fault_kind("shutdown", "graceful", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
+@fault_kind(
+    "shutdown", "graceful", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT, acts_on="member"
+)
 def _shutdown(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Stop a member gracefully, as SIGTERM does, and start it again once it has exited."""
     return context.operate(Job(Operator.shut_down), fault, targets)
 
 
 @fault_kind(
-    "damage-snapshot", "chunks", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST | Trait.SHORT_LOG, unit="%",
-    amounts=(30, 90), durations=(3000, 10000),
+    "damage-snapshot", "chunks", "one",
+    Trait.FOR_WORKLOADS | Trait.ON_REQUEST | Trait.ENDS_EARLY | Trait.MEMBER_ONLY, unit="%", amounts=(30, 90),
+    durations=(3000, 10000), acts_on="peer messages", knobs=SHORT_LOG,
 )  # fmt: skip
 def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Like ``black-hole``, then repeat, drop or alter one chunk of some transfers, in intact frames."""
@@ -745,13 +825,16 @@ def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tup
     return _combine_heals(reconnect, stop_damage)
 
 
-@fault_kind("harmful-calls", "user-code", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
+@fault_kind("harmful-calls", "user-code", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, acts_on="campaign")
 def _harmful_calls(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Let the user code of the workload `machine-failures` exceed its time limit, or end its member."""
     return context.overrides.put(context.sim.harmful_calls, "is_active", True, default=False)
 
 
-@fault_kind("reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
+@fault_kind(
+    "reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST | Trait.MEMBER_ONLY,
+    durations=INSTANT, acts_on="member",
+)  # fmt: skip
 def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset the connections between a member and its peers, but not those of its clients."""
     sim = context.sim
@@ -770,8 +853,9 @@ def _wan_bandwidth(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 
 
 @fault_kind(
-    "slow-copy", "copy", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="ms", amounts=(100, 5000)
-)
+    "slow-copy", "copy", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST | Trait.MEMBER_ONLY, unit="ms",
+    amounts=(100, 5000), acts_on="member",
+)  # fmt: skip
 def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the copy of a backend in a defragmentation take time, on every member."""
     disks = [context.sim.host(name).disk for name in context.nodes]
@@ -781,8 +865,9 @@ def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 
 
 @fault_kind(
-    "slow-backend", "copy", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="ms", amounts=(100, 5000)
-)
+    "slow-backend", "copy", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST | Trait.MEMBER_ONLY, unit="ms",
+    amounts=(100, 5000), acts_on="member",
+)  # fmt: skip
 def _slow_backend(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make each backend commit take time, but not the writes to the WAL."""
     return context.overrides.put(
@@ -799,27 +884,38 @@ def _mtu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
     return _set_on_links(context, links, "mtu", fault.amount)
 
 
-@fault_kind("cut-link", "link", "pair", Trait.TESTBED)
+@fault_kind(
+    "cut-link", "link", "pair", Trait.TESTBED, acts_on="network", symptom="partition", aimed_as="cut-link"
+)
 def _cut_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic between two hosts, in both directions."""
     links = context.sim.network.links(targets, targets)
     return cut(links) if links else None
 
 
-@fault_kind("slow-link", "link", "pair", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000))
+@fault_kind(
+    "slow-link", "link", "pair", Trait.TESTBED | Trait.ON_SEND | Trait.ONLY_DELAYS, unit="ms",
+    amounts=(1, 4000), acts_on="network", aimed_as="slow-link",
+)  # fmt: skip
 def _slow_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Delay what one host sends to another."""
     links = context.sim.network.links(targets[:1], targets[1:])
     return _add_latency(links, fault) if links else None
 
 
-@fault_kind("slow-sender", "link", "one", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000))
+@fault_kind(
+    "slow-sender", "link", "one", Trait.TESTBED | Trait.ON_SEND | Trait.ONLY_DELAYS, unit="ms",
+    amounts=(1, 4000), acts_on="network", aimed_as="slow-sender",
+)  # fmt: skip
 def _slow_sender(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay everything that the host sends. If this starts within a broadcast, only some copies are late."""
     return _add_latency(context.sim.network.links(targets, affected_hosts(context)), fault)
 
 
-@fault_kind("loss-all", "link", "all", Trait.TESTBED, unit="%", amounts=(10, 40))
+@fault_kind(
+    "loss-all", "link", "all", Trait.TESTBED, unit="%", amounts=(10, 40), acts_on="network", symptom="loss",
+    aimed_as="loss-all",
+)  # fmt: skip
 def _loss_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Like ``loss``, on all links. A datagram is dropped."""
     hosts = affected_hosts(context)
@@ -827,15 +923,18 @@ def _loss_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 
 
 @fault_kind(
-    "delay-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000),
-    durations=INSTANT,
+    "delay-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND | Trait.ONLY_DELAYS, unit="ms",
+    amounts=(1, 4000), durations=INSTANT, acts_on="message", aimed_as="delay-message",
 )  # fmt: skip
 def _delay_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Delay the next message from one host to another. Datagrams and other connections overtake it."""
     return _inject_into_next_message(context, targets, MessageFault("delay", fault.amount * _MS))
 
 
-@fault_kind("drop-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, durations=INSTANT)
+@fault_kind(
+    "drop-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, durations=INSTANT, acts_on="message",
+    aimed_as="drop-message",
+)  # fmt: skip
 def _drop_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Lose the next message from one host to another. With TCP, this resets its connection."""
     return _inject_into_next_message(context, targets, MessageFault("drop"))
@@ -843,7 +942,7 @@ def _drop_message(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 
 @fault_kind(
     "duplicate-message", "message", "pair", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000),
-    durations=INSTANT,
+    durations=INSTANT, acts_on="datagram", aimed_as="duplicate-message",
 )  # fmt: skip
 def _duplicate_message(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
@@ -852,7 +951,10 @@ def _duplicate_message(
     return _inject_into_next_message(context, targets, MessageFault("duplicate", fault.amount * _MS))
 
 
-@fault_kind("kill-process", "process", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, unit="k", amounts=(1, 12))
+@fault_kind(
+    "kill-process", "process", "one", Trait.TESTBED | Trait.PROGRAM_ONLY | Trait.OPTIONAL_AMOUNT, unit="k",
+    amounts=(1, 12), acts_on="one program", symptom="kill", aimed_as="kill-process",
+)  # fmt: skip
 def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the k-th running program of a host with SIGKILL, while the others go on. The count wraps around.
     With k = 0, a triggered fault kills the program that made the call.
@@ -864,13 +966,10 @@ def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 
 
 @fault_kind(
-    "terminate",
-    "process",
-    "one",
-    Trait.TESTBED | Trait.PROGRAM_ONLY | Trait.ON_REQUEST,
-    unit="ms",
-    amounts=(10_000, 30_000),
-)
+    "terminate", "process", "one",
+    Trait.TESTBED | Trait.PROGRAM_ONLY | Trait.ON_REQUEST | Trait.GRACE_PERIOD | Trait.OPTIONAL_AMOUNT,
+    unit="ms", amounts=(10_000, 30_000), aimed_as="terminate",
+)  # fmt: skip
 def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Send SIGTERM to the programs of a host, and SIGKILL after a grace period (10 s if the amount is 0).
     Each program restarts once it has ended and the fault is healed.
@@ -879,47 +978,56 @@ def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
     return None if manager is None else manager.terminate(grace_period(fault) * _MS)
 
 
-@fault_kind(NO_SPACE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
+@fault_kind(
+    NO_SPACE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT,
+    acts_on="file call", aimed_as=NO_SPACE,
+)  # fmt: skip
 def _no_space(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next call that needs disk space with ENOSPC."""
     return _fail_next_file_call(context, targets[0], fault)
 
 
-@fault_kind(SHORT_WRITE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
+@fault_kind(
+    SHORT_WRITE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT,
+    acts_on="file call", aimed_as=SHORT_WRITE,
+)  # fmt: skip
 def _short_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut short a program's next write of 2 or more bytes. The next write to that file fails with ENOSPC."""
     return _fail_next_file_call(context, targets[0], fault)
 
 
-@fault_kind(IO_ERROR, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
+@fault_kind(
+    IO_ERROR, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT,
+    acts_on="file call", aimed_as=IO_ERROR,
+)  # fmt: skip
 def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next change or fsync of a file or directory with EIO."""
     return _fail_next_file_call(context, targets[0], fault)
 
 
 @fault_kind(
-    "slow-dns", DNS, "all", Trait.LOCAL, unit="ms", amounts=(100, LOOKUP_SECONDS_MAX * 1000),
-    durations=(1000, 8000),
+    "slow-dns", "dns", "all", Trait.LOCAL, unit="ms", amounts=(100, LOOKUP_SECONDS_MAX * 1000),
+    durations=(1000, 8000), acts_on="dns",
 )  # fmt: skip
 def _slow_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay every forward and reverse lookup, including those of clients."""
     return _change_dns(context, context.sim.network.names, "delay", fault.amount / 1000, default=0.0)
 
 
-@fault_kind("dns-outage", DNS, "all", Trait.LOCAL)
+@fault_kind("dns-outage", "dns", "all", Trait.LOCAL, acts_on="dns")
 def _dns_outage(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Fail every lookup with EAI_AGAIN, including those of clients."""
     return _change_dns(context, context.sim.network.names, "is_down", True, default=False)
 
 
-@fault_kind("no-record", DNS, "one", Trait.LOCAL, durations=(1000, 8000))
+@fault_kind("no-record", "dns", "one", Trait.LOCAL, durations=(1000, 8000), acts_on="dns")
 def _no_record(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Remove the host's name from DNS and reset its connections, as for a pod that is not ready yet."""
     _reset(context, fault, targets)
     return _change_dns(context, context.sim.host(targets[0]), "record", "", default=None)
 
 
-@fault_kind("new-address", DNS, "one", Trait.LOCAL)
+@fault_kind("new-address", "dns", "one", Trait.LOCAL, acts_on="dns", symptom="kill")
 def _new_address(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the process, and restart it at a new address. The old address never responds again."""
     restart = _kill(context, fault, targets)
@@ -928,7 +1036,7 @@ def _new_address(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
     return restart
 
 
-@fault_kind("stale-dns", DNS, "one", Trait.LOCAL, durations=(1000, 8000))
+@fault_kind("stale-dns", "dns", "one", Trait.LOCAL, durations=(1000, 8000), acts_on="dns", symptom="kill")
 def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Restart the process at a new address at once, while its name still resolves to the old one."""
     host = context.sim.host(targets[0])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Flag, auto
 from typing import Any, Final, Literal, TypeAlias
 
@@ -13,16 +13,20 @@ from tercet.net.common.failpoint_names import POINTS
 
 #: The ``durations`` of a fault that has none.
 INSTANT: Final = (0, 0)
-#: The family of the faults of names and addresses.
-DNS: Final = "dns"
 NO_SPACE: Final = "no-space"
 SHORT_WRITE: Final = "short-write"
 IO_ERROR: Final = "io-error"
-#: The kinds of fault that fail one file call of a program.
-CALL_FAULTS: Final = (NO_SPACE, SHORT_WRITE, IO_ERROR)
 _DEFAULT_GRACE_MS: Final = 10_000  # as for ``docker stop``
 #: "some" is at least one host, but not all. "pair" is a source and a destination. "all" names no hosts.
 Targets: TypeAlias = Literal["one", "leader", "some", "pair", "client", "all"]
+#: The basic kinds of fault that others can look like.
+Symptom: TypeAlias = Literal["kill", "power-cut", "pause", "partition", "loss"]
+#: The parts of a run on which faults act. The "message", "datagram" or "file call" is the next one. "one
+#: program" spares the others of its host. A "member" must run, and "peer messages" must not be encrypted.
+Subject: TypeAlias = Literal[
+    "network", "message", "datagram", "dns", "files", "file call", "disk space", "clock", "one program",
+    "member", "peer messages", "leadership", "membership", "quota", "campaign",
+]  # fmt: skip
 
 
 class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -95,12 +99,19 @@ class Trait(Flag):
     GENTLE = auto()  # leaves no interval in which leases are not timed or checkpointed
     WALL_CLOCK = auto()  # steps the wall clock
     CLOCK_LEAP = auto()  # steps the monotonic clock
+    CLOCK_RATE = auto()  # changes the rate of the clocks by its amount in ppm
     ON_SEND = auto()  # acts on messages as they are sent, and delays them by its amount in ms
-    SHORT_LOG = auto()  # rarely has its effect unless the log is compacted early
+    ONLY_DELAYS = auto()  # loses no message, so it may also affect those of the test's own host
+    ENDS_EARLY = auto()  # reconnects its target once that needs a snapshot, whatever its duration
+    INBOUND = auto()  # cuts only the links to its target
+    SPARES_TARGET = auto()  # its target is the only host that keeps all links
+    GRACE_PERIOD = auto()  # stops programs, and its amount is the time in which they may shut down
+    OPTIONAL_AMOUNT = auto()  # the amount 0 selects a default
+    ADDS_MEMBER = auto()  # other faults may target the new member
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """A kind of fault.
+    """A kind of fault. Other code reads these properties instead of testing its name or family.
 
     Attributes:
         effect: The injector's docstring, on one line.
@@ -108,6 +119,15 @@ class Kind(msgspec.Struct, frozen=True):
         unit: The unit of the amount; "k" if it is an ordinal, as in "the k-th fsync".
         amounts: The inclusive range of generated amounts.
         durations: The inclusive range of generated durations in ms.
+        acts_on: A simulated test that lacks this omits or rejects the fault. None if no code checks for it.
+        symptom: The kind from which a program cannot distinguish it. Excluding that one excludes it too.
+        aimed_as: The search aims it at the operations for which its rules name this kind, usually its own.
+            With "", it starts only at random times.
+        simpler: The kinds that shrinking tries instead, the simplest first. They lose less data, affect
+            fewer hosts or links, or do not count operations.
+        for_programs: The kinds that aim the same disk errors at single calls. Tests select them with it.
+        knobs: Campaigns set these, because it would rarely have its effect without them.
+        search_weight: How often tests start it at a random time, relative to other kinds.
         client_weight: How often campaigns inject it into a client, relative to other kinds; 0 for never.
         failpoint_amount_max: The largest generated amount if the name has the suffix ":FAILPOINT". 0 means
             that the kind accepts no such suffix.
@@ -118,11 +138,28 @@ class Kind(msgspec.Struct, frozen=True):
     family: str
     targets: Targets
     traits: Trait
-    unit: str
-    amounts: tuple[int, int]
-    durations: tuple[int, int]
-    client_weight: int
-    failpoint_amount_max: int
+    unit: str = ""
+    amounts: tuple[int, int] = (0, 0)
+    durations: tuple[int, int] = (200, 4000)
+    acts_on: Subject | None = None
+    symptom: Symptom | None = None
+    aimed_as: str = ""
+    simpler: tuple[str, ...] = ()
+    for_programs: tuple[str, ...] = ()
+    knobs: Mapping[str, int] = {}
+    search_weight: int = 1
+    client_weight: int = 0
+    failpoint_amount_max: int = 0
+
+    @property
+    def is_amount_a_delay(self) -> bool:
+        """The step of a clock and a grace period are in ms too, but are not delays."""
+        return self.unit == "ms" and self.acts_on != "clock" and Trait.GRACE_PERIOD not in self.traits
+
+    @property
+    def can_outlast_lease(self) -> bool:
+        """Whether it pauses a host, or cuts its links, for its whole duration."""
+        return self.symptom in ("pause", "partition") and Trait.ENDS_EARLY not in self.traits
 
     @property
     def summary(self) -> str:
@@ -164,23 +201,14 @@ def failpoint_of(kind: str) -> str:
 
 
 def grace_period(fault: Fault) -> int:
-    """Return for how many ms a ``terminate`` fault lets programs shut down, or 0 for any other kind."""
-    if fault.kind != "terminate":
+    """Return for how many ms a fault lets programs shut down, or 0 if its kind has no grace period."""
+    if Trait.GRACE_PERIOD not in REGISTERED[fault.kind].traits:
         return 0
     return fault.amount or _DEFAULT_GRACE_MS
 
 
 def fault_kind(
-    name: str,
-    family: str,
-    targets: Targets,
-    traits: Trait = Trait.NONE,
-    *,
-    unit: str = "",
-    amounts: tuple[int, int] = (0, 0),
-    durations: tuple[int, int] = (200, 4000),
-    client_weight: int = 0,
-    failpoint_amount_max: int = 0,
+    name: str, family: str, targets: Targets, traits: Trait = Trait.NONE, **properties: Any
 ) -> Callable[[Injector], Injector]:
     """Return a decorator that registers an injector as a kind of fault. ``Kind`` describes the arguments."""
 
@@ -188,18 +216,7 @@ def fault_kind(
         """Add the kind to ``REGISTERED``. The injector's docstring becomes its description."""
         assert name not in REGISTERED, f"the fault {name} is registered twice"
         effect = " ".join((inspect.getdoc(inject) or name).split())
-        REGISTERED[name] = Kind(
-            inject=inject,
-            effect=effect,
-            family=family,
-            targets=targets,
-            traits=traits,
-            unit=unit,
-            amounts=amounts,
-            durations=durations,
-            client_weight=client_weight,
-            failpoint_amount_max=failpoint_amount_max,
-        )
+        REGISTERED[name] = Kind(inject, effect, family, targets, traits, **properties)
         return inject
 
     return register

@@ -33,6 +33,8 @@ Knobs: TypeAlias = Mapping[str, int]
 
 #: Prefix of the knobs in ``MemberConfig.limits``.
 LIMIT: Final = "limits."
+#: With these knobs, members truncate their logs and rotate their WAL segments several times per second.
+SHORT_LOG: Final[Knobs] = {"snapshot_count": 5, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
 
 
 class Knob(NamedTuple):

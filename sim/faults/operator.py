@@ -150,7 +150,8 @@ class Operator(Generic[HostsT, ClusterT]):
 
     def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Start a fault's job and return a function that asks it to finish, or None if it does not apply."""
-        if not set(targets) <= set(self.cluster.names) or (fault.kind == "leave" and not self._with_peers):
+        lacks_peers = job.run is Operator.leave and not self._with_peers
+        if lacks_peers or not set(targets) <= set(self.cluster.names):
             return None
         host = f"op{len(self._job_hosts) + 1}"
         if job.reconfigures or job.corrupts:
@@ -168,9 +169,9 @@ class Operator(Generic[HostsT, ClusterT]):
 
     def _would_lose_quorum(self, job: Job, fault: Fault) -> bool:
         member_count = len(self.cluster.names)
-        if job.corrupts or (fault.kind == "replace" and self._with_peers):
+        if job.corrupts or (job.run is Operator.replace and self._with_peers):
             return member_count < 3
-        return fault.kind in ("replace", "leave") and member_count <= len(fault.targets)
+        return job.run in (Operator.replace, Operator.leave) and member_count <= len(fault.targets)
 
     def _is_reconfiguring(self) -> bool:
         return self._reconfiguring_host is not None and self.sim.running(self._reconfiguring_host)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from ..faults.catalog import KINDS
 from .runs import SimulationResult
 
-#: The kinds of fault that pause a whole host.
-PAUSES: Final = ("pause", "pause-at-step", "long-pause")
 #: A request that is this late exceeds the slack of a schedule, but not the usual timeouts of 5 s and more.
 _DELAY_SECONDS: Final = 3
 _SHORT_SECONDS: Final = 10
@@ -54,8 +51,3 @@ def choose_fault_lengths(baseline: SimulationResult, longest_fault_seconds: floa
     forwarding = min(lease + _TAKEOVER_SECONDS, _FORWARDING_SECONDS_MAX)
     lengths = (_DELAY_SECONDS, forwarding, _SHORT_SECONDS, long, longest)
     return FaultLengths(*(int(min(seconds, longest) * 1000) for seconds in lengths))
-
-
-def is_partition(kind: str) -> bool:
-    """Return whether this kind of fault cuts links."""
-    return kind == "cut-link" or (kind in KINDS and KINDS[kind].family == "partition")

@@ -20,14 +20,13 @@ from itertools import chain, count, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
 from ..engine.seeds import stream
-from ..faults.catalog import Fault
-from ..faults.kind import CALL_FAULTS
+from ..faults.catalog import KINDS, Fault
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, SentRequest
 from ..timeline import CrashEvent
 from .plan import TestPlan
 from .runs import SimulationResult
-from .stages import POWER_CUTS
+from .stages import is_power_cut
 
 T = TypeVar("T")
 
@@ -72,7 +71,7 @@ class FaultPoint(NamedTuple):
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
         # A fault that only fails one file call has no duration. After a crash, the host stays down briefly.
-        duration = 0 if kind in CALL_FAULTS else _DOWNTIME_MS
+        duration = 0 if KINDS[kind].acts_on == "file call" else _DOWNTIME_MS
         # The fault is started by a trigger: it waits for the ``count``-th ``event`` on ``host``. With a
         # trigger, ``at`` is the time from which those events are counted.
         return Fault(
@@ -162,7 +161,7 @@ class PointSeeds:
             points: One point, or a point and a second one in the recovery from the crash at the first.
         """
         # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
-        if kind in POWER_CUTS:
+        if is_power_cut(kind):
             return next(self._new_seeds)
         first_point = points[0]
         if len(points) == 1:
@@ -193,7 +192,7 @@ class PointSeeds:
         The point comes from the baseline. Another seed may not reach it.
         """
         # A power cut is worth that risk, because the seed also decides which unsynced writes it loses.
-        if kind in POWER_CUTS:
+        if is_power_cut(kind):
             return next(self._new_seeds)
         return self._baseline_seed
 

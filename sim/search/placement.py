@@ -19,7 +19,6 @@ These terms describe a ``Fault``:
 - Its *amount* is its strength in a unit that depends on the kind, such as the ms by which it delays a
   message.
 - An *armed* fault waits for ``amount`` more operations by itself, and takes effect only then.
-- ``CALL_FAULTS`` are the kinds that make one file call fail.
 
 A *scenario* is a group of kinds and roles that aim at one class of bugs.
 """
@@ -35,10 +34,18 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from ..engine.seeds import stream
-from ..faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, split_dns
-from ..faults.kind import CALL_FAULTS, DNS
+from ..faults.catalog import (
+    KINDS,
+    Fault,
+    Schedule,
+    Trait,
+    failpoint_of,
+    generate_fault,
+    kinds_aimed_as,
+    split_dns,
+)
+from ..faults.kind import Subject
 from ..testbed.nemesis import HostIo
-from .fault_lengths import PAUSES, is_partition
 from .plan import sorted_by_time
 from .runs import SimulationResult
 
@@ -46,7 +53,7 @@ from .runs import SimulationResult
 class _FaultRule(NamedTuple):
     """A kind of fault, and the role of the operations at which it starts. See ``_operations_with_roles``."""
 
-    kind: str
+    kind: str  # the rule applies to each kind that has this as its ``aimed_as``
     role: str
     weight: int  # relative to the other rules of its scenario
 
@@ -111,10 +118,6 @@ _SCENARIOS: Final = {
         _FaultRule("crash-at-disk", "write", weight=1),
     ),
 }
-_DISK_KINDS: Final = ("crash-at-disk", "crash-in-sync", "torn-write", "slow-disk")
-_NETWORK_FAMILIES: Final = ("partition", "delay", "loss", "clog", "tcp-split", "reset", "link", "message")
-#: These only delay, so they may also affect the messages of the test's own host.
-_DELAY_KINDS: Final = ("slow-sender", "slow-link", "delay-message")
 _SCHEDULE_SIZES: Final = (1, 2, 3, 4, 6, 8)
 #: Ranges for durations and delays: below, around and above the timeouts of most programs.
 _SHORT_MS: Final = (4, 256)
@@ -126,8 +129,6 @@ _WINDOW_MS_MIN: Final = 20
 _BROADCAST_GAP_MS: Final = 10  # the largest gap between two sends of a broadcast
 _REPLIES_PER_WRITE: Final = 2  # the sends after a write that count as replies
 _TRIGGER_COUNT_MAX: Final = 8  # a trigger with a start time waits for at most this many operations
-#: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
-_FAMILY_WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
 _ARMED_COUNT_MAX: Final = 64  # of the operations that an armed fault awaits in a test without members
 #: A fault that follows another one starts at one of this many operations after it.
 _FOLLOWING_OPERATIONS: Final = 4
@@ -189,8 +190,7 @@ def weighted_kinds(names: Sequence[str]) -> list[str]:
     """Return the kinds, each repeated as often as it should be picked."""
     weighted = []
     for name in names:
-        weight = _FAMILY_WEIGHTS.get(KINDS[name].family, 1)
-        weighted += [name] * weight
+        weighted += [name] * KINDS[name].search_weight
     return weighted
 
 
@@ -388,25 +388,22 @@ class FaultPlacer:
 
     def _useful_kinds(self, kinds: Sequence[str]) -> list[str]:
         """Return the kinds of fault that can affect the test. If none can, return all of them."""
-        useless: set[str] = set()
-        # This kind kills one program of a host and spares the others, so it needs a host with several.
+        missing: set[Subject] = set()
         if not self._shared_hosts:
-            useless.add("kill-process")
+            missing.add("one program")
         if not self._writing_hosts:
-            useless.update(_DISK_KINDS)
-        # Only UDP can deliver a message twice.
+            missing.update(("files", "file call"))
         if "datagram" not in self._operations_by_role:
-            useless.add("duplicate-message")
-        # ``CALL_FAULTS`` make one file call fail. Combined at random, they could fail an fsync before a power
-        # cut, which hardly any program survives. So use them only if the user has requested disk errors.
-        # ``point_search`` tries them in any case, but only one per run.
-        has_requested_disk_errors = "disk-errors" in kinds or "disk-full" in kinds
-        if not self._writing_hosts or not has_requested_disk_errors:
-            useless.update(CALL_FAULTS)
+            missing.add("datagram")
+        # Combined at random, faults in file calls could fail an fsync before a power cut, which hardly any
+        # program survives. So use them only if the user has requested disk errors. ``point_search`` tries
+        # them in any case, but only one per run.
+        if not any(KINDS[kind].for_programs for kind in kinds if not failpoint_of(kind)):
+            missing.add("file call")
         has_network = self._has_members or len(self._hosts) > 1 or "send" in self._operations_by_role
         if not has_network:
-            useless.update(kind for kind in kinds if KINDS[kind].family in _NETWORK_FAMILIES)
-        useful = [kind for kind in kinds if kind not in useless]
+            missing.update(("network", "message"))
+        useful = [kind for kind in kinds if KINDS[kind].acts_on not in missing]
         return useful or list(kinds)
 
     def _has_enough_hosts_for(self, kind: str) -> bool:
@@ -443,11 +440,10 @@ class FaultPlacer:
         """
         applicable = []
         for rule in rules:
-            if rule.kind not in allowed_kinds:
-                continue
-            operations_by_host = self._eligible_operations(rule)
-            if operations_by_host:
-                applicable += [_ApplicableRule(rule.kind, rule.role, operations_by_host)] * rule.weight
+            for kind in kinds_aimed_as(rule.kind, allowed_kinds):
+                operations_by_host = self._eligible_operations(rule._replace(kind=kind))
+                if operations_by_host:
+                    applicable += [_ApplicableRule(kind, rule.role, operations_by_host)] * rule.weight
         return applicable
 
     def _eligible_operations(self, rule: _FaultRule) -> list[list[_Operation]]:
@@ -469,13 +465,12 @@ class FaultPlacer:
     def _can_start_at(self, kind: str, io: HostIo) -> bool:
         """Return whether this kind of fault can start at an operation."""
         # ``io.faults`` lists the ways in which this call can fail.
-        if kind in CALL_FAULTS:
+        if KINDS[kind].acts_on == "file call":
             return kind in io.faults and io.host in self._hosts
         # The test's own host is not in ``_hosts``, so no fault may break it. But its messages may be late.
-        if kind in _DELAY_KINDS:
+        if Trait.ONLY_DELAYS in KINDS[kind].traits:
             return self._exempt_hosts.isdisjoint((io.host, io.peer))
-        if kind == "kill-process":
-            # This kind kills one program and spares the others, so the host must run several.
+        if KINDS[kind].acts_on == "one program":
             return io.host in self._shared_hosts
         if KINDS[kind].targets == "pair":
             return io.host in self._hosts and io.peer in self._hosts
@@ -517,10 +512,7 @@ class FaultPlacer:
         if self._longest_fault_ms is None:
             return fault
         fault = replace(fault, duration=min(fault.duration, self._longest_fault_ms))
-        kind = KINDS[fault.kind]
-        # The step of a clock and the grace period of "terminate" are in ms too, but are not delays.
-        is_amount_a_delay = kind.unit == "ms" and kind.family != "clock" and fault.kind != "terminate"
-        if is_amount_a_delay:
+        if KINDS[fault.kind].is_amount_a_delay:
             fault = replace(fault, amount=min(fault.amount, self._longest_fault_ms))
         return fault
 
@@ -543,8 +535,7 @@ class FaultPlacer:
         """
         candidates = []
         for fault in schedule:
-            can_outlast_lease = fault.kind in PAUSES or is_partition(fault.kind)
-            if can_outlast_lease and not self._program_hosts.isdisjoint(fault.targets):
+            if KINDS[fault.kind].can_outlast_lease and not self._program_hosts.isdisjoint(fault.targets):
                 candidates.append(fault)
         rng = stream(seed, "long fault", repr(schedule))
         if not candidates or rng.random() >= _P_LONG_FAULT:
@@ -578,7 +569,7 @@ class FaultPlacer:
     def _fault_at_random_time(self, rng: random.Random) -> Fault:
         """Return a fault of a random kind that starts at a random time, regardless of any operation."""
         kind = rng.choice(self._uniform_kinds)
-        if KINDS[kind].family == DNS:
+        if KINDS[kind].acts_on == "dns":
             return self._dns_fault(rng, kind)
         fault = self._generate_in_window(rng, kind, self._hosts_affected_by(kind))
         if Trait.ARMED in KINDS[kind].traits and not self._has_members:
@@ -590,10 +581,9 @@ class FaultPlacer:
 
     def _hosts_affected_by(self, kind: str) -> tuple[str, ...]:
         """Return the hosts on which this kind of fault can have an effect, or all hosts if there are none."""
-        if kind in _DISK_KINDS and self._writing_hosts:
+        if KINDS[kind].acts_on == "files" and self._writing_hosts:
             return self._writing_hosts
-        # This kind kills one program and spares the others, so it needs a "shared" host, which runs several.
-        if kind == "kill-process" and self._shared_hosts:
+        if KINDS[kind].acts_on == "one program" and self._shared_hosts:
             return self._shared_hosts
         return self._hosts
 
@@ -632,7 +622,7 @@ class FaultPlacer:
         if Trait.ARMED in KINDS[rule.kind].traits:
             # This kind has a built-in trigger: it counts ``amount`` operations, and then takes effect.
             fault = replace(fault, amount=rng.randint(1, _TRIGGER_COUNT_MAX))
-        elif rule.kind in CALL_FAULTS:
+        elif KINDS[rule.kind].acts_on == "file call":
             # This kind makes one file call fail, so it must start just before that call, whatever ``at`` is.
             fault = _with_trigger_before_call(fault, operation)
             at = operation.io.at
@@ -654,7 +644,7 @@ class FaultPlacer:
             rng, fault, self._longest_range_ms(), is_broadcast=is_broadcast
         )
         fault = self._within_longest_fault(fault)
-        if rule.kind == "kill-process":
+        if KINDS[rule.kind].acts_on == "one program":
             # For this kind, ``amount`` selects the process to kill. 0 selects the one that performs ``io``.
             return replace(fault, amount=0)
         return fault
@@ -731,7 +721,8 @@ def _pick_operation(
         first_after = bisect_left(operations, previous.at, key=lambda operation: operation.io.at)
         index = first_after + rng.randrange(_FOLLOWING_OPERATIONS)
         return operations[min(index, len(operations) - 1)]
-    if KINDS[kind].family == "crash" and rng.random() < _P_CRASH_AT_LAST:
+    crashes_host = KINDS[kind].symptom in ("kill", "power-cut") and KINDS[kind].acts_on != "one program"
+    if crashes_host and rng.random() < _P_CRASH_AT_LAST:
         return operations[-1]  # no later operation repairs the damage of this crash
     return rng.choice(operations)
 
@@ -827,11 +818,8 @@ def _with_random_duration_and_amount(
         # delayed, and may overtake the rest of the broadcast.
         duration = _BROADCAST_GAP_MS
 
-    # The meaning of the amount depends on the kind. If it is a delay, use ``length_ms`` for it. The amount of
-    # "terminate" is in ms too, but it is a grace period: a few ms would act like a kill, and fail correct
-    # shutdown code.
-    is_delay = kind.unit == "ms" and fault.kind != "terminate"
-    amount = length_ms if is_delay else rng.randint(*kind.amounts)
+    # A grace period keeps its own range: a few ms would act like a kill, and fail correct shutdown code.
+    amount = length_ms if kind.is_amount_a_delay else rng.randint(*kind.amounts)
     return replace(fault, duration=duration, amount=amount)
 
 
@@ -842,9 +830,8 @@ def _length_ranges_ms(kind_name: str, long_ms: tuple[int, int]) -> list[tuple[in
         long_ms: The range of the longest faults.
     """
     kind = KINDS[kind_name]
-    # An armed fault does not act when it starts, but waits for a later operation.
-    stops_at_once = kind.family in ("crash", "process") and Trait.ARMED not in kind.traits
-    if stops_at_once:
+    stops_programs = kind.symptom in ("kill", "power-cut") or Trait.GRACE_PERIOD in kind.traits
+    if stops_programs and Trait.ARMED not in kind.traits:  # an armed fault needs time to reach its operation
         # The host is often down only briefly, so that the workload sees it again.
         return [_SHORT_MS, _SHORT_MS, _MEDIUM_MS, long_ms]
     if Trait.ON_SEND in kind.traits:  # it acts on a message as that is sent, for example by delaying it

@@ -25,7 +25,7 @@ import msgspec
 
 from tercet.core.suggest import unknown_name_message
 
-from ..faults.catalog import Fault, Schedule
+from ..faults.catalog import Fault, Schedule, kinds_aimed_as
 from ..host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
 from ..schedules import format_fault, read_fault
 
@@ -84,7 +84,7 @@ def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: 
     if may_delay and rng.random() < _P_DELAYS:
         mode |= Preempt.DELAYS
     # A stall stops a thread or a process for seconds, so it needs a test that allows pauses.
-    if "pause" in kinds and rng.random() < _P_STALLS:
+    if kinds_aimed_as("pause", kinds) and rng.random() < _P_STALLS:
         mode |= Preempt.STALLS
     return mode
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 
-from ..faults.kind import CALL_FAULTS
+from ..faults.catalog import KINDS
 from ..testbed.sent_requests import Effect, RequestKey
 from ..timeline import SourceLine
 from .fault_points import Attempt, FaultPoint
@@ -43,7 +43,7 @@ class _Progress:
 
     @property
     def fails_call(self) -> bool:
-        return self.attempt.faults[0].kind in CALL_FAULTS
+        return KINDS[self.attempt.faults[0].kind].acts_on == "file call"
 
 
 class PointCoverage:

@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from ..faults.catalog import Fault
-from ..faults.kind import CALL_FAULTS, IO_ERROR, NO_SPACE
+from ..faults.catalog import KINDS, Fault, kinds_aimed_as
+from ..faults.kind import IO_ERROR, NO_SPACE
 from ..testbed.sent_requests import Effect
 from .baselines import BaselinePool
 from .budget import SearchBudget, Shard
-from .fault_lengths import PAUSES, FaultLengths, is_partition
+from .fault_lengths import FaultLengths
 from .fault_points import (
     Attempt,
     CrashSequence,
@@ -37,7 +37,7 @@ from .plan import TestPlan, sorted_by_time
 from .point_coverage import Outcome, PointCoverage
 from .request_faults import plan_late_at_takeover
 from .runs import SimulationResult
-from .stages import POWER_CUTS, Stage
+from .stages import Stage, is_power_cut
 
 #: The share of a stage's budget that goes to the faults at requests, if the test has any.
 _REQUEST_SHARE: Final = 0.4
@@ -209,7 +209,7 @@ class _Attempts:
             return Outcome.MISSED
         event = events[attempt.faults[0]]
         # A pause that is still going on when the test checks its assertions has not outlasted any lease.
-        if (event.fault in PAUSES or is_partition(event.fault)) and event.end is None:
+        if KINDS[event.fault].can_outlast_lease and event.end is None:
             return Outcome.CUT_SHORT
         return Outcome.HIT
 
@@ -439,13 +439,14 @@ class PointSearch:
             routine = [sent for sent in self._baseline.sent.requests if sent.effect is Effect.ROUTINE]
             skipped = {position for sent in routine for position in (sent.last_send, sent.reply)}
             points = [point for point in points if point.position not in skipped]
-        candidates = {stage.crash_kind: points}
-        if stage.crash_kind == "kill":
+        candidates = dict.fromkeys(kinds_aimed_as(stage.crash_kind, stage.kinds), points)
+        if stage.tries_single_faults:
             # On a host with several programs, also kill only the one that makes the call. The others keep
             # running, and may see the files that it has left.
             shared_hosts = self._baseline.shared_hosts
-            candidates["kill-process"] = [point for point in points if point.io.host in shared_hosts]
-        return {kind: points for kind, points in candidates.items() if points and kind in stage.kinds}
+            for kind in kinds_aimed_as("kill-process", stage.kinds):
+                candidates[kind] = [point for point in points if point.io.host in shared_hosts]
+        return {kind: points for kind, points in candidates.items() if points}
 
     def _crash_share(self) -> float:
         """Return the share of a stage's budget that goes to crashes and failing calls, not to random runs."""
@@ -467,7 +468,7 @@ class PointSearch:
             fault. The second has the other calls. In both, the kinds alternate, so that a short search tries
             each of them.
         """
-        variants = [(kind, 0) for kind in CALL_FAULTS]
+        variants = [(kind, 0) for kind in KINDS if KINDS[kind].acts_on == "file call"]
         variants += [(kind, self._lengths.short) for kind in (NO_SPACE, IO_ERROR)]
         line_calls_by_kind = []
         other_calls_by_kind = []
@@ -524,7 +525,7 @@ class _CrashSweep:
 
     def _with_repetitions(self, one_pass: list[Attempt]) -> Iterator[Attempt]:
         """Return the attempts, followed by those that are worth repeating with other seeds."""
-        if self._kind in POWER_CUTS:
+        if is_power_cut(self._kind):
             # The seed decides what a power cut loses, so every repeat is useful. The budget ends the cycle.
             return cycle(one_pass)
         # A kill loses no written data, so a few repeats suffice. They vary the order of ``listdir``, for

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from tercet.net.common.task_events import Reason
 
-from ..faults.catalog import Fault
+from ..faults.catalog import KINDS, Fault
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
 from ..timeline import ElectionEvent, SpreadEvent
@@ -224,7 +224,8 @@ class RequestFaults:
         """Number the baseline's operations as a trigger counts them, and find the wait before each."""
         self._baseline = baseline
         self._activity = baseline.activity
-        self._kinds = kinds
+        #: By ``Kind.aimed_as``, an allowed kind. One suffices for each request.
+        self._kinds = {KINDS[name].aimed_as: name for name in kinds}
         self._lengths = lengths
         #: For each operation, its number from 1 among those with the same host, event and peer.
         self._numbers_on_link: list[int] = []
@@ -289,7 +290,7 @@ class RequestFaults:
         crash_kind = self._mildest_crash_kind(point.io.host)
         is_local = point.io.event == "call"
         if crash_kind is not None:
-            name = _POWER_CUT if crash_kind == "power-cut" else _KILL
+            name = _POWER_CUT if KINDS[crash_kind].symptom == "power-cut" else _KILL
             crash = point.fault(crash_kind)
             yield self._attempt(_EARLY_CRASH if is_local else name, point, crash, until=request.last_send)
             reply = self._reply_before_healing(request)
@@ -316,7 +317,7 @@ class RequestFaults:
     def _late_forwarding(self, point: FaultPoint) -> list[Fault]:
         """Return the faults that delay a request on its way from an embedded member to the leader."""
         delay = self._lengths.forwarding_delay
-        slowdown = replace(point.fault("slow-sender"), duration=delay, amount=delay)
+        slowdown = replace(point.fault(self._kinds["slow-sender"]), duration=delay, amount=delay)
         leaders = [event.host for event in self._elections if event.at <= point.io.at]
         others = sorted(self._member_hosts - {point.io.host})
         if leaders[-1:] != [point.io.host] or not others:
@@ -328,9 +329,9 @@ class RequestFaults:
     def _hand_overs(self, point: FaultPoint) -> Iterator[Attempt]:
         """Yield the attempts that make a node give up its keys while one of its tasks is at an await."""
         if "terminate" in self._kinds:
-            yield self._attempt(_SIGTERM, point, point.fault("terminate"), until=point.position)
+            yield self._attempt(_SIGTERM, point, point.fault(self._kinds["terminate"]), until=point.position)
         if "pause" in self._kinds:
-            pause = replace(point.fault("pause"), duration=self._lengths.long)
+            pause = replace(point.fault(self._kinds["pause"]), duration=self._lengths.long)
             yield self._attempt(_LONG_PAUSE, point, pause, until=point.position)
 
     def _mildest_crash_kind(self, host: str) -> str | None:
@@ -340,16 +341,17 @@ class RequestFaults:
         return self._first_allowed(["kill", "power-cut"])
 
     def _first_allowed(self, kinds: Sequence[str]) -> str | None:
-        return next((kind for kind in kinds if kind in self._kinds), None)
+        return next((self._kinds[kind] for kind in kinds if kind in self._kinds), None)
 
     def _pauses(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
         """Yield the attempts that pause the host before a request."""
         host = point.io.host
+        kind = self._kinds["pause"]
         # The program has already decided to send the request. After the pause, the reason for that may be
         # stale, such as a lease that it held.
-        pause = replace(self._fault_at_send("pause", request.first_send), targets=(host,), is_before=True)
+        pause = replace(self._fault_at_send(kind, request.first_send), targets=(host,), is_before=True)
         if point.io.event == "call":
-            pause = point.fault("pause")
+            pause = point.fault(kind)
         long_pause = replace(pause, duration=self._lengths.long)
         yield self._attempt(_LONG_PAUSE, point, long_pause, until=request.first_send)
         if self._lengths.short < self._lengths.long:
@@ -367,34 +369,32 @@ class RequestFaults:
             return None
         # The pause must begin before the program wakes up.
         at_ms = int(wait.ends_at * 1000) - 1
-        fault = Fault(at=at_ms, kind="pause", duration=self._lengths.long, targets=(point.io.host,))
+        fault = Fault(at_ms, self._kinds["pause"], duration=self._lengths.long, targets=(point.io.host,))
         return self._attempt(_PAUSE_IN_WAIT, point, fault, until=wait.previous_operation)
 
     def _network_faults(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
         """Yield the attempts that lose or delay a request or its reply, or cut off its sender."""
         if "drop-message" in self._kinds:
             yield from self._losses(point, request)
-        if "delay-message" in self._kinds:
-            delay = replace(
-                self._fault_at_send("delay-message", request.last_send), amount=self._lengths.delay
-            )
+        if kind := self._kinds.get("delay-message"):
+            delay = replace(self._fault_at_send(kind, request.last_send), amount=self._lengths.delay)
             yield self._attempt(_LATE, point, delay, until=request.last_send)
         partition_kind = self._first_allowed(["isolate", "partition", "cut-link"])
         if partition_kind is not None:
             partition = replace(
                 self._fault_at_send(partition_kind, request.last_send), duration=self._lengths.long
             )
-            # Only "cut-link" names both ends of a link. The other two kinds cut off the sender.
-            if partition_kind != "cut-link":
+            if KINDS[partition_kind].targets != "pair":  # it cuts off the sender instead of one link
                 partition = replace(partition, targets=(point.io.host,))
             yield self._attempt(_PARTITION, point, partition, until=request.last_send)
 
     def _losses(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
         """Yield the attempts that drop the reply, the request, or the request and the next message."""
+        kind = self._kinds["drop-message"]
         reply = self._reply_before_healing(request)
         if reply is not None:
-            yield self._attempt(_LOST_REPLY, point, self._fault_at_send("drop-message", reply), until=reply)
-        loss = self._fault_at_send("drop-message", request.last_send)
+            yield self._attempt(_LOST_REPLY, point, self._fault_at_send(kind, reply), until=reply)
+        loss = self._fault_at_send(kind, request.last_send)
         yield self._attempt(_LOST, point, loss, until=request.last_send)
         # The next message is a retry, a rollback or a new connection, so its loss tests the error handling.
         next_loss = replace(loss, count=loss.count + 1)

@@ -47,7 +47,7 @@ from .point_search import PointSearch
 from .progress_line import Outlook
 from .runs import RunPlan, SimulationResult
 from .shrinking import error_type, shrink
-from .stages import POWER_CUTS, Stage, stages_for
+from .stages import Stage, is_power_cut, stages_for
 from .summary import Summary
 
 _RUNS_PER_COLLECTION: Final = 16
@@ -358,7 +358,7 @@ class Search:
 
     def _create_placer(self, stage: Stage) -> FaultPlacer:
         """Return a generator of fault schedules for a stage."""
-        loses_writes = stage.crash_kind in POWER_CUTS
+        loses_writes = is_power_cut(stage.crash_kind)
         return FaultPlacer(
             self._baseline,
             stage.kinds,

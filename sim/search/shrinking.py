@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Collection, Hashable, Iterator
 from itertools import combinations
 from math import ceil, inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ from tercet.net.common.exception_groups import only_leaf
 
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault
+from ..faults.kind import Symptom
 from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
 from ..shrink import (
@@ -48,8 +49,6 @@ _EXTRA_RUNS_PER_PREEMPTION: Final = 4
 _SHRINK_CPU_SECONDS: Final = 60.0
 #: With more preemptions left, ``_variants_with_one_fault_fewer`` would take too many runs.
 _PREEMPTIONS_TO_VARY_MAX: Final = 8
-#: A fault that one of these replaces includes its effect, so the test need not allow them by name.
-_MILDEST_KINDS: Final = ("kill", "power-cut", "pause")
 
 
 class _Bisection(NamedTuple):
@@ -92,7 +91,8 @@ def shrink(
     shrinker.make_preemptions_explicit()
     shrinker.remove_faults()
     shrinker.adopt_variants_repeatedly(_variants_with_simpler_trigger)
-    shrinker.prefer_simpler_kinds({*kinds, *_MILDEST_KINDS})
+    # A fault includes the effect of a basic kind that replaces it, so the test need not allow that by name.
+    shrinker.prefer_simpler_kinds({*kinds, *get_args(Symptom)})
     shrinker.prefer_common_file_system()
     shrinker.prefer_ordinary_scheduler()
     shrinker.bisect_durations()

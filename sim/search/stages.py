@@ -9,22 +9,17 @@ and at last with everything that POSIX allows.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from ..faults.catalog import KINDS, Trait
 from .plan import FileSystem
 from .runs import SimulationResult
 
-#: The kinds of fault in which a host loses its unsynced writes.
-POWER_CUTS: Final = frozenset(
-    {
-        "power-cut",
-        "power-cut-all",
-        "crash-at-disk",
-        "crash-in-sync",
-        "torn-write",
-        "crash-at-network",
-    }
-)
+
+def is_power_cut(name: str) -> bool:
+    """Return whether this is a kind of fault that can make the host of any program lose unsynced writes."""
+    kind = KINDS.get(name)
+    return kind is not None and kind.symptom == "power-cut" and Trait.MEMBER_ONLY not in kind.traits
 
 
 class Stage(NamedTuple):
@@ -33,7 +28,7 @@ class Stage(NamedTuple):
     Attributes:
         kinds: The kinds of fault that its runs may have.
         weight: Its share of the search, relative to the other stages.
-        crash_kind: The kind of fault that it tries at each fault point, if that is one of ``kinds``.
+        crash_kind: At each fault point, it tries those of ``kinds`` that are aimed as this one.
     """
 
     name: str
@@ -67,7 +62,7 @@ def stages_for(
     """
     kinds = tuple(kinds)
     # The test itself may cut the power, even if the search may not.
-    has_power_cuts = not POWER_CUTS.isdisjoint({*kinds, *baseline.fired})
+    has_power_cuts = any(map(is_power_cut, (*kinds, *baseline.fired)))
     if baseline.uses_files and has_power_cuts:
         stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
@@ -93,7 +88,7 @@ def _stages_with_power_cuts(kinds: tuple[str, ...], weakest_file_system: FileSys
     The file system "common" has the guarantees of ext4 and XFS, and "posix" only the weaker ones of POSIX.
     """
     stages = []
-    without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
+    without_power_cuts = tuple(name for name in kinds if not is_power_cut(name))
     if without_power_cuts:
         stages.append(Stage("kills", without_power_cuts, file_system="common", weight=4, crash_kind="kill"))
     stages.append(Stage("power cuts", kinds, file_system="common", weight=3, crash_kind="power-cut"))
@@ -110,7 +105,7 @@ def describe_disk_assumption(result: SimulationResult) -> list[str]:
     """
     if not result.uses_files:
         return []
-    has_power_cut = not POWER_CUTS.isdisjoint(result.fired)
+    has_power_cut = any(map(is_power_cut, result.fired))
     if not has_power_cut and not any(event.kind == "lost" for event in result.timeline):
         has_crash = any(event.kind == "crash" for event in result.timeline)
         return ["It needs no power cut, so it can happen on every file system."] if has_crash else []

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from ..faults.catalog import KINDS
 from ..timeline import FaultEvent
-from .fault_lengths import PAUSES, is_partition
 from .plan import format_plan_fault
 from .point_coverage import PointCoverage
 from .runs import SimulationResult
 from .sometimes import SituationCounts
-from .stages import POWER_CUTS
+from .stages import is_power_cut
 
 #: If more kinds of fault have fired, the summary gives their number instead of their names.
 _FAULT_NAMES_MAX: Final = 4
@@ -58,7 +58,7 @@ class Summary:
         self._fired_kinds.update(preemption.kind for preemption in result.preemptions)
         self._trusted_resources |= result.trusted
         # The assumed file system matters only if a power cut could lose writes.
-        if result.uses_files and POWER_CUTS & result.fired:
+        if result.uses_files and any(map(is_power_cut, result.fired)):
             self._assumed_file_systems.add(result.plan.file_system)
         if not result.plan.schedule:  # after a clock jump, any timestamp would look like a period
             self._periods |= result.sent.periods
@@ -78,14 +78,11 @@ class Summary:
 
     def _add_fault_length(self, fault: FaultEvent, test_end: float) -> None:
         """Note how long a pause or a partition has lasted. It ends with the test at the latest."""
-        if fault.fault in PAUSES:
-            name = "pause"
-        elif is_partition(fault.fault):
-            name = "partition"
-        else:
+        kind = KINDS.get(fault.fault)  # the fault of a client's proxy has no record
+        if kind is None or kind.symptom is None or not kind.can_outlast_lease:
             return
         end = test_end if fault.end is None else min(fault.end, test_end)
-        self._longest_seconds[name] = max(self._longest_seconds[name], end - fault.at)
+        self._longest_seconds[kind.symptom] = max(self._longest_seconds[kind.symptom], end - fault.at)
 
     def __str__(self) -> str:
         """Return a line on the runs, the faults and any caveats, and indented ones on the points."""

@@ -7,7 +7,6 @@ from typing import Final
 
 from ..cluster import Cluster
 from ..faults.catalog import KINDS, Fault, Trait
-from ..faults.kind import CALL_FAULTS
 from ..timeline import ElectionEvent
 from .nemesis import TestbedNemesis
 
@@ -16,34 +15,25 @@ NEEDS_STANDALONE: Final = (
     "program, change its files or the membership, and start it again. "
     "wipe and replace also act on one that has started with peers="
 )
-_FOR_CAMPAIGNS: Final = ("client-retry", "harmful-calls", "expire-tokens", "revoke-permission", "leave")
-#: The amount 0 selects a default of these kinds.
-_WITH_DEFAULT_AMOUNT: Final = ("kill-process", "terminate", "rolling-restart")
-#: The kinds and families that decode the messages between members.
-_DECODING: Final = frozenset({"repeat", "damage", "filter", "chunks", "cut-snapshot"})
-#: Those that act on a member's process, so that it must be running.
-_ON_RUNNING: Final = frozenset(
-    {"shutdown", "move-leader", "defragment", "overload", "stall", "copy", "peers"}
-)
 
 
 def obstacle_to(fault: Fault, cluster: Cluster) -> str:
     """Return why a fault would have no effect although its injector may accept it, or ""."""
     kind = KINDS[fault.kind]
-    if fault.kind in _FOR_CAMPAIGNS:
+    if kind.acts_on == "campaign":
         return "it acts only in a campaign"
     if kind.targets == "all" and fault.targets:
         return "it takes no target"
-    if not fault.amount and kind.amounts[0] and fault.kind not in _WITH_DEFAULT_AMOUNT:
+    if not fault.amount and kind.amounts[0] and Trait.OPTIONAL_AMOUNT not in kind.traits:
         return f"it needs an amount, such as amount={kind.amounts[1]}"
     members = [item for item in cluster.registered.values() if fault.targets in ((), (item.host.name,))]
-    if not members and (Trait.MEMBER_ONLY in kind.traits or kind.family in ("chunks", "copy", "peers")):
+    if not members and Trait.MEMBER_ONLY in kind.traits:
         return "it needs a host on which a member has started"
-    if _ON_RUNNING & {fault.kind, kind.family} and not any(member.is_running for member in members):
+    if kind.acts_on in ("member", "leadership") and not any(member.is_running for member in members):
         return "it needs a running member"
-    if fault.kind == "move-leader" and all(member.is_leader for member in members):
+    if kind.acts_on == "leadership" and all(member.is_leader for member in members):
         return "its target is the leader already"
-    if _DECODING & {fault.kind, kind.family}:
+    if kind.acts_on == "peer messages":
         if all(member.config.listen_peer_urls[0].startswith("https") for member in members):
             return "it cannot decode the messages of members that use TLS"
     return ""
@@ -57,22 +47,22 @@ def effect_check(fault: Fault, cluster: Cluster, nemesis: TestbedNemesis) -> Cal
     if Trait.ARMED in kind.traits:
         fired = nemesis.fired.get(fault.kind, 0)
         return lambda: nemesis.fired.get(fault.kind, 0) > fired
-    if fault.kind in CALL_FAULTS:
+    if kind.acts_on == "file call":
         call_faults = cluster.sim.hosts[fault.targets[0]].disk.call_faults
         return lambda: fault.kind not in call_faults
-    if kind.family == "message":
+    if kind.acts_on in ("message", "datagram"):
         [link] = cluster.sim.network.links(fault.targets[:1], fault.targets[1:])
         message_faults = link.message_faults
         return lambda: not message_faults
     # The cluster may reject the operator's change.
-    if fault.kind in ("grow", "replace") and set(fault.targets) <= set(cluster.names):
+    if kind.acts_on == "membership" and set(fault.targets) <= set(cluster.names):
         names = cluster.names
         started = len(cluster.registered)
         return lambda: cluster.names != names or len(cluster.registered) > started
-    if fault.kind == "move-leader":
+    if kind.acts_on == "leadership":
         return lambda: any(isinstance(event, ElectionEvent) for event in events[event_count:])
     # A fault in the messages of a stopped member takes effect only if that member starts again.
-    if _DECODING & {fault.kind, kind.family} and not cluster.sim.running(fault.targets[0]):
+    if kind.acts_on == "peer messages" and not cluster.sim.running(fault.targets[0]):
         node = cluster.nodes.get(fault.targets[0])
         return lambda: cluster.nodes.get(fault.targets[0]) is not node
     return lambda: True

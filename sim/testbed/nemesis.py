@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from ..cluster import IS_IN_MEMBER, Cluster, SimMember
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
-from ..faults.kind import CALL_FAULTS, grace_period
+from ..faults.kind import grace_period
 from ..faults.nemesis import OperatorInjector
-from ..faults.operator import Heal, Job
+from ..faults.operator import Heal, Job, Operator
 from ..faults.sim_nemesis import SimNemesis
 from ..host_os.fs.host_disk import HostDisk
 from ..host_os.kernel import Kernel, current_process
@@ -26,8 +26,6 @@ from .call_site import call_site, call_stack, describe_call_site
 from .own_code import responsible_line
 
 _MS: Final = 1_000_000
-#: The kinds of fault that make file calls fail.
-_DISK_FAULTS: Final = (*CALL_FAULTS, "disk-errors", "disk-full")
 _DELAYS_SHOWN: Final = 4  # for each fault
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
 
@@ -150,7 +148,8 @@ class TestbedNemesis(SimNemesis):
         A thread that was suspended and then killed while it injects a fault would never schedule its end.
         """
         self.has_played = True
-        if fault.kind.partition(":")[0] in _DISK_FAULTS:
+        kind = KINDS[fault.kind]
+        if kind.acts_on == "file call" or kind.for_programs:
             self.kernel.hosts_with_disk_faults.update(self._resolve_targets(fault) or fault.targets)
         was_injecting = self.kernel.is_injecting_fault
         self.kernel.is_injecting_fault = True
@@ -219,11 +218,11 @@ class TestbedNemesis(SimNemesis):
         cluster = self._cluster
         if cluster.names and set(targets) <= set(cluster.names):
             return super().operate(job, fault, targets)
-        if fault.kind in ("wipe", "replace"):
+        if job.run in (Operator.wipe, Operator.replace):
             member = cluster.registered.get(targets[0])
             if member is not None and member.config.peers:
-                return self._restart_without_data(member, cuts_power=fault.kind == "replace")
-        if fault.kind not in ("move-leader", "shutdown"):
+                return self._restart_without_data(member, cuts_power=job.run is Operator.replace)
+        if job.run not in (Operator.move_leader, Operator.shut_down):
             if not cluster.names:
                 self.unsupported.append(fault)
             return None
@@ -231,7 +230,7 @@ class TestbedNemesis(SimNemesis):
         target = next((item for item in members if item.host.name in targets and item.is_running), None)
         if target is None:
             return None
-        if fault.kind == "shutdown":
+        if job.run is Operator.shut_down:
             restart = KINDS["terminate"].inject(self, replace(fault, kind="terminate"), targets)
             if restart is not None:
                 restart()
@@ -288,7 +287,7 @@ class TestbedNemesis(SimNemesis):
             HostIo(now, host, event, peer="", is_datagram=False, site=site, line=line, faults=faults)
         )
         for fault in self._take_due(host, event, peer=""):
-            cannot_fail_this_call = fault.kind in CALL_FAULTS and fault.kind not in faults
+            cannot_fail_this_call = KINDS[fault.kind].acts_on == "file call" and fault.kind not in faults
             if fault.is_before and cannot_fail_this_call:
                 continue  # it would fail a later call, and the report would name this one
             action = f"{host} calls {call} on {path}{describe_call_site(line)}"
@@ -343,7 +342,7 @@ class TestbedNemesis(SimNemesis):
     def _begin_triggered(self, fault: Fault, cause: str, caller: Process | None) -> bool:
         """Also make ``kill-process`` with the amount 0 kill the process that has caused the event."""
         self._extend_fault_phase(fault, self.sim.engine.now)
-        if fault.kind == "kill-process" and not fault.amount and caller is not None:
+        if KINDS[fault.kind].acts_on == "one program" and not fault.amount and caller is not None:
             manager = caller.host.service_manager
             if manager is not None and fault.targets == (caller.host.name,):
                 position = manager.position_of(caller)
