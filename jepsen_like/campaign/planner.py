@@ -291,12 +291,18 @@ class _Draft:
 
 def _add_calm_phase(draft: _Draft) -> None:
     """If workloads need it, let a short TTL pass without faults. Then add the first burst of each."""
-    workloads = [one for one in WORKLOADS.values() if one.needs_calm and one.name in draft.plan.workloads]
+    planned = [workload for workload in WORKLOADS.values() if workload.name in draft.plan.workloads]
+    workloads = [workload for workload in planned if workload.needs_calm]
+    if not workloads:
+        return
     kinds = [workload.bursts[0] for workload in workloads if workload.bursts]
-    if workloads:
-        draft.update(seconds=(_CALM_MS + (_BURST_MS if kinds else 0)) / 1000)
-    # A burst hits every member, so that no other member replaces the leader.
-    draft.add_faults(Fault(_CALM_MS, kind, _BURST_MS, (name,)) for kind in kinds for name in draft.members)
+    duration_ms = _CALM_MS
+    if kinds:
+        duration_ms += _BURST_MS
+    draft.update(seconds=duration_ms / 1000)
+    for kind in kinds:
+        # A burst hits every member, so that no other member replaces the leader.
+        draft.add_faults(Fault(_CALM_MS, kind, _BURST_MS, (name,)) for name in draft.members)
 
 
 def _use_peers(draft: _Draft, calm_ms: int) -> None:
