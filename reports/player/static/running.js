@@ -10,6 +10,8 @@ import { LEADER } from "./timeline.js";
 
 const MAJORITY = 3;
 const TICK_MS = 200;
+/** Parsing the core's bundle would otherwise delay the first movement. */
+const PRELOAD_DELAY_MS = 500;
 /** Limits the animation to 30 pictures per second, because the page may stay open for hours. */
 const MIN_PICTURE_MS = 30;
 /** The frames that are kept for stepping back (two minutes), and those that are computed in advance. */
@@ -104,7 +106,7 @@ export class RunningCluster {
     byId("running-play").textContent = isPlaying ? translate("❚❚ pause") : translate("▶ play");
     this.draw();
     if (isPlaying && this.board) {
-      preloadCore();
+      setTimeout(preloadCore, PRELOAD_DELAY_MS);
       this.animate(performance.now(), 0);
     }
   }
@@ -123,7 +125,7 @@ export class RunningCluster {
         this.draw();
       }
       phase = Math.min(phase, 1); // the cluster does not catch up after a slow core or a hidden tab
-      if (!prefersReducedMotion()) {
+      if (phase !== previousPhase && !prefersReducedMotion()) {
         this.board.ring.drawTimers(this.frame.members, phase);
         this.board.ring.drawMessages(this.cursor, phase, false);
       }
