@@ -337,7 +337,7 @@
 "write to the old leader": "向旧领导者写入"
 "stop the leader": "停止领导者"
 "isolate the leader": "隔离领导者"
-"repair everything": "全部修复"
+"repair all": "全部修复"
 "Servers running: {0} of 5. A new write needs a majority of 3.": "5 台服务器中有 {0} 台在运行。新的写入需要 3 台构成的多数派。"
 "{0} still acts as the leader, but it cannot reach a majority.": "{0} 仍以领导者身份工作，但无法联系到多数派。"
 "{0} is the new leader. {1} has not heard of it yet.": "{0} 是新的领导者。{1} 还不知道。"

@@ -148,19 +148,19 @@ def _move_messages(env: InteractionEnv, checkpoint: _Checkpoint) -> list[tuple[M
 
 
 def _follow_write(checkpoint: _Checkpoint, records: list[Record]) -> None:
-    """Update the client's newest write. Only the leader that has appended it responds."""
+    """Update the client's newest write. A response is shown for as long as its sender is the leader."""
     for record in records:
         if isinstance(record, Step) and isinstance(record.event, Propose) and record.effects.entries:
             entry = record.effects.entries[-1]
             checkpoint.write = _Write(record.node, entry.term, entry.index, entry_label(entry), "waiting")
             checkpoint.write_count += 1
     write = checkpoint.write
-    if write is None or write.status != "waiting":
+    if write is None:
         return
     state = checkpoint.states[write.node]
     if write.node in checkpoint.down or state.current_term != write.term:
-        checkpoint.write = replace(write, status="failed")
-    elif state.applied_index >= write.index:
+        checkpoint.write = None if write.status == "ok" else replace(write, status="failed")
+    elif write.status == "waiting" and state.applied_index >= write.index:
         checkpoint.write = replace(write, status="ok")
 
 

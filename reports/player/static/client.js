@@ -3,7 +3,7 @@
 import { element, setAttributes } from "./dom.js";
 import { clamp, coordinates, direction, pointBetween, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
-import { ARROWHEAD, CROSS } from "./messages.js";
+import { ARROWHEAD } from "./messages.js";
 
 /** In pixels. */
 const ARROW_LENGTH = 60;
@@ -21,8 +21,10 @@ function findBox(layout, place, width, height) {
   const distance = layout.extent + ARROW_LENGTH;
   const isOnRight = place.x > layout.width / 2 + 1;
   const edgeX = isOnRight ? layout.width - width - MARGIN : MARGIN;
+  const besideX = isOnRight ? place.x + distance : place.x - distance - width;
   const positions = [
-    { x: isOnRight ? place.x + distance : place.x - distance - width, y: place.y - height / 2 },
+    { x: besideX, y: place.y - height / 2 },
+    { x: besideX, y: place.hasLabelsAbove ? MARGIN : place.y },
     { x: edgeX, y: Math.min(place.y + distance, layout.height - height - MARGIN) },
     { x: edgeX, y: MARGIN },
   ];
@@ -41,12 +43,12 @@ function drawArrow(group, box, place, extent, status) {
   const tip = pointBetween(to, from, 12 / (length - extent));
   element(group, "path", { d: `M${coordinates(from)}L${coordinates(tip)}` });
   const transform = `translate(${coordinates(tip)}) rotate(${direction(from, to)})`;
-  element(group, "path", { d: status === "failed" ? CROSS : ARROWHEAD, transform });
+  element(group, "path", { d: ARROWHEAD, transform });
 }
 
 /**
  * Draw the client into an empty group, if there is space. Return the boxes that it occupies.
- * @param {[number, Phrase, string] | []} client As `StepView.client`; empty before the first request.
+ * @param {[number, Phrase, string] | []} client As `StepView.client`; empty if it is idle.
  */
 export function drawClient(group, [member, request, status = "idle"], layout) {
   const { places } = layout;
@@ -63,7 +65,7 @@ export function drawClient(group, [member, request, status = "idle"], layout) {
   lines.forEach((line, row) => {
     element(group, "text", { x: box.x + width / 2, y: box.y + (1.4 + 1.3 * row) * fontSize }, line);
   });
-  if (request) {
+  if (status === "waiting" || status === "ok") {
     drawArrow(group, box, place, layout.extent, status);
   }
   return [box];

@@ -90,6 +90,7 @@ export class MemberShape {
 
   drawTimer(elapsed, timeout) {
     const fraction = timeout ? Math.min(1, elapsed / timeout) : 0;
+    setVisible(this.timer, elapsed > 0);
     this.timer.setAttribute("stroke-dasharray", `${fraction} 1`);
   }
 }

@@ -95,6 +95,7 @@ class Curve {
         for (const shift of [distance, -distance]) {
           yield { anchor, center: { x: anchor.x + x * shift, y: anchor.y + y * shift } };
         }
+        yield { anchor, center: { x: anchor.x + Math.sign(x) * (gap + width / 2), y: anchor.y } };
       }
     }
   }

@@ -395,7 +395,9 @@ export class Player {
   /** Draw the current stop. */
   draw() {
     const { play, stop, cursor } = this;
-    const laterFields = this.isLesson ? play.stages[stop.stage].hidden : [];
+    // A question comes before the caption that introduces the fields of its stage.
+    const stage = play.stages[stop.isQuestion ? Math.max(0, stop.stage - 1) : stop.stage];
+    const laterFields = stage?.hidden ?? [];
     byId("all-fields-label").hidden = !laterFields.length;
     hideFields(byId("all-fields").checked ? [] : laterFields);
     byId("boards").classList.toggle("two", this.showsBothRuns);
@@ -489,7 +491,8 @@ export class Player {
     }
     const box = byId("what-if");
     box.replaceChildren();
-    box.hidden = !this.play.trace;
+    // The buttons use terms that a lesson has not introduced while it still hides the timers.
+    box.hidden = !this.play.trace || (isHidden("timer") && !problem);
     if (problem) {
       element(box, "p", { class: "problem" }, problem);
     }
@@ -617,6 +620,7 @@ export class Player {
     const box = byId("what-if");
     box.dataset.state = turns ? "loading" : "";
     if (turns) {
+      box.hidden = false;
       box.textContent = waitingText();
     }
   }

@@ -54,7 +54,7 @@ function actionsOf(frame) {
     "write-old": [translate("write to the old leader"), oldLeader ? [`propose ${oldLeader} ${write}`] : []],
     "stop-leader": [translate("stop the leader"), leader ? [`crash ${leader}`] : []],
     "isolate-leader": [translate("isolate the leader"), leader ? [`cut ${leader}`] : []],
-    repair: [translate("repair everything"), frame.cuts.length ? ["heal", ...restarts] : restarts],
+    repair: [translate("repair all"), frame.cuts.length ? ["heal", ...restarts] : restarts],
   };
 }
 

@@ -173,13 +173,18 @@ export class Timeline {
     return this.cutChanges.findLast((change) => change.step <= step)?.links ?? [];
   }
 
-  /** Return the newest `StepView.client` of the cluster, [] if it has none yet, or null if no step has one. */
+  /** Return the newest `StepView.client` of the cluster, [] if it is idle, or null if no step has one. */
   clientAt(step) {
     if (!this.hasClient) {
       return null;
     }
     const isChange = ({ client, kind }, index) => index <= step && (client || kind === "reset");
-    return this.steps.findLast(isChange)?.client ?? [];
+    const change = this.steps.findLastIndex(isChange);
+    const client = this.steps[change]?.client ?? [];
+    const [member, , status] = client;
+    // Otherwise, a member that has crashed since its response would seem to be responding.
+    const hasCrashed = this.steps.slice(change + 1, step + 1).some(({ downs }) => downs?.includes(member));
+    return status === "ok" && hasCrashed ? [] : client;
   }
 
   /** Return the names of the rules that are disabled after a step. */

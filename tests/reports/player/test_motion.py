@@ -34,6 +34,7 @@ stages:
     caption: Elected.
   - {{do: quietly propose 1 x=1, caption: Sent.}}
   - {{do: quietly settle, caption: Stored.}}
+  - {{do: crash 1, caption: Down.}}
 """
 
 
@@ -84,7 +85,7 @@ def test_playback_fills_timers_waits_for_the_reader_and_stops_at_a_question(
         start_manual_clock(page)
         click(page, "#play")
         assert 0 < timers_after(page, 200)[0] < timers_after(page, 200)[0] < timers_after(page, 200)[0]
-        for duration_ms, position in [(2000, "3 / 7"), (9000, "3 / 7"), (60_000, "4 / 7")]:
+        for duration_ms, position in [(2000, "3 / 8"), (9000, "3 / 8"), (60_000, "4 / 8")]:
             page.evaluate(f"advance({duration_ms})")
             assert text_of(page, "#position") == position
         assert text_of(page, "#play") == "▶ play"
@@ -103,6 +104,8 @@ def test_client_is_drawn_and_hidden_fields_appear_on_request(page: Browser, run:
         assert each(page, labels) == ["term 1", "leader", "append 2", "append 2"]
         click(page, "#forward")
         assert each(page, ".client-box text") == ["client", "x=1", "done"]
+        click(page, "#forward")
+        assert each(page, ".client-box text") == ["client"]
 
 
 def test_first_page_moves_without_a_core_unless_motion_is_reduced(
