@@ -22,27 +22,6 @@ def _ids(cluster_id: int, member_id: int) -> bytes:
     return cluster + member
 
 
-def _header(ids: bytes, revision: int, raft_term: int) -> bytes:
-    body = ids
-    if revision:
-        body += _REVISION + encode_varint(revision)
-    if raft_term:
-        body += _TERM + encode_varint(raft_term)
-    return b"\x0a" + encode_varint(len(body)) + body
-
-
-def response_header(cluster_id: int, member_id: int, revision: int, raft_term: int) -> bytes:
-    """Encode field 1 of a response: tag, length and the ``ResponseHeader`` message.
-
-    Args:
-        cluster_id: unsigned 64-bit; 0 is omitted, like every zero in proto3.
-        member_id: unsigned 64-bit.
-        revision: signed 64-bit; 0 means no revision, and -1 occurs in the response for a compacted one.
-        raft_term: unsigned 64-bit.
-    """
-    return _header(_ids(cluster_id, member_id), revision, raft_term)
-
-
 class HeaderPrefix:
     """Header encoder for one member. Encodes the IDs once and caches the last header.
 
@@ -53,13 +32,18 @@ class HeaderPrefix:
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
         self._ids = _ids(cluster_id, member_id)
-        self._revision = 0
+        self._revision: int | None = None
         self._term = 0
         self._term_field = b""
-        self._last_header = _header(self._ids, 0, 0)
+        self._last_header = b""
 
     def encode(self, revision: int, raft_term: int) -> bytes:
-        """Return the same bytes as ``response_header`` with this member's IDs."""
+        """Encode field 1 of a response: tag, length and the ``ResponseHeader`` message.
+
+        Args:
+            revision: signed 64-bit; 0 means no revision, and -1 occurs in the response for a compacted one.
+            raft_term: unsigned 64-bit, as the IDs are.
+        """
         if revision != self._revision or raft_term != self._term:
             if raft_term != self._term:
                 self._term_field = _TERM + encode_varint(raft_term) if raft_term else b""

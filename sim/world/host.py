@@ -119,8 +119,6 @@ class Host:
         self.has_rebooted = False  # it has lost power since it last assigned a PID
         self.start_count = 0
         self.next_port = 32_768
-        self.disk_operations = 0
-        self.network_operations = 0
         self.points: dict[str, int] = {}  # the hits of each failpoint and coverage mark
         self.lines: deque[LogLine] = deque(maxlen=_MAX_LOG_LINES)  # most recent log lines of all processes
         self._deferred: dict[DeferredWakeup, None] = {}
@@ -294,9 +292,8 @@ class Process:
             raise ProcessDied(self.host.name)
 
     def disk_operation(self) -> None:
-        """Count a disk operation and check for a crash. Call this before every disk operation."""
+        """Check for a crash. Call this before every disk operation."""
         host = self.host
-        host.disk_operations += 1
         if host._armed:
             host.reached("disk")
         if not self.alive:
@@ -318,9 +315,8 @@ class Process:
         self.disk_operation()
 
     def network_operation(self) -> None:
-        """Count a network operation and check for a crash. Call this before every network operation."""
+        """Check for a crash. Call this before every network operation."""
         host = self.host
-        host.network_operations += 1
         if host._armed:
             host.reached("network")
         if not self.alive:
