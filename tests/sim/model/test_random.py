@@ -275,7 +275,7 @@ def test_command_finds_bug_and_prints_replay_command() -> None:
     again = CliRunner().invoke(command, [*args[2:], "--json"])
     assert again.exit_code == 1
     assert json.loads(again.stdout)["violation"] == row["violation"]
-    shipped = CliRunner().invoke(command, [*args[5:], "--json"])
+    shipped = CliRunner().invoke(command, [*args[4:], "--json"])
     assert shipped.exit_code == 0
 
 
