@@ -440,7 +440,7 @@ class _Member:
         )
         timed_paths = services.timed_paths
         durations = CallDurations(world)
-        services.console.overview.request_durations = partial(durations.merged, timed_paths)
+        services.health_monitor.reporter.request_durations = partial(durations.merged, timed_paths)
         self._client_http = make_http1_handler(
             node,
             config,

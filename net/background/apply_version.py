@@ -1,6 +1,6 @@
 """Activate the newest apply version (``core.apply_version``) that every member supports.
 
-Each member announces the versions of its running build in response to a peer call. The leader polls all
+Each member announces the versions of its running build in its report. The leader polls all
 members, learners included, while it could apply a newer version than the active one. Announcements are not
 stored, because a member that is down may come back with an older build: an unreachable member blocks the
 activation until it responds or is removed.
@@ -10,19 +10,17 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
 from tercet.core import apply_version
 from tercet.core.apply_version import describe, encode_activation
 from tercet.core.command import Command
 from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.node.node import Node
 from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.node.reports import INTERNALS, gather_reports
 
 from ..world import World
-from .version_monitor import call_other_members
 
-_METHOD: Final = "apply_versions"
 #: Seconds between two checks of this member's own state.
 POLL_SECONDS: Final = 0.1
 #: Additional seconds that a leader waits after a poll that activated nothing.
@@ -30,7 +28,7 @@ RETRY_SECONDS: Final = 0.5
 
 
 class ApplyVersionMonitor:
-    """Announces this member's apply versions, logs the active one, and raises it while this member leads.
+    """Logs the active apply version, and raises it while this member leads.
 
     Args:
         limit: the newest version to announce (``--max-apply-version``); 0: the newest that is supported.
@@ -39,13 +37,11 @@ class ApplyVersionMonitor:
     OPTIONAL_TASKS = ("run",)
 
     def __init__(self, world: World, node: Node, peer_calls: PeerCalls, limit: int = 0) -> None:
-        """Determine the range of versions to announce, and register the peer call that reports it."""
         self._world = world
         self._node = node
         self._peer_calls = peer_calls
-        self._own_versions = _supported_up_to(limit)
+        self._own_versions = supported_up_to(limit)
         self._logged_blockers: list[str] = []
-        peer_calls.register(_METHOD, self._announce)
 
     async def run(self) -> None:
         """Run until the newest version that this build supports is active."""
@@ -67,13 +63,12 @@ class ApplyVersionMonitor:
                     await self._world.clock.sleep(RETRY_SECONDS)
             await self._world.clock.sleep(POLL_SECONDS)
 
-    async def _announce(self, payload: bytes) -> bytes:
-        return msgspec.msgpack.encode((self._own_versions[0], self._own_versions[-1]))
-
     async def _activate(self, active: int) -> bool:
         """Poll the members and propose the newest common version; return whether that entry was applied."""
-        responses = await call_other_members(self._node, self._peer_calls, _METHOD)
-        announced = {member_id: _decode(response) for member_id, response in responses.items()}
+        peers = self._node.peer_ids()
+        timeout = self._node.limits.request_timeout  # a learner may be farther away than any voter
+        reports = await gather_reports(self._peer_calls, peers, INTERNALS, timeout)
+        announced = {peer: _versions_in(reports.get(peer)) for peer in peers}
         announced[self._node.member_id] = self._own_versions
         newest = _newest_common(self._own_versions, announced)
         if newest is None or newest <= active:
@@ -102,7 +97,7 @@ class ApplyVersionMonitor:
             )  # fmt: skip
 
 
-def _supported_up_to(limit: int) -> range:
+def supported_up_to(limit: int) -> range:
     """Return the versions that this build supports, without those above ``limit``. 0 means no limit."""
     supported = apply_version.SUPPORTED
     if not limit:
@@ -120,10 +115,7 @@ def _newest_common(own: range, announced: dict[int, range]) -> int | None:
     return None
 
 
-def _decode(response: bytes | None) -> range:
-    """Return the announced versions; empty if the member did not respond or the response is malformed."""
-    try:
-        oldest, newest = msgspec.msgpack.decode(response or b"", type=tuple[int, int])
-    except msgspec.MsgspecError:
-        return range(0)
-    return range(oldest, newest + 1)
+def _versions_in(report: MemberReport | None) -> range:
+    """Return the announced versions; empty if the member did not respond or has announced none."""
+    versions = report.internals.apply_versions if report else ()
+    return range(versions[0], versions[-1] + 1) if versions else range(0)

@@ -8,22 +8,20 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
 import trio
 
-from tercet.core.rpc_errors import RpcError
 from tercet.net.node.node import Node
 from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.node.reports import INTERNALS, gather_reports
 
 from ..world import World
 
-_METHOD: Final = "wall_clock"
 #: A larger difference between two wall clocks is logged.
 DIFFERENCE_SECONDS_MAX: Final = 1.0  # Fixed: as in etcd. The round trip does not count toward it.
 
 
 class ClockCheck:
-    """Reports this member's wall clock, and polls those of the others while this member is the leader.
+    """Polls the wall clocks of the other members while this member is the leader.
 
     Args:
         seconds: The polling interval, which also limits the rate of the warnings.
@@ -34,7 +32,6 @@ class ClockCheck:
         self._node = node
         self._peer_calls = peer_calls
         self._seconds = seconds
-        peer_calls.register(_METHOD, self._serve_time)
 
     async def run(self) -> None:
         """Compare the clocks periodically until cancelled."""
@@ -43,24 +40,19 @@ class ClockCheck:
             if not self._node.is_leader:
                 continue
             async with trio.open_nursery() as nursery:
-                for member in self._node.members():
-                    if member.id != self._node.member_id:
-                        nursery.start_soon(self._compare, member.id)
-
-    async def _serve_time(self, payload: bytes) -> bytes:
-        return msgspec.msgpack.encode(self._world.clock.wall())
+                # Each peer is polled separately, so that a slow one does not hide the drift of another.
+                for peer in self._node.peer_ids():
+                    nursery.start_soon(self._compare, peer)
 
     async def _compare(self, member_id: int) -> None:
         """Read a member's wall clock, and warn if it is too far from any time during the call."""
         clock = self._world.clock
         sent_at = clock.wall()
-        try:
-            response = await self._peer_calls.call_member(
-                member_id, _METHOD, b"", self._node.limits.peer_timeout
-            )
-            peer_time = msgspec.msgpack.decode(response, type=float)
-        except (RpcError, msgspec.MsgspecError):
+        timeout = self._node.limits.peer_timeout
+        report = (await gather_reports(self._peer_calls, [member_id], INTERNALS, timeout)).get(member_id)
+        if report is None or not report.internals.wall_time_ns:
             return  # the transport logs an unreachable member
+        peer_time = report.internals.wall_time_ns / 1e9
         # The member read its clock at some time during the call, so a slow link proves no difference.
         closest_local_time = min(max(peer_time, sent_at), clock.wall())
         difference = peer_time - closest_local_time

@@ -1,6 +1,6 @@
 """Keep the cluster version at the lowest version of any member, or at the target of a downgrade.
 
-Each member reports its version through the peer call ``version``. The leader polls only while its own version
+Each member's report (``net.node.reports``) has its version. The leader polls only while its own version
 differs from the cluster's or a downgrade is in progress. The version changes only if every member responds,
 learners included, because an unreachable member may run an older version. A downgrade ends when no member is
 newer than its target.
@@ -8,40 +8,15 @@ newer than its target.
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-import trio
-
 from tercet.core.machine import Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.versions import minor_version
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.net.node.node import Node
 from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.node.reports import BASIC, gather_reports
 
 from ..world import World
-
-_METHOD = "version"
-
-
-async def call_other_members(member: Node, peer_calls: PeerCalls, method: str) -> dict[int, bytes | None]:
-    """Call ``method`` on all other members concurrently, learners included.
-
-    Returns:
-        The responses by member id; None for a call that failed or took longer than the request timeout.
-    """
-    other_ids = [other.id for other in member.machine.members.all() if other.id != member.member_id]
-    responses: dict[int, bytes | None] = dict.fromkeys(other_ids)
-    timeout = member.limits.request_timeout  # a learner may be farther away than any voter
-
-    async def call(member_id: int) -> None:
-        with suppress(RpcError):
-            responses[member_id] = await peer_calls.call_member(member_id, method, b"", timeout)
-
-    async with trio.open_nursery() as nursery:
-        for member_id in other_ids:
-            nursery.start_soon(call, member_id)
-    return responses
 
 
 class VersionMonitor:
@@ -60,7 +35,6 @@ class VersionMonitor:
         self._peer_calls = peer_calls
         self._reported_version = reported
         self._seconds = seconds
-        peer_calls.register(_METHOD, self._serve_version)
 
     async def run(self) -> None:
         """Check the members' versions periodically until cancelled."""
@@ -107,13 +81,12 @@ class VersionMonitor:
         fields = {"from": before, "to": after}
         self._world.probe.log("info", "updated cluster version", **fields)
 
-    async def _serve_version(self, payload: bytes) -> bytes:
-        return self._reported_version.encode()
-
     async def _query_members(self) -> list[tuple[int, int]] | None:
         """Return every member's version, or None if any member fails to report one."""
-        responses = await call_other_members(self._node, self._peer_calls, _METHOD)
-        texts = [(response or b"").decode("ascii", "replace") for response in responses.values()]
+        peers = self._node.peer_ids()
+        timeout = self._node.limits.request_timeout  # a learner may be farther away than any voter
+        reports = await gather_reports(self._peer_calls, peers, BASIC, timeout)
+        texts = [reports[peer].etcd_version if peer in reports else "" for peer in peers]
         versions = []
         for text in (self._reported_version, *texts):
             version = minor_version(text)

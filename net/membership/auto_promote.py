@@ -22,20 +22,20 @@ Source: the stabilization time of Consul's autopilot, and section 4.2.1 of Ongar
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
-import trio
 
 from tercet.core import lifecycle, rpc_errors
 from tercet.core.members import MEMBERSHIP_CHANGING, MemberCommand, conditional_change
 from tercet.core.raft.proposals import change_pending
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
+from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 
 from ..node.future import wait_for
 from ..node.node import Node
 from ..node.peer_calls import PeerCalls
+from ..node.reports import ReportQuery, gather_reports
 from ..world import World
 
 #: The period for which a learner must have been healthy, in election timeouts.
@@ -45,16 +45,7 @@ JOINING_ELECTION_TIMEOUTS: Final = 2
 #: Frequent polls notice an outage that is too short to close a connection.
 _POLLS_PER_ELECTION_TIMEOUT: Final = 4
 
-_STATUS_METHOD: Final = "member/voter-status"
 _PROMOTE_METHOD: Final = "member/auto-promote"
-
-
-class _VoterStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A voter's response to a poll. The request is a list of member IDs."""
-
-    commit_index: int
-    #: For each of those members that the voter is connected to: since when, on the voter's monotonic clock.
-    connected_since: dict[int, float]
 
 
 class _Promotion(msgspec.Struct, frozen=True, array_like=True):
@@ -67,8 +58,8 @@ class _Promotion(msgspec.Struct, frozen=True, array_like=True):
 class _Connections(NamedTuple):
     """When the learner and a voter connected to each other, each on its own monotonic clock."""
 
-    to_voter: float
-    from_voter: float
+    to_voter: float  # seconds
+    from_voter: int  # nanoseconds
 
 
 class _CommitSample(NamedTuple):
@@ -104,7 +95,7 @@ class AutoPromoter:
     def __init__(
         self, world: World, node: Node, peer_calls: PeerCalls, election_timeout: float, *, has_peers: bool
     ) -> None:
-        """Register the peer calls with which learners poll this member and request their promotion."""
+        """Register the peer call with which learners request their promotion."""
         self._clock = world.clock
         self._probe = world.probe
         self._node = node
@@ -120,7 +111,6 @@ class AutoPromoter:
         self._healthy_since = 0.0  # monotonic seconds
         self._logged_reason = ""
         self._is_promoting = False  # as the leader, this member is serving a learner's request
-        peer_calls.register(_STATUS_METHOD, self._serve_status)
         peer_calls.register(_PROMOTE_METHOD, self._promote_as_leader)
 
     # On the learner.
@@ -130,10 +120,11 @@ class AutoPromoter:
         started_at = self._clock.monotonic()
         while self._node.is_learner:
             voters = self._voters()
-            statuses = await self._poll(voters)
+            query = ReportQuery(with_internals=True, connections_to=(self._node.member_id, *voters))
+            reports = await gather_reports(self._peer_calls, voters, query, self._election_timeout)
             try:
-                self._record_commit_index(statuses)
-                connections = self._check_connections(voters, statuses)
+                self._record_commit_index(reports)
+                connections = self._check_connections(voters, reports)
                 self._check_lag()
             except _Unhealthy as problem:
                 self._healthy_connections = {}
@@ -151,42 +142,28 @@ class AutoPromoter:
     def _voters(self) -> tuple[int, ...]:
         return tuple(sorted(voter.id for voter in self._node.machine.members.voters()))
 
-    async def _poll(self, voters: tuple[int, ...]) -> dict[int, _VoterStatus]:
-        """Return the status of each voter that responds within an election timeout."""
-        request = msgspec.msgpack.encode((self._node.member_id, *voters))
-        statuses: dict[int, _VoterStatus] = {}
-
-        async def call(voter: int) -> None:
-            with suppress(RpcError, msgspec.DecodeError):
-                response = await self._peer_calls.call_member(
-                    voter, _STATUS_METHOD, request, self._election_timeout
-                )
-                statuses[voter] = msgspec.msgpack.decode(response, type=_VoterStatus)
-
-        async with trio.open_nursery() as nursery:
-            for voter in voters:
-                nursery.start_soon(call, voter)
-        return statuses
-
     def _check_connections(
-        self, voters: tuple[int, ...], statuses: dict[int, _VoterStatus]
+        self, voters: tuple[int, ...], reports: dict[int, MemberReport]
     ) -> dict[int, _Connections | None]:
         """Return the connections by voter, with None for a voter that is down, or raise ``_Unhealthy``."""
+        connected_since = {
+            (voter, connection.member_id): connection.since_ns
+            for voter, report in reports.items()
+            for connection in report.internals.connections
+        }
         connections: dict[int, _Connections | None] = {}
         unconnected_voters = []
         for voter in voters:
             to_voter = self._node.connected_since(voter)
-            from_voter = None
-            if voter in statuses:
-                from_voter = statuses[voter].connected_since.get(self._node.member_id)
-            is_reached_by_voters = any(voter in status.connected_since for status in statuses.values())
+            from_voter = connected_since.get((voter, self._node.member_id))
+            is_reached_by_voters = any((other, voter) in connected_since for other in reports)
             if to_voter is not None and from_voter is not None:
                 connections[voter] = _Connections(to_voter, from_voter)
             elif to_voter is not None or is_reached_by_voters:  # it is live, but not fully connected
                 unconnected_voters.append(voter)
             else:
                 connections[voter] = None
-        has_quorum_responded = len(statuses) > len(voters) // 2
+        has_quorum_responded = len(reports) > len(voters) // 2
         if not has_quorum_responded:
             # The voters that seem to be down may be a quorum on the other side of a partition.
             unconnected_voters = [voter for voter in voters if connections.get(voter) is None]
@@ -197,10 +174,10 @@ class AutoPromoter:
             )
         return connections
 
-    def _record_commit_index(self, statuses: dict[int, _VoterStatus]) -> None:
+    def _record_commit_index(self, reports: dict[int, MemberReport]) -> None:
         """Add a sample, and drop all but the newest of those that are an election timeout old."""
         now = self._clock.monotonic()
-        commit_index = max((status.commit_index for status in statuses.values()), default=0)
+        commit_index = max((report.commit_index for report in reports.values()), default=0)
         samples = self._commit_samples
         samples.append(_CommitSample(now, commit_index))
         while len(samples) > 1 and now - samples[1].polled_at >= self._election_timeout:
@@ -257,17 +234,7 @@ class AutoPromoter:
             self._logged_reason = reason
             self._probe.log("warn", "not promoting local member yet", reason=reason, **fields)
 
-    # On the voters.
-
-    async def _serve_status(self, payload: bytes) -> bytes:
-        """Respond to a learner's poll with an encoded ``_VoterStatus``."""
-        # The request names the members, because a voter that lags may not know the learner yet.
-        connected_since = {}
-        for member_id in msgspec.msgpack.decode(payload, type=list[int]):
-            since = self._node.connected_since(member_id)
-            if since is not None:
-                connected_since[member_id] = since
-        return msgspec.msgpack.encode(_VoterStatus(self._node.commit_index, connected_since))
+    # On the leader.
 
     async def _promote_as_leader(self, payload: bytes) -> bytes:
         """Promote a learner, unless the voters have changed since its poll or are about to change."""

@@ -538,6 +538,10 @@ class Node:
                 return progress.match_index
         return None
 
+    def peer_ids(self) -> list[int]:
+        """Return the IDs of all other members, learners included."""
+        return [member.id for member in self.members() if member.id != self.member_id]
+
     def connected_since(self, member_id: int) -> float | None:
         """Return the monotonic time at which the member connected, or None if it is disconnected."""
         return self._outbox.connected_since(member_id)

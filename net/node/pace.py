@@ -1,6 +1,6 @@
 """Track whether a leader commits its entries, and whether the other members keep up with it.
 
-The results feed the leader's fitness and its health report (``net.server.health_monitor``). Time is counted
+The results feed the leader's fitness and its health report (``net.server.reporter``). Time is counted
 in ticks, so that a member that was paused does not blame the others.
 """
 

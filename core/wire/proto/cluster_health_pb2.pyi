@@ -66,12 +66,16 @@ Global___IncarnationResponse: _TypeAlias = IncarnationResponse  # noqa: Y015
 class ReportsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_DETAILS_FIELD_NUMBER: _builtins.int
+    with_details: _builtins.bool
     def __init__(
         self,
+        *,
+        with_details: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_details", b"with_details"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -103,7 +107,7 @@ Global___ReportsResponse: _TypeAlias = ReportsResponse  # noqa: Y015
 
 @_typing.final
 class MemberReport(_message.Message):
-    """What one member knows without sending a message."""
+    """What one member knows without sending a message. Readers must accept that any field is missing."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -117,6 +121,11 @@ class MemberReport(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     IS_SPLIT_FIELD_NUMBER: _builtins.int
+    COMMIT_INDEX_FIELD_NUMBER: _builtins.int
+    ETCD_VERSION_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
+    INTERNALS_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     IS_CLUSTER_FULL_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
     LAGGING_FIELD_NUMBER: _builtins.int
@@ -132,6 +141,11 @@ class MemberReport(_message.Message):
     """the ID of its history; 0 if it knows none"""
     is_split: _builtins.bool
     """it is in contact with another incarnation that has a leader"""
+    commit_index: _builtins.int
+    etcd_version: _builtins.str
+    """the release that it reports to clients"""
+    load: _builtins.bytes
+    """histograms for the console, in JSON"""
     is_cluster_full: _builtins.bool
     """Only a leader sets the remaining fields.
     no quorum has disk space
@@ -150,6 +164,12 @@ class MemberReport(_message.Message):
     def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the members to which it is connected"""
 
+    @_builtins.property
+    def details(self) -> Global___MemberDetails:
+        """These are set only on request, and never in a relayed report. Only members can request the last two."""
+
+    @_builtins.property
+    def internals(self) -> Global___MemberInternals: ...
     @_builtins.property
     def silent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the members that do not respond to it"""
@@ -171,15 +191,110 @@ class MemberReport(_message.Message):
         problem: _builtins.str = ...,
         incarnation: _builtins.int = ...,
         is_split: _builtins.bool = ...,
+        commit_index: _builtins.int = ...,
+        etcd_version: _builtins.str = ...,
+        details: Global___MemberDetails | None = ...,
+        internals: Global___MemberInternals | None = ...,
+        load: _builtins.bytes = ...,
         is_cluster_full: _builtins.bool = ...,
         silent: _abc.Iterable[_builtins.int] | None = ...,
         lagging: _abc.Iterable[_builtins.int] | None = ...,
         is_commit_stalled: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "internals", b"internals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "incarnation", b"incarnation", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "is_split", b"is_split", "lagging", b"lagging", "leader", b"leader", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "commit_index", b"commit_index", "details", b"details", "etcd_version", b"etcd_version", "incarnation", b"incarnation", "internals", b"internals", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "is_split", b"is_split", "lagging", b"lagging", "leader", b"leader", "load", b"load", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberReport: _TypeAlias = MemberReport  # noqa: Y015
+
+@_typing.final
+class MemberDetails(_message.Message):
+    """What `tercet top` and the console show to any user. Sizes are in bytes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    DB_SIZE_FIELD_NUMBER: _builtins.int
+    DB_IN_USE_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    """of Tercet"""
+    revision: _builtins.int
+    db_size: _builtins.int
+    db_in_use: _builtins.int
+    quota: _builtins.int
+    """0 if unlimited"""
+    def __init__(
+        self,
+        *,
+        version: _builtins.str = ...,
+        revision: _builtins.int = ...,
+        db_size: _builtins.int = ...,
+        db_in_use: _builtins.int = ...,
+        quota: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["db_in_use", b"db_in_use", "db_size", b"db_size", "quota", b"quota", "revision", b"revision", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberDetails: _TypeAlias = MemberDetails  # noqa: Y015
+
+@_typing.final
+class MemberInternals(_message.Message):
+    """What the background tasks of other members poll."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WALL_TIME_NS_FIELD_NUMBER: _builtins.int
+    APPLY_VERSIONS_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    wall_time_ns: _builtins.int
+    """since the Unix epoch"""
+    @_builtins.property
+    def apply_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """consecutive, oldest first"""
+
+    @_builtins.property
+    def connections(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerConnection]: ...
+    def __init__(
+        self,
+        *,
+        wall_time_ns: _builtins.int = ...,
+        apply_versions: _abc.Iterable[_builtins.int] | None = ...,
+        connections: _abc.Iterable[Global___PeerConnection] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_versions", b"apply_versions", "connections", b"connections", "wall_time_ns", b"wall_time_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberInternals: _TypeAlias = MemberInternals  # noqa: Y015
+
+@_typing.final
+class PeerConnection(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    SINCE_NS_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.int
+    since_ns: _builtins.int
+    """on the monotonic clock of the reporting member"""
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.int = ...,
+        since_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_id", b"member_id", "since_ns", b"since_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerConnection: _TypeAlias = PeerConnection  # noqa: Y015

@@ -23,7 +23,12 @@ from rich.text import Text
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import USER_EMPTY, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsRequest, ReportsResponse
+from tercet.core.wire.proto.cluster_health_pb2 import (
+    MemberDetails,
+    MemberReport,
+    ReportsRequest,
+    ReportsResponse,
+)
 from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
@@ -171,7 +176,7 @@ class StatusPoller:
         path = "/tercetpb.ClusterHealth/Reports"
         timeout = self._settings.command_timeout + GATHER_SECONDS
         try:
-            return self._call(urls, path, ReportsRequest(), ReportsResponse, timeout).reports
+            return self._call(urls, path, ReportsRequest(with_details=True), ReportsResponse, timeout).reports
         except TercetError:
             return ()
 
@@ -274,22 +279,27 @@ def render(status: ClusterStatus) -> Group:
     for name in ("member", "role", "log", "term", "database", "version", "client"):
         table.add_column(name, no_wrap=name != "client")
     newest = max((state.raftIndex for state in status.states.values()), default=0)
-    states = dict(status.states)
-    without_port = {member.ID for member in status.members if not member.clientURLs}
-    for report in status.reports:
-        if report.member_id in without_port:
-            relayed = rpc.StatusResponse(raftTerm=report.term, raftAppliedIndex=report.applied_index)
-            states[report.member_id] = relayed
+    reports = _shown_reports(status)
     for member in status.members:
-        table.add_row(*_row(member, states.get(member.ID), health.leader, newest))
+        state = status.states.get(member.ID, rpc.StatusResponse())
+        alarms = [name for raised_by, name in _alarms(state) if raised_by == member.ID]
+        table.add_row(*_row(member, reports.get(member.ID), alarms, health.leader, newest))
     causes = (
         Text(f"{member.name or format(member.ID, 'x')}: {status.errors[member.ID]}", "red")
         for member in status.members
-        if member.ID in status.errors and member.ID not in states
+        if member.ID in status.errors and member.ID not in reports
     )
     return Group(
         Text.assemble((health.summary, f"bold {_color(health)}"), (writes, "dim")), Text(), table, *causes
     )
+
+
+def _shown_reports(status: ClusterStatus) -> dict[int, MemberReport]:
+    """Return the fullest report of each member, except those whose client port does not respond."""
+    reports = [*_reports_from_status(status.states), *status.reports]
+    reports.sort(key=lambda report: report.HasField("details"))  # a relayed report has none
+    shown = {member.ID for member in status.members if member.ID in status.states or not member.clientURLs}
+    return {report.member_id: report for report in reports if report.member_id in shown}
 
 
 def _color(health: Health) -> str:
@@ -311,6 +321,8 @@ def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[Membe
             applied_index=state.raftAppliedIndex,
             alarms=[name for _, name in _alarms(state)],
             problem=BEHIND if newest - state.raftAppliedIndex > _ETCD_LAG_MAX else "",
+            etcd_version=state.version,
+            details=MemberDetails(db_size=state.dbSize),
         )
         for member_id, state in states.items()
     ]
@@ -323,29 +335,28 @@ def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:
 
 
 def _row(
-    member: rpc.Member, state: rpc.StatusResponse | None, leader: int, newest: int
+    member: rpc.Member, report: MemberReport | None, alarms: list[str], leader: int, newest: int
 ) -> Sequence[str | Text]:
-    """Return a member's cells. ``state`` None: it is unreachable. ``newest``: the highest commit index."""
+    """Return a member's cells. ``report`` None: it is unreachable. ``newest``: the highest commit index."""
     name = member.name or f"{member.ID:x}"
     url = next(iter(member.clientURLs), "")
-    if state is None:
+    if report is None:
         return Text(name, "red"), Text("unreachable", "bold red"), "", "", "", "", Text(url, "dim")
     if leader == member.ID:
         role = "leader"
     else:
         role = "learner" if member.isLearner else "follower"
-    behind = newest - state.raftAppliedIndex
+    behind = newest - report.applied_index
     is_lagging = behind > _SHOWN_LAG_MIN
-    log = Text(f"{behind:,} behind", "yellow") if is_lagging else Text(f"{state.raftAppliedIndex:,}")
-    alarms = [name for raised_by, name in _alarms(state) if raised_by == member.ID]
-    size = Text(f"{state.dbSize / 1e6:,.1f} MB", "bold red" if alarms else "")
+    log = Text(f"{behind:,} behind", "yellow") if is_lagging else Text(f"{report.applied_index:,}")
+    size = Text(style="bold red" if alarms else "")
+    if report.HasField("details"):
+        size.append(f"{report.details.db_size / 1e6:,.1f} MB")
     if alarms:
         size.append(" " + ", ".join(alarms))
-    if not url:  # its report, which another member has relayed, has no size
-        size = Text()
-        url = "no client port"
     bold = "bold" if role == "leader" else ""
-    return Text(name, bold), Text(role, bold), log, str(state.raftTerm), size, state.version, Text(url, "dim")
+    client = Text(url or "no client port", "dim")
+    return Text(name, bold), Text(role, bold), log, str(report.term), size, report.etcd_version, client
 
 
 @click.command("top")

@@ -93,7 +93,7 @@ class Console:
         self._authenticator = authenticator
         self._enabled = config.enable_ui
         self._has_v2 = config.enable_v2
-        self.overview = Overview(world, parts, config, health_monitor)
+        self.overview = Overview(parts.node, health_monitor)
         self._recordings = Recordings(world, parts)
         #: Creates the trace player on first use; None if no player is available.
         self.player: Callable[[], Player] | None = None

@@ -217,7 +217,7 @@ class Handlers:
         if request.path == "/report" and self._health_monitor is not None:
             if request.method != "GET":
                 return _method_not_allowed("GET")
-            return Response(200, [JSON], MessageToJson(self._health_monitor.own_report()).encode())
+            return Response(200, [JSON], MessageToJson(self._health_monitor.reporter.own_report()).encode())
         if request.path == "/members":
             if request.method != "GET":
                 return _method_not_allowed("GET")

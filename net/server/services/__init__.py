@@ -18,6 +18,7 @@ from ..console.handler import Console
 from ..diagnostics.recorder import RequestRecorder
 from ..health_monitor import HealthMonitor
 from ..read_scheduler import ReadScheduler
+from ..reporter import Reporter
 from ..traffic.monitor import TrafficMonitor
 from .auth import AuthService
 from .base import ResponseWriter
@@ -101,7 +102,7 @@ class Services:
         world.request_memory.is_authenticated = authenticator.is_known
         self.request_recorder = RequestRecorder(world, node, config, authenticator)
         self.traffic = TrafficMonitor(world, authenticator.name_of, self.request_recorder)
-        self.health_monitor = HealthMonitor(world.clock, parts)
+        self.health_monitor = HealthMonitor(world.clock, parts, Reporter(world, parts, config))
         self.console = Console(
             world, parts, config, authenticator, self.health_monitor, self.request_recorder
         )

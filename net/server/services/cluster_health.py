@@ -7,6 +7,7 @@ from typing import Final
 from tercet.core.wire.proto import cluster_health_pb2 as rpc
 
 from ...node.node import Node
+from ...node.reports import ReportQuery
 from ..health_monitor import HealthMonitor
 from .caller import Caller
 from .declare import Access, unary
@@ -26,7 +27,8 @@ class ClusterHealthService:
     @unary(_PATH, access=Access.USER, on_learner=True, may_block=True, calls_max=_CALLS_MAX)
     async def reports(self, request: rpc.ReportsRequest, caller: Caller) -> rpc.ReportsResponse:
         """Respond with new reports. A cached one could let a rolling restart stop a second member."""
-        return rpc.ReportsResponse(reports=await self._monitor.gather())
+        query = ReportQuery(with_details=request.with_details)
+        return rpc.ReportsResponse(reports=await self._monitor.gather(query))
 
     @unary("/tercetpb.ClusterHealth/Incarnation", access=Access.ANYONE, on_learner=True, may_block=True)
     async def incarnation(self, request: rpc.IncarnationRequest, caller: Caller) -> rpc.IncarnationResponse:

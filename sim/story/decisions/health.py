@@ -46,8 +46,8 @@ def _members_grouped_by_hash(log: DecisionLog, comparison: _Comparison) -> str:
     return " / ".join(" ".join(sorted(names)) for names in members_by_hash.values())
 
 
-@_PEERS.describes(HealthMonitor, "health")
-def _assessment(log: DecisionLog, monitor: HealthMonitor) -> Description:
+@_PEERS.describes(HealthMonitor, "health_from")
+def _assessment(log: DecisionLog, monitor: HealthMonitor, reports: object) -> Description:
     """Describe a member's assessment of the cluster, whenever its summary has changed."""
     outcome = yield
     health = outcome.value

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 import pytest
 
 from tercet.core import rpc_errors
@@ -11,6 +9,7 @@ from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
+from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsResponse
 from tercet.net.background.version_monitor import VersionMonitor
 from tercet.net.node.node import Limits
 from tercet.net.world import World
@@ -27,20 +26,19 @@ class Member:
         self.limits = Limits(max_request_bytes=1, request_timeout=7.0, peer_timeout=1.0)
         self.machine = Machine()
         self.machine.members.load([MemberView(i, "", (), (), i == 3) for i in (1, 2, 3)], [])
-        self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self.others = dict(zip((2, 3), others, strict=True))
         self.call_count = 0
 
-    def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        self.calls[method] = handler
+    def peer_ids(self) -> list[int]:
+        return list(self.others)
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
         self.call_count += 1
         found = self.others[member_id]
         if found is None:
             raise rpc_errors.TIMEOUT.fresh()
-        assert method == "version"
-        return found.encode()
+        report = MemberReport(member_id=member_id, etcd_version=found)
+        return ReportsResponse(reports=[report]).SerializeToString()
 
     async def propose_and_wait(self, kind: int, payload: bytes) -> object:
         data = encode_command(Command(kind), 1, 1, payload)
@@ -57,7 +55,6 @@ def run_monitor(
         member = Member(others)
         member.is_leader = leads
         monitor = VersionMonitor(world, member, member, ours, 5.0)
-        assert await member.calls["version"](b"") == ours.encode()
         now = internal.ClusterVersion(version="3.4.0").SerializeToString()
         await member.propose_and_wait(Command.CLUSTER_VERSION, now)
         if target:
@@ -75,7 +72,7 @@ def test_cluster_version_rises_once_all_members_are_upgraded() -> None:
     assert run_monitor("3.6.0", ("3.5.0", "3.6.1")) == ("3.5.0", "", 2)
 
 
-@pytest.mark.parametrize("other", ["3.4.35", None, "nonsense"])
+@pytest.mark.parametrize("other", ["3.4.35", None, "", "nonsense"])
 def test_older_or_unresponsive_member_blocks_the_upgrade(other: str | None) -> None:
     assert run_monitor("3.5.2", ("3.5.0", other)) == ("3.4.0", "", 2)
 

@@ -108,7 +108,7 @@ def test_working_cluster_survives_a_recovery_at_a_stored_address() -> None:
         assert all(map(sim.running, cluster.names))
         await put(cluster, "n2", b"original")
         assert all(warnings_of(sim, name, "another incarnation") for name in cluster.names)
-        reports = [services.health_monitor.own_report() for services in cluster.services.values()]
+        reports = [services.health_monitor.reporter.own_report() for services in cluster.services.values()]
         health = assess(cluster.member_ids(), (), reports)
         assert health.state is State.SPLIT and not health.accepts_writes
         assert "(n1; n2, n3, n4, n5)" in health.summary

@@ -143,11 +143,11 @@ def test_leader_is_not_stalled_from_the_moment_at_which_it_commits() -> None:
         await harness.sim.sleep(4)
         leader = harness.cluster.nodes[harness.leader]
         monitor = harness.cluster.services[harness.leader].health_monitor
-        assert monitor.own_report().is_commit_stalled
+        assert monitor.reporter.own_report().is_commit_stalled
         stalled_at_index = leader.state.commit_index
         harness.simulation.nemesis.heal()
         while leader.state.commit_index == stalled_at_index:
             await harness.sim.sleep(0.001)  # much less than a tick
-        assert not monitor.own_report().is_commit_stalled
+        assert not monitor.reporter.own_report().is_commit_stalled
 
     with_healthy_cluster(test)

@@ -20,7 +20,7 @@ _FSYNC_SECONDS = 10
 async def _reported(simulation: Simulation, name: str) -> dict[str, tuple[int, int]]:
     """Return the term and the leader's ID in each output of a member."""
     cluster = simulation.cluster
-    report = cluster.services[name].health_monitor.own_report()
+    report = cluster.services[name].health_monitor.reporter.own_report()
     raft = json.loads(variables(cluster.nodes[name]))["raft.status"]
     outputs = {"health": (report.term, report.leader), "/debug/vars": (raft["term"], int(raft["lead"], 16))}
 

@@ -7,6 +7,7 @@ from io import StringIO
 from rich.console import Console
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.cluster_health_pb2 import MemberDetails, MemberReport
 from tercet.net.cli.ctl.settings import Settings
 from tercet.net.cli.ctl.top import ClusterStatus, StatusPoller, render
 
@@ -48,6 +49,18 @@ def test_top_shows_alarm_in_summary_and_on_its_member() -> None:
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
         "n2 follower 5,000 3 2.1 MB NOSPACE 3.4.35 http://10.0.0.2:2379",
+    ]
+
+
+def test_top_prefers_details_to_a_relayed_report_and_accepts_their_absence() -> None:
+    members = (member(1), rpc.Member(ID=2, name="n2"), rpc.Member(ID=3, name="n3"), member(4))
+    relayed = [MemberReport(member_id=number, term=3, leader=1, applied_index=5000) for number in (2, 3, 4)]
+    direct = MemberReport(etcd_version="3.7.5", details=MemberDetails(db_size=700_000))
+    direct.MergeFrom(relayed[0])
+    assert shown(ClusterStatus(members, {1: status(5000)}, reports=(direct, *relayed)))[-3:] == [
+        "n2 follower 5,000 3 0.7 MB 3.7.5 no client port",
+        "n3 follower 5,000 3 no client port",
+        "n4 unreachable http://10.0.0.4:2379",
     ]
 
 

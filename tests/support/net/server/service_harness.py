@@ -150,6 +150,9 @@ class FakeMember:
     def match_index(self, member_id: int) -> int | None:
         return self.matches.get(member_id)
 
+    def peer_ids(self) -> list[int]:
+        return [member.id for member in self.members() if member.id != self.member_id]
+
     def connected_since(self, member_id: int) -> float | None:
         return self.connected.get(member_id)
 

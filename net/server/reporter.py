@@ -1,0 +1,125 @@
+"""The report in which a member describes itself, computed anew for each request. See net/README.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import msgspec
+
+from tercet.core import __version__, rpc_errors
+from tercet.core.wire.proto import cluster_health_pb2 as rpc
+
+from ..background.apply_version import supported_up_to
+from ..config.member_config import MemberConfig
+from ..node.fitness import Problem
+from ..node.reports import BASIC, REPORT_METHOD, ReportQuery, gather_reports
+from ..storage.quota import DEFAULT_QUOTA_BYTES
+from ..telemetry.metrics import Histogram, histogram_of
+from ..world import World
+from .parts import MemberParts
+from .report_timeout import report_timeout
+
+
+class Buckets(msgspec.Struct):
+    """A histogram of durations in seconds. ``counts`` ends with the samples above the last bound."""
+
+    bounds: tuple[float, ...]
+    counts: list[int]
+    total: float
+
+    @classmethod
+    def of(cls, histogram: Histogram) -> Buckets:
+        return cls(histogram.bounds, list(histogram.counts), histogram.total)
+
+
+class Load(msgspec.Struct):
+    """A member's metrics since it started. The console derives rates and percentiles from two of these."""
+
+    time: float  # the member's monotonic clock, in seconds
+    requests: Buckets
+    fsync: Buckets
+    lag: Buckets  # of the event loop
+
+
+class Reporter:
+    """Writes the reports of one member. Create one per node: it registers a peer call handler."""
+
+    def __init__(self, world: World, parts: MemberParts, config: MemberConfig) -> None:
+        #: Returns the durations of all requests so far. The member sets it once it has a client server.
+        self.request_durations: Callable[[], Histogram] = partial(Histogram, ())
+        self._world = world
+        self._node = parts.node
+        self._parts = parts
+        self._config = config
+        self._apply_versions = supported_up_to(config.max_apply_version)
+        parts.peer_calls.register(REPORT_METHOD, self._serve)
+
+    def own_report(self, query: ReportQuery = BASIC) -> rpc.MemberReport:
+        """Return this member's report. The basic fields need no login on the peer port, and must be cheap."""
+        node = self._node
+        fitness = node.fitness
+        problem = fitness.problem
+        if problem is None and node.leader_id and not self._parts.gate.is_open:
+            problem = Problem.BEHIND
+        return rpc.MemberReport(
+            member_id=node.member_id,
+            incarnation=node.incarnation.id,
+            is_split=node.guard.is_split,
+            term=node.durable_term,
+            leader=node.durable_leader_id,
+            applied_index=node.applied_index,
+            voters=[member.id for member in node.machine.members.voters()],
+            alarms=[alarm.name for alarm in node.alarms],
+            peers=[peer for peer in node.peer_ids() if node.connected_since(peer) is not None],
+            problem=problem or "",
+            is_cluster_full=node.is_leader and fitness.is_cluster_full,
+            silent=fitness.pace.silent(node.state),
+            lagging=fitness.pace.lagging(node.state),
+            is_commit_stalled=fitness.pace.is_commit_stalled(node.state),
+            commit_index=node.commit_index,
+            etcd_version=self._config.reported_version,
+            details=self._details() if query.with_details else None,
+            internals=self._internals(query.connections_to) if query.with_internals else None,
+            load=msgspec.json.encode(self._load()) if query.with_load else b"",
+        )
+
+    def _details(self) -> rpc.MemberDetails:
+        size, in_use = self._parts.database_size()
+        return rpc.MemberDetails(
+            version=__version__,
+            revision=self._node.machine.revision,
+            db_size=size,
+            db_in_use=in_use,
+            quota=max(0, self._config.quota_backend_bytes or DEFAULT_QUOTA_BYTES),
+        )
+
+    def _internals(self, connections_to: Iterable[int]) -> rpc.MemberInternals:
+        wall_time_ns = round(self._world.clock.wall() * 1e9)
+        internals = rpc.MemberInternals(wall_time_ns=wall_time_ns, apply_versions=self._apply_versions)
+        for member_id in connections_to:
+            since = self._node.connected_since(member_id)
+            if since is not None:
+                internals.connections.add(member_id=member_id, since_ns=round(since * 1e9))
+        return internals
+
+    def _load(self) -> Load:
+        probe = self._world.probe
+        return Load(
+            time=self._world.clock.monotonic(),
+            requests=Buckets.of(self.request_durations()),
+            fsync=Buckets.of(histogram_of(probe, "etcd_disk_wal_fsync_duration_seconds")),
+            lag=Buckets.of(histogram_of(probe, "tercet_event_loop_lag_seconds")),
+        )
+
+    async def _serve(self, request: bytes) -> bytes:
+        """Respond to a peer with this member's report and the requested reports of other members."""
+        try:
+            query = msgspec.msgpack.decode(request, type=ReportQuery)
+        except msgspec.DecodeError:
+            raise rpc_errors.undecodable("request for a report") from None
+        relayed = {}
+        if query.relayed is not None:
+            peers = [peer for peer in self._node.peer_ids() if peer in query.relayed]
+            relayed = await gather_reports(self._parts.peer_calls, peers, BASIC, report_timeout(self._node))
+        return rpc.ReportsResponse(reports=[*relayed.values(), self.own_report(query)]).SerializeToString()
