@@ -108,7 +108,7 @@ class ForkingRunner(Runner):
         #: The warnings of forked runs that were passed on to pytest. Each is passed on only once.
         self._reissued_warnings: set[_WarningDescription] = set()
         #: In the fork server, the exception classes from before the first run.
-        self._shared_exception_classes: set[type[BaseException]] = set()
+        self._common_exception_classes: set[type[BaseException]] = set()
         #: In the fork server, what the commands of earlier runs have imported.
         self._import_cache = ImportCache()
         #: The real Unix time before the first run.
@@ -262,7 +262,7 @@ class ForkingRunner(Runner):
         self._session.fixtures.discard()  # each child sets up its own
         # Errors are sent to the user's process, which lacks the classes that a run defines or imports. So
         # record the exception classes that exist before any run. That process probably has those too.
-        self._shared_exception_classes = exception_classes()
+        self._common_exception_classes = exception_classes()
         # Let the commands of all runs share one cache of imported modules.
         Commands.lasting_cache = self._import_cache
         # The simulator searches all loaded modules for functions to replace, such as ``time.time``. Do that
@@ -321,10 +321,10 @@ class ForkingRunner(Runner):
         )
 
     def _describe_error(self, error: BaseException) -> ErrorDescription:
-        return describe_error(error, self._shared_exception_classes, shows_locals=self._session.shows_locals)
+        return describe_error(error, self._common_exception_classes, shows_locals=self._session.shows_locals)
 
     def _describe_warning(self, warning: warnings.WarningMessage) -> _WarningDescription:
-        category = describe_class(warning.category, self._shared_exception_classes)
+        category = describe_class(warning.category, self._common_exception_classes)
         return _WarningDescription(str(warning.message), category, warning.filename, warning.lineno)
 
     def _adopt_child_state(self, inherited: _InheritedState) -> None:

@@ -6,7 +6,7 @@ has private classes with the same names. tblib's frames lack the first line of t
 and the columns, all of which pytest shows.
 
 The sender is a forked child that has run a test, and the receiver is the user's pytest process. A class is
-*shared* if it existed before the first run, so that the receiver probably has it too. For any other class,
+*common* if it existed before the first run, so that the receiver probably has it too. For any other class,
 the receiver creates a *substitute*: a new class with the same name, whose instances print the original's
 message.
 """
@@ -39,7 +39,7 @@ class ClassDescription(NamedTuple):
 
     module: str
     name: str  # the qualified name
-    is_shared: bool  # the receiver's class of this name, if it has one, is the same class
+    is_common: bool  # the receiver's class of this name, if it has one, is the same class
     bases: tuple[ClassDescription, ...]
 
 
@@ -111,20 +111,20 @@ def exception_classes() -> set[type[BaseException]]:
 # -- in the sending process -----------------------------------------------------------------------
 
 
-def describe_class(kind: type, shared: Collection[type]) -> ClassDescription:
-    """Describe an exception class. ``shared`` has the classes that the receiver may have too."""
-    bases = tuple(describe_class(base, shared) for base in kind.__bases__ if issubclass(base, BaseException))
-    return ClassDescription(str(kind.__module__), kind.__qualname__, kind in shared, bases)
+def describe_class(kind: type, common: Collection[type]) -> ClassDescription:
+    """Describe an exception class. ``common`` has the classes that the receiver may have too."""
+    bases = tuple(describe_class(base, common) for base in kind.__bases__ if issubclass(base, BaseException))
+    return ClassDescription(str(kind.__module__), kind.__qualname__, kind in common, bases)
 
 
-def describe_error(error: BaseException, shared: Collection[type], *, shows_locals: bool) -> ErrorDescription:
+def describe_error(error: BaseException, common: Collection[type], *, shows_locals: bool) -> ErrorDescription:
     """Describe an exception with its traceback, notes, causes and members.
 
     The result is a flat list in which the exceptions refer to each other by index, because causes and
     contexts can form cycles.
 
     Args:
-        shared: The classes that the receiver may have too.
+        common: The classes that the receiver may have too.
         shows_locals: Include all local variables, and not only the arguments.
     """
     numbering = _ErrorNumbering(error)
@@ -134,7 +134,7 @@ def describe_error(error: BaseException, shared: Collection[type], *, shows_loca
         current = numbering.errors[len(description)]
         members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
         described = _DescribedError(
-            kind=describe_class(type(current), shared),
+            kind=describe_class(type(current), common),
             message=_safe_text(str, current),
             args=tuple(map(_picklable_copy, current.args)),
             attributes={name: _picklable_copy(value) for name, value in _attributes_and_slots(current)},
@@ -344,7 +344,7 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
 @cache  # so that the errors of two runs have the same type
 def rebuild_class(described: ClassDescription) -> Any:
     """Return the described exception class if this process has it, and otherwise a substitute for it."""
-    if described.is_shared:  # otherwise, a class with that name in this process may be an unrelated one
+    if described.is_common:  # otherwise, a class with that name in this process may be an unrelated one
         existing = _find_existing_class(described)
         if existing is not None:
             return existing
@@ -411,7 +411,7 @@ def _nearest_builtin_base(described: ClassDescription) -> Any:
 
 
 def _is_builtin(described: ClassDescription) -> bool:
-    return described.is_shared and described.name in vars(builtins)
+    return described.is_common and described.name in vars(builtins)
 
 
 def _create_closest_copy(described: _DescribedError, members: list[BaseException]) -> BaseException:
