@@ -15,7 +15,7 @@ stages:
       zh: n1 是一台服务器，也就是保存数据的计算机。客户端是一个想要保存数据的程序。
   - do: quietly propose 1 x=1
     caption:
-      en: The client asks n1 to set x to 1. This request is a write. n1 adds it to its log, the list of writes below, and confirms it to the client.
+      en: The client sends n1 a request to set x to 1. Such a request is a write. n1 adds it to its log, the list of writes below, and confirms it to the client.
       zh: 客户端请求 n1 把 x 设为 1，这种请求叫作写入。n1 把它加入日志，也就是下方的写入列表，然后向客户端确认。
     expect: "1: commit=2"
   - do: crash 1
@@ -36,8 +36,8 @@ stages:
     expect: "1: leader"
   - do: quietly propose 1 x=1
     caption:
-      en: The client writes x=1. The leader adds it to its log and sends a copy to each follower. The dashed border means that the write could still be lost, so the client must wait.
-      zh: 客户端写入 x=1。领导者把它加入日志，并给每个跟随者发送一个副本。虚线框表示这次写入仍可能丢失，所以客户端必须等待。
+      en: The client writes x=1. The leader adds it to its log and sends a copy to each follower. The box in the log is dashed. One copy is not safe, so the client must wait.
+      zh: 客户端写入 x=1。领导者把它加入日志，并给每个跟随者发送一个副本。日志中的格子是虚线框。只有一个副本并不安全，所以客户端必须等待。
     expect: "1: last=2 commit=1"
     because: majority for commit
   - do: quietly deliver 1->2
@@ -61,7 +61,7 @@ stages:
       zh: 三个成员中有两个保存了 x=1。这就是多数派，即超过一半的成员。领导者确认这次写入。
     expect: "1: commit=2"
   - caption:
-      en: The write is now committed, which means that the cluster will never undo it. A member fills the box when it knows this. Only the leader knows it yet.
+      en: The write is now committed, which means that the cluster will never undo it. A member fills the box when it knows this. For now, only the leader knows.
       zh: 这次写入现在已提交，意思是集群永远不会撤销它。成员得知这一点后会把格子填满。目前只有领导者知道。
     expect: "2: commit=1"
   - chapter: {en: One crash, zh: 一个成员崩溃}
@@ -120,14 +120,15 @@ stages:
     explanation:
       en: To n2, two crashes look the same as a broken network cable. If both sides of a broken network continued, their logs would disagree. At most one side can have a majority.
       zh: 对 n2 来说，两个成员崩溃和网线断开看起来一样。如果网络断开后两侧都继续工作，日志就会出现分歧。而最多只有一侧拥有多数派。
-    do: quietly restart 3
+    quiet: true
+    do: [restart 3, go 1 tick, settle]
     caption:
       en: n2 waits for a majority. Now n3 restarts, with the log that it has kept on its disk.
       zh: n2 等待多数派。现在 n3 重启了，它的日志还保存在磁盘上。
     expect: "3: last=4"
     because: persistent log
   - quiet: true
-    do: [go 2 ticks, settle]
+    do: [go 1 tick, settle]
     caption:
       en: n2 copies x=3 to n3 and confirms the write. A cluster works as long as a majority works. Three members tolerate one crash, and five tolerate two.
       zh: n2 把 x=3 复制给 n3，并确认写入。只要多数派正常，集群就能工作。三个成员能容忍一个崩溃，五个能容忍两个。

@@ -7,7 +7,7 @@ about:
 source: Raft 5.1; 5.2
 hides: [timer, term, vote, messages, no-op, index, steps, commit, applied]
 stages:
-  - chapter: {en: No leader, zh: 没有领导者}
+  - chapter: {en: The first election, zh: 第一次选举}
     do: cluster 1 2 3 pre_vote=no check_quorum=no heartbeat_ticks=5 seed=622
     caption:
       en: Three members have just started, and all are followers. They must choose a leader by themselves, in an election.
@@ -29,7 +29,7 @@ stages:
     introduces: [vote, messages]
     do: quietly go 2 ticks
     caption:
-      en: The timeout of n1 expires, so it becomes a candidate and restarts its timer. It votes for itself, and asks for the other votes with the message RequestVote.
+      en: The timeout of n1 expires, so it becomes a candidate and restarts its timer. It votes for itself, and requests the other votes with the message RequestVote.
       zh: n1 的超时到期，于是它成为候选人并重新计时。它投票给自己，并用 RequestVote 消息请求其他成员投票。
     expect: ["1: candidate vote=1 timer=0", "2: follower", "3: follower"]
     because: [election timeout, vote for self, timer reset for each election]
@@ -38,11 +38,6 @@ stages:
       en: Every election starts a numbered period, a term. n1 has started term 1. The others are still in term 0, and will learn the new number from its message.
       zh: 每次选举都开始一个带编号的时期，称为任期。n1 开始了任期 1。其他成员还在任期 0，它们会从 n1 的消息中得知新的编号。
     expect: ["1: term=1", "2: term=0", "3: term=0"]
-  - do: quietly deliver 1->2
-    caption:
-      en: n2 enters term 1. Each member has one vote in each term. n2 grants its vote to n1 and restarts its timer.
-      zh: n2 进入任期 1。每个成员在每个任期有一票。n2 把票投给 n1，并重新计时。
-    expect: "2: term=1 vote=1 timer=0"
   - question:
       en: n1 has its own vote. How many more does it need?
       zh: n1 已经有自己的一票。它还需要几票？
@@ -53,10 +48,15 @@ stages:
     explanation:
       en: A majority of three is two, and n1 has voted for itself.
       zh: 三个中的多数是两个，而它已经投给了自己。
-    do: quietly deliver 2->1
+    do: quietly deliver 1->2
+    caption:
+      en: n2 enters term 1. Each member has one vote in each term. n2 grants its vote to n1 and restarts its timer.
+      zh: n2 进入任期 1。每个成员在每个任期有一票。n2 把票投给 n1，并重新计时。
+    expect: "2: term=1 vote=1 timer=0"
+  - do: quietly deliver 2->1
     introduces: no-op
     caption:
-      en: With two of three votes, n1 becomes leader. It adds an empty entry, a no-op, to its log, and asks the others to append it too. The mark t1 is the term of the entry.
+      en: With two of three votes, n1 becomes leader. It adds an empty entry, a no-op, to its log, and sends it for the others to append. The mark t1 is the term of the entry.
       zh: n1 获得三票中的两票，成为领导者。它在日志中加入一个空的条目，称为空操作，并要求其他成员也追加它。标记 t1 是该条目的任期。
     expect: "1: leader term=1 last=1"
     because: no-op entry
@@ -118,18 +118,18 @@ stages:
       en: n2 has a new vote in the new term, and grants it to n3. Two of three votes elect n3, which adds its own no-op.
       zh: n2 在新任期有新的一票，并把它投给 n3。n3 以三票中的两票当选，并加入自己的空操作。
     expect: ["3: leader term=2", "2: vote=3"]
-  - chapter: {en: The old leader returns, zh: 旧领导者恢复}
+  - chapter: {en: n1 returns, zh: n1 恢复}
     do: quietly restart 1
     caption:
-      en: n1 restarts as a follower. It is still in term 1, and knows nothing of the second election.
-      zh: n1 以跟随者身份重启。它还在任期 1，对第二次选举一无所知。
+      en: n1 restarts as a follower. It is still in term 1, and knows nothing of the second election. It has kept its entry, but must learn again that it is committed.
+      zh: n1 以跟随者身份重启。它还在任期 1，对第二次选举一无所知。它的条目还在，但需要重新得知该条目已提交。
     expect: "1: follower term=1 leader=0"
   - quiet: true
-    do: [go 5 ticks, deliver 3->1]
+    do: [go 5 ticks, settle]
     caption:
-      en: A heartbeat from term 2 reaches n1 before its timeout expires. n1 adopts the higher term, follows n3 and responds.
-      zh: n1 的超时到期之前，一个来自任期 2 的心跳到达。n1 采用这个更高的任期，跟随 n3 并作出响应。
-    expect: "1: follower term=2 leader=3"
+      en: A heartbeat from term 2 reaches n1 before its timeout expires. n1 adopts the higher term, follows n3, and receives the entry that it has missed.
+      zh: n1 的超时到期之前，一个来自任期 2 的心跳到达。n1 采用这个更高的任期，跟随 n3，并收到它错过的条目。
+    expect: "1: follower term=2 leader=3 commit=2"
 exercises:
   - en: When n1 has just become a candidate, let the election timeout of n2 expire too. Which candidate wins?
     zh: 在 n1 刚成为候选人时，让 n2 也选举超时。哪个候选人会当选？

@@ -14,7 +14,7 @@ stages:
       zh: 这个集群有四个成员，还没有领导者。候选人需要多数派，也就是三票。
   - do: quietly go 10 ticks
     caption:
-      en: By chance, n1 and n2 have drawn the same timeout. Both rings are almost full.
+      en: n1 and n2 happen to have drawn the same timeout. Both rings are almost full.
       zh: n1 和 n2 碰巧抽到了相同的超时，两个圆环都快满了。
   - do: quietly go 1 tick
     caption:

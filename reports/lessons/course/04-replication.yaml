@@ -13,7 +13,7 @@ stages:
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
       quietly settle
-      propose 1 x=1
+      quietly propose 1 x=1
     caption:
       en: A client sends x=1 to the leader, which appends it to its log. The position of an entry is its index, here 2. The dashed border means that the entry is not committed yet.
       zh: 客户端把 x=1 发给领导者，领导者把它追加到日志。条目的位置称为索引，这里是 2。虚线框表示该条目尚未提交。
@@ -64,8 +64,8 @@ stages:
   - chapter: {en: A lagging follower, zh: 落后的跟随者}
     do: crash 3
     caption:
-      en: n3 crashes.
-      zh: n3 崩溃。
+      en: n3 crashes. n1 and n2 are still a majority.
+      zh: n3 崩溃。n1 和 n2 仍是多数派。
   - quiet: true
     do: [propose 1 x=2, settle, propose 1 x=3, settle]
     caption:
@@ -95,8 +95,8 @@ stages:
       quietly deliver 3->1
       deliver 1->3
     caption:
-      en: The leader has no acknowledgment from n3, and checks its log with an empty AppendEntries. n3 rejects it, because it has no entry at prevLogIndex.
-      zh: 领导者没有收到 n3 的确认，便用一条空的 AppendEntries 检查它的日志。n3 在 prevLogIndex 处没有条目，所以拒绝。
+      en: The leader has no acknowledgment from n3, and checks its log with a probe, an empty AppendEntries. n3 rejects it, because it has no entry at prevLogIndex.
+      zh: 领导者没有收到 n3 的确认，便用一条空的 AppendEntries 探测它的日志。n3 在 prevLogIndex 处没有条目，所以拒绝。
     expect: ["3: last=2", "rejected: append/no-match"]
     because: [retransmission, consistency check]
   - do: deliver 3->1

@@ -8,7 +8,7 @@ source: Raft 5.3, figure 7
 stages:
   - chapter: {en: Figure 7, zh: 图 7}
     do: |
-      cluster 1 2 3 4 5 6 7 pre_vote=no check_quorum=no seed=160
+      cluster 1 2 3 4 5 6 7 pre_vote=no check_quorum=no seed=24014
       quietly holds 1 1 1 1 4 4 5 5 6 6 6 in=7
       quietly holds 2 1 1 1 4 4 5 5 6 6 in=7
       quietly holds 3 1 1 1 4 in=7
@@ -23,7 +23,7 @@ stages:
   - question:
       en: Some logs are missing entries, some have extra entries, and n7 has both problems. Which log is authoritative?
       zh: 有的日志缺少条目，有的多出条目，n7 两者都有。以谁的日志为准？
-    correct: {en: The leader's log, zh: 领导者的}
+    correct: {en: The next leader's log, zh: 下一个领导者的}
     incorrect:
       - {en: The longest log, zh: 最长的}
       - {en: The most common entry at each index, zh: 每个索引以最常见的条目为准}

@@ -128,8 +128,8 @@ stages:
   - quiet: true
     do: [crash 1, restart 5, *d]
     caption:
-      en: Again n1 crashes, and n5 restarts and requests votes. n2 and n3 reject it, because their logs end in term 3. n5 cannot win, and "old" is safe.
-      zh: n1 再次崩溃，n5 重启并请求投票。n2 和 n3 拒绝了它，因为它们的日志以任期 3 结尾。n5 无法当选，“old”是安全的。
+      en: Again n1 crashes, and n5 restarts and requests votes. n2 and n3 reject it, because their logs end in term 3. The vote of n4 is not enough, and "old" is safe.
+      zh: n1 再次崩溃，n5 重启并请求投票。n2 和 n3 拒绝了它，因为它们的日志以任期 3 结尾。只有 n4 的选票还不够，“old”是安全的。
     expect: ["5: candidate", "2: vote=0", "3: vote=0"]
     because: election restriction
   - chapter: {en: Without the rule, zh: 禁用规则}

@@ -53,7 +53,7 @@ stages:
     quiet: true
     do: [*partition, *timeouts]
     caption:
-      en: Here is the same run with PreVote. After each timeout, n3 first asks whether the others would vote for it. It gets no responses, so it stays in term 1.
+      en: Here is the same run with PreVote. After each timeout, n3 first checks whether the others would vote for it. It gets no responses, so it stays in term 1.
       zh: 同样的运行，但启用了预投票。每次超时后，n3 先询问其他成员是否会投票给它。它得不到响应，所以留在任期 1。
     expect: "3: pre_candidate term=1"
     because: PreVote
@@ -74,7 +74,7 @@ stages:
     expect: "3: follower"
   - do: [go 1 tick, deliver 3->2, deliver 2->3]
     caption:
-      en: n3 asks whether n2 would vote for it. n2 rejects it, because it has an active leader. No term increases, and n1 remains leader.
+      en: n3 checks whether n2 would vote for it. n2 rejects it, because it has an active leader. No term increases, and n1 remains leader.
       zh: n3 询问 n2 是否会投票给它。n2 有活跃的领导者，所以拒绝。任期没有增加，n1 仍是领导者。
     expect: ["1: leader term=1", "3: pre_candidate term=1"]
     because: [check_quorum, PreVote]

@@ -48,7 +48,7 @@ stages:
     because: fsync before acknowledging
   - do: [*power-failure, *recovery]
     caption:
-      en: The power fails, and n2 and n3 again continue without the payment. But the client was never told that it had succeeded.
+      en: The power fails, and n2 and n3 again continue without the payment. But no member has acknowledged it to the client.
       zh: 断电之后，n2 和 n3 同样在没有这笔付款的情况下继续。但客户端从未被告知付款成功。
     expect: "2: leader last=2 last_term=2"
 exercises:

@@ -1,4 +1,4 @@
-"""The runs of the course show what their captions say: causes, repeated runs, timers and crashes."""
+"""The runs of the course show what their captions state: causes, repeated runs, timers and crashes."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ def test_each_switch_links_to_its_run_and_back_returns_to_the_lesson(page: Brows
     follow(page, ".switch a", "Without the rule: persistent term")
     assert page.evaluate("document.getElementById('pop').hidden")
     page.evaluate("history.back()")
-    page.wait("document.getElementById('position').textContent === '4 / 13'")
+    page.wait("document.getElementById('position').textContent === '4 / 18'")
 
 
 def test_course_leads_to_the_list_the_run_and_its_counterpart(page: Browser) -> None:
