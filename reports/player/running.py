@@ -179,7 +179,7 @@ def _events_of(record: Record, checkpoint: _Checkpoint) -> Iterator[Phrase]:
     effects = record.effects
     if (soft := effects.soft_state) is not None:
         if soft.role == Role.CANDIDATE:
-            yield "{0} has heard from no leader, and asks for votes in term {1}", name, soft.current_term
+            yield "{0} times out, and requests votes in term {1}", name, soft.current_term
         elif soft.role == Role.LEADER:
             yield "{0} has a majority of the votes, and becomes the leader", name
         elif before.role == Role.LEADER:

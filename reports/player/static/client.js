@@ -16,7 +16,7 @@ function statusText(status) {
   return status === "ok" ? translate("done") : translate("no response");
 }
 
-/** Return a free box beside a member and outside the ring, or else at the edge, or else undefined. */
+/** Return a free box next to a member and outside the ring, or else at the edge, or else undefined. */
 function findBox(layout, place, width, height) {
   const distance = layout.extent + ARROW_LENGTH;
   const isOnRight = place.x > layout.width / 2 + 1;

@@ -12,7 +12,7 @@ import { page } from "./page.js";
 let loading = null;
 let isLoaded = false;
 
-/** Return what to tell the user while a request is pending. */
+/** Return the text to show while a request is pending. */
 export function waitingText() {
   return page.what_if_url || isLoaded
     ? translate("running the core …")
@@ -33,7 +33,7 @@ export async function askCore(request, trace = "") {
   return reply;
 }
 
-/** Start to load the core. If that fails, the first request tries again and reports why. */
+/** Start to load the core. If that fails, the first request retries and reports why. */
 export function preloadCore() {
   if (!page.what_if_url) {
     loadWorker().catch(() => {});

@@ -78,7 +78,8 @@ export function drawLogs(box, timeline, states, step) {
     if (state.base > first) {
       drawSnapshot(row, state.base, state.base - first, cellWidth, timeline.hasGaps);
     }
-    const firstNew = isActive && current.kind !== "start" && current.change?.add ? current.change.cut : Infinity;
+    const firstNew =
+      isActive && current.kind !== "start" && current.change?.add ? current.change.cut : Infinity;
     for (let position = Math.max(first, state.base); position < state.last; position++) {
       drawEntry(row, {
         ...timeline.entryAt(member, position, step),

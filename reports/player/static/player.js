@@ -78,7 +78,7 @@ export class Player {
   requestedTurns = null;
   /** The cursor in the original run before the branch, to which a new run returns. */
   originalCursor = 0;
-  /** Whether the user has asked to see the original run beside a branch. */
+  /** Whether the original run is shown alongside a branch. */
   isComparing = false;
   /** Whether the cursor advances by itself. */
   isPlaying = false;

@@ -33,10 +33,10 @@ function statusOf(frame) {
     return translate(["Servers running: {0} of 5. A new write needs a majority of 3.", runningCount]);
   }
   if (oldLeader) {
-    return translate(["{0} is the new leader. {1} has not heard of it yet.", leader, oldLeader]);
+    return translate(["{0} is the new leader. {1} does not know that yet.", leader, oldLeader]);
   }
   if (!leader) {
-    return translate("There is no leader. A server whose timer ring is full asks for votes.");
+    return translate("There is no leader. A server whose timer ring is full requests votes.");
   }
   const unreachable = frame.cuts.filter(([from, to]) => `n${from + 1}` === leader && frame.members[to].up);
   return runningCount - unreachable.length < MAJORITY
@@ -171,7 +171,7 @@ export class RunningCluster {
     });
   }
 
-  /** Run a task after the earlier ones. If it fails, pause and tell the user why. */
+  /** Run a task after the earlier ones. If it fails, pause and report why. */
   enqueue(task) {
     this.taskCount++;
     byId("running").ariaBusy = true;

@@ -26,7 +26,7 @@ stages:
   - {{do: cluster 1 2 3 pre_vote=no, caption: Start.}}
   - {{do: quietly tick 1 9, caption: Short.}}
   - {{do: quietly campaign 1, caption: {"word " * 40}}}
-  - question: Who leads?
+  - question: Which member leads?
     correct: n1
     incorrect: [n2]
     explanation: It has the votes.
