@@ -45,6 +45,8 @@ TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
 # Fixed: a longer --interval replaces it.
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
 _RETRY_SECONDS = 0.2
+#: While a poll takes longer than this, the live view is marked as outdated.
+_SLOW_POLL_SECONDS = 2.5
 #: An etcd member that is this many entries behind does not keep up. At that lag, it rejects writes itself.
 _ETCD_LAG_MAX = 5000
 #: A member that is more entries behind than this shows its lag instead of its applied index.
@@ -413,10 +415,23 @@ def _poll_past_election(poller: StatusPoller, timeout: float) -> ClusterStatus:
 def _show_live(poller: StatusPoller, console: Console, interval: float) -> None:
     """Redraw the status every ``interval`` seconds until Ctrl-C."""
     status = poller.poll()
+    polled_at = time.monotonic()
+
+    def view() -> Group:
+        # A member that fails in the middle of a poll delays it by up to ``GATHER_SECONDS``.
+        age = time.monotonic() - polled_at
+        if age < interval + _SLOW_POLL_SECONDS:
+            return render(status)
+        warning = f"Outdated: this view is {age:.0f} s old, because a member is slow to respond."
+        return Group(Text(warning, "bold yellow"), render(status))
+
     try:
-        with Live(render(status), console=console, auto_refresh=False, screen=True) as live:
+        with Live(get_renderable=view, console=console, refresh_per_second=1, screen=True) as live:
+            live.refresh()
             while True:
                 time.sleep(interval)
-                live.update(render(poller.poll()), refresh=True)
+                status = poller.poll()
+                polled_at = time.monotonic()
+                live.refresh()
     except KeyboardInterrupt:
         pass

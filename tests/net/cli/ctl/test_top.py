@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from io import StringIO
+from types import SimpleNamespace
+from typing import Any
 
+import pytest
 from rich.console import Console
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import MemberDetails, MemberReport
+from tercet.net.cli.ctl import top
 from tercet.net.cli.ctl.settings import Settings
 from tercet.net.cli.ctl.top import ClusterStatus, StatusPoller, render
 
@@ -73,3 +78,25 @@ def test_top_reports_unreachable_cluster() -> None:
 def test_poll_reports_dial_error_per_endpoint() -> None:
     result = StatusPoller(Settings(("127.0.0.1:1",), 0.3, None, None)).poll()
     assert "127.0.0.1:1: connection refused" in result.error_message
+
+
+def test_live_view_is_marked_as_outdated_while_a_poll_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr(top, "time", SimpleNamespace(monotonic=lambda: now, sleep=lambda _: None))
+    monkeypatch.setenv("TERM", "xterm")
+    screen = StringIO()
+
+    def poll() -> ClusterStatus:
+        nonlocal now
+        if "Healthy" not in screen.getvalue():
+            return ClusterStatus((member(1),), {1: status(5000)})
+        assert "Outdated" not in screen.getvalue()
+        now = 8.0
+        deadline = time.monotonic() + 20
+        while "Outdated" not in screen.getvalue() and time.monotonic() < deadline:
+            time.sleep(0.05)
+        raise KeyboardInterrupt
+
+    poller: Any = SimpleNamespace(poll=poll)
+    top._show_live(poller, Console(file=screen, force_terminal=True, width=120, height=20), interval=1.0)
+    assert "Outdated: this view is 8 s old" in screen.getvalue()
