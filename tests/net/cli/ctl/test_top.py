@@ -88,7 +88,7 @@ def test_live_view_is_marked_as_outdated_while_a_poll_waits(monkeypatch: pytest.
 
     def poll() -> ClusterStatus:
         nonlocal now
-        if "Healthy" not in screen.getvalue():
+        if not screen.getvalue():
             return ClusterStatus((member(1),), {1: status(5000)})
         assert "Outdated" not in screen.getvalue()
         now = 8.0
