@@ -32,7 +32,7 @@ class Sample(NamedTuple):
     on_time: int  # those that have ended, and count as goodput
     missed: int  # those that have failed, have ended late, or were dropped
     backlog: int  # those that were pending at ``begin``, including the call of each worker or subscriber
-    requests: int  # the RPCs that have succeeded
+    requests: int  # the RPCs that have succeeded, except the polls of subscriptions
     latency: int  # the highest among the operations that have ended or are still pending
 
     @property

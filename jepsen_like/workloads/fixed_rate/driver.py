@@ -19,6 +19,7 @@ from tercet.net.client.client import rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call, GrpcChannel
+from tercet.net.client.state_machines import EVENTS
 from tercet.sim.faults.operator import LOGIN
 
 from ..features.base import OpenClient
@@ -171,9 +172,11 @@ class _RequestCounter:
         return channel
 
     def _observe(self, channel: GrpcChannel) -> None:
-        def start(*args: Any, **named: Any) -> Call:
-            call = type(channel).start(channel, *args, **named)
-            self._calls.append(call)
+        def start(path: str, *args: Any, **named: Any) -> Call:
+            call = type(channel).start(channel, path, *args, **named)
+            # A subscription polls most often without a backlog, and also for the events of other loads.
+            if path != EVENTS:
+                self._calls.append(call)
             return call
 
         vars(channel)["start"] = start

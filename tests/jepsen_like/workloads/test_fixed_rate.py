@@ -35,6 +35,13 @@ def test_load_recovers_from_the_backlog_of_an_outage(kind: str) -> None:
 
 
 @pytest.mark.costly
+def test_polls_of_a_subscription_do_not_count_as_the_cost_of_operations() -> None:
+    period = last_period(valid_samples(plan_of("events", seconds=0.1)))
+    offered = sum(sample.offered for sample in period)
+    assert sum(sample.requests for sample in period) == pytest.approx(offered, rel=0.2)
+
+
+@pytest.mark.costly
 @pytest.mark.parametrize(("mutation", "kind", "violated"), [
     ("backlog-serializes-commands", "commands", "recovery of goodput"),
     ("every-call-logs-in", "keys", "constant cost"),
