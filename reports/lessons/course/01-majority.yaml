@@ -36,8 +36,8 @@ stages:
     expect: "1: leader"
   - do: quietly propose 1 x=1
     caption:
-      en: The client writes x=1. The leader adds it to its log and sends a copy to each follower. The box in the log is dashed. One copy is not safe, so the client must wait.
-      zh: 客户端写入 x=1。领导者把它加入日志，并给每个跟随者发送一个副本。日志中的格子是虚线框。只有一个副本并不安全，所以客户端必须等待。
+      en: The client writes x=1. The leader adds it to its log and sends a copy to each follower. One copy is not safe, so the box in the log is dashed and the client must wait.
+      zh: 客户端写入 x=1。领导者把它加入日志，并给每个跟随者发送一个副本。只有一个副本并不安全，所以日志中的格子是虚线框，客户端必须等待。
     expect: "1: last=2 commit=1"
     because: majority for commit
   - do: quietly deliver 1->2

@@ -127,8 +127,8 @@ stages:
   - quiet: true
     do: [go 5 ticks, settle]
     caption:
-      en: A heartbeat from term 2 reaches n1 before its timeout expires. n1 adopts the higher term, follows n3, and receives the entry that it has missed.
-      zh: n1 的超时到期之前，一个来自任期 2 的心跳到达。n1 采用这个更高的任期，跟随 n3，并收到它错过的条目。
+      en: A heartbeat from term 2 reaches n1 before its timeout expires. n1 adopts the higher term, follows n3, receives the entry that it has missed, and acknowledges it (ack).
+      zh: n1 的超时到期之前，一个来自任期 2 的心跳到达。n1 采用这个更高的任期，跟随 n3，收到它错过的条目，并予以确认。
     expect: "1: follower term=2 leader=3 commit=2"
 exercises:
   - en: When n1 has just become a candidate, let the election timeout of n2 expire too. Which candidate wins?

@@ -15,8 +15,8 @@ stages:
       quietly settle
       quietly propose 1 x=1
     caption:
-      en: A client sends x=1 to the leader, which appends it to its log. The position of an entry is its index, here 2. The dashed border means that the entry is not committed yet.
-      zh: 客户端把 x=1 发给领导者，领导者把它追加到日志。条目的位置称为索引，这里是 2。虚线框表示该条目尚未提交。
+      en: A client sends x=1 to the leader, which appends it to its log. The position of an entry is its index, here 2. A dashed entry is not yet known to be committed.
+      zh: 客户端把 x=1 发给领导者，领导者把它追加到日志。条目的位置称为索引，这里是 2。虚线框表示还不知道该条目是否已提交。
   - introduces: commit
     caption:
       en: Each member remembers the highest index that it knows to be committed. This is its commitIndex, shown next to its log. It is still 1 everywhere.

@@ -58,12 +58,12 @@ stages:
       quietly deliver 3->1
       quietly deliver 6->1
     caption:
-      en: With its own vote and those of n2, n3 and n6, n1 has four of seven. It becomes leader and appends entry 11 in its own term.
-      zh: 加上 n2、n3、n6 的选票，n1 得到七票中的四票。n1 成为领导者，并追加一个自己任期的条目，即条目 11。
+      en: With its own vote and those of n2, n3 and n6, n1 has four of seven before the vote of n7 arrives. It becomes leader and appends entry 11 in its own term.
+      zh: 加上 n2、n3、n6 的选票，n1 在 n7 的选票到达前就得到七票中的四票。n1 成为领导者，并追加一个自己任期的条目，即条目 11。
     expect: "1: leader term=8 last=11"
     difference:
-      en: Figure 7 has no entry 11. It is the no-op that every new leader of Tercet appends (section 8).
-      zh: 图 7 中没有条目 11。它是 Tercet 的每个新领导者都会追加的空操作（第 8 节）。
+      en: In figure 7, the leader has no entry 11. It is the no-op that every new leader of Tercet appends (section 8).
+      zh: 图 7 中的领导者没有条目 11。它是 Tercet 的每个新领导者都会追加的空操作（第 8 节）。
   - chapter: {en: The consistency check, zh: 一致性检查}
     do: |
       quietly deliver 7->1
