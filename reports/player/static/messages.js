@@ -14,6 +14,8 @@ const TRAIL_SEGMENTS = 8;
 const LABEL_OFFSETS = [0.08, 0, 0.2, TRAIL_LENGTH];
 /** The distances to try between a label and its arrow, in pixels. */
 const LABEL_GAPS = [13, 30, 48];
+/** The distance in pixels that labels keep from every trail. */
+const TRAIL_MARGIN = 6;
 const LABELS = { beat: "♥", "beat+": "♥", read: "ReadIndex", "read+": "read ok" };
 /** Until a lesson introduces the messages, only these kinds are drawn. */
 const PLAIN_LABELS = { append: "copy", "append+": "stored" };
@@ -86,28 +88,26 @@ class Curve {
   }
 
   /** Yield the possible centers of a label, best first, each with its point on the trail. */
-  *labelPositions(progress, width, height) {
+  *labelPositions(progress, width, height, gap) {
     const { x, y } = this.normal;
-    for (const gap of LABEL_GAPS) {
-      const distance = gap + (Math.abs(x) * width + Math.abs(y) * height) / 2;
-      for (const offset of LABEL_OFFSETS) {
-        const anchor = this.pointAt(Math.max(0, progress - offset));
-        for (const shift of [distance, -distance]) {
-          yield { anchor, center: { x: anchor.x + x * shift, y: anchor.y + y * shift } };
-        }
-        yield { anchor, center: { x: anchor.x + Math.sign(x) * (gap + width / 2), y: anchor.y } };
+    const distance = gap + (Math.abs(x) * width + Math.abs(y) * height) / 2;
+    for (const offset of LABEL_OFFSETS) {
+      const anchor = this.pointAt(Math.max(0, progress - offset));
+      for (const shift of [distance, -distance]) {
+        yield { anchor, center: { x: anchor.x + x * shift, y: anchor.y + y * shift } };
       }
+      yield { anchor, center: { x: anchor.x + Math.sign(x) * (gap + width / 2), y: anchor.y } };
     }
   }
 
-  /** Return the SVG path of the trail that ends at `progress`. */
-  trailPath(progress) {
+  /** Return points along the trail that ends at `progress`. */
+  trailPoints(progress) {
     const start = Math.max(0, progress - TRAIL_LENGTH);
     const points = [];
     for (let segment = 0; segment <= TRAIL_SEGMENTS; segment++) {
       points.push(this.pointAt(start + ((progress - start) * segment) / TRAIL_SEGMENTS));
     }
-    return `M${points.map(coordinates).join("L")}`;
+    return points;
   }
 }
 
@@ -137,8 +137,15 @@ export class Messages {
       .filter(({ flight }) => !isHidden("messages") || flight.kind in PLAIN_LABELS);
     // All arrows come first, so that no label covers one.
     const arrows = visible.map((message) => this.drawArrow(message, layout));
-    for (const arrow of arrows) {
-      this.drawLabel(arrow, layout, isResting);
+    const copiesOf = (arrow) => arrows.filter(({ text }) => text === arrow.text).length;
+    const shownTexts = new Set();
+    for (const arrow of [...arrows].sort((first, second) => copiesOf(first) - copiesOf(second))) {
+      // In a crowded broadcast, a distant copy of a label would seem to belong to another arrow.
+      const mayBeDistant = isResting && !shownTexts.has(arrow.text);
+      const gaps = mayBeDistant ? LABEL_GAPS : LABEL_GAPS.slice(0, 1);
+      if (gaps.some((gap) => this.drawLabel(arrow, layout, gap, isResting))) {
+        shownTexts.add(arrow.text);
+      }
     }
   }
 
@@ -148,7 +155,8 @@ export class Messages {
     const progress = clamp(message.progress, 0.06, 0.97);
     const look = messageClasses(flight.kind, status);
     const trail = element(this.trails, "g", { class: look });
-    element(trail, "path", { class: "path", d: curve.trailPath(progress) });
+    const points = curve.trailPoints(progress);
+    element(trail, "path", { class: "path", d: `M${points.map(coordinates).join("L")}` });
 
     const group = element(this.heads, "g", { class: look, "data-flight": number });
     const tip = curve.pointAt(progress);
@@ -164,20 +172,20 @@ export class Messages {
     const link = `${this.timeline.nameOf(flight.sender)} → ${this.timeline.nameOf(flight.to)}`;
     element(group, "title", {}, `${link}: ${translate(flight.text)}`);
     this.occupied.push({ x: tip.x - 8, y: tip.y - 8, width: 16, height: 16 });
-    for (const offset of LABEL_OFFSETS) {
-      this.occupied.push({ ...curve.pointAt(Math.max(0, progress - offset)), width: 0, height: 0 });
+    const size = 2 * TRAIL_MARGIN;
+    for (const { x, y } of points) {
+      this.occupied.push({ x: x - TRAIL_MARGIN, y: y - TRAIL_MARGIN, width: size, height: size });
     }
-    return { message, curve, progress, group };
+    const label = shortLabel(flight);
+    return { text: translate(status === "lost" ? ["{0} lost", label] : label), curve, progress, group };
   }
 
-  /** Put the label at the first free position, with a line to its arrow. Omit it if there is none. */
-  drawLabel({ message, curve, progress, group }, layout, isResting) {
-    const label = shortLabel(message.flight);
-    const text = translate(message.status === "lost" ? ["{0} lost", label] : label);
+  /** Put the label at the first free position, with a line to its arrow. Return whether there is one. */
+  drawLabel({ text, curve, progress, group }, layout, gap, isResting) {
     const fontSize = Math.max(11, layout.fontSize * 0.82);
     const width = textWidth(text, fontSize, 650) + 8;
     const height = fontSize * 1.35;
-    const positions = [...curve.labelPositions(progress, width, height)];
+    const positions = [...curve.labelPositions(progress, width, height, gap)];
     // A moving label that took any free position would jump from one picture to the next.
     for (const { anchor, center } of isResting ? positions : positions.slice(0, 2)) {
       const box = { x: center.x - width / 2, y: center.y - height / 2, width, height };
@@ -186,8 +194,9 @@ export class Messages {
         element(group, "path", { class: "tag", d: `M${coordinates(anchor)}L${coordinates(center)}` });
         element(group, "rect", { class: "tag", ...box, rx: 5 });
         element(group, "text", { x: center.x, y: center.y + fontSize * 0.35, "font-size": fontSize }, text);
-        return;
+        return true;
       }
     }
+    return false;
   }
 }
