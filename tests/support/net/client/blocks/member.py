@@ -50,6 +50,7 @@ def member_options(directory: Path) -> Iterator[dict[str, Any]]:
             "initial_cluster": f"default=http://127.0.0.1:{peer_port}",
             "listen_client_urls": f"http://127.0.0.1:{client_port}",
             "unsafe_no_fsync": True,
+            "auto_compaction_retention": "0",  # a watch starts at revision 1, however long the tests take
             "log_level": "error",
             "timeout": 60,
         }
