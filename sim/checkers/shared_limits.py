@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from math import inf
-from typing import Final
+from typing import Any, Final
 from unittest.mock import patch
 
 from tercet.core import rpc_errors
@@ -74,6 +74,8 @@ class SharedLimitsChecker:
         self._compactions: dict[str, _Compactions] = {}
         # Whether a member is rejecting renewals at its own limit right now.
         self._is_at_limit = False
+        # The watchers that a member has waited for long enough, and that have not caught up since.
+        self._overdue: set[Watcher] = set()
 
     def attach(self, name: str, node: Node) -> None:
         """Observe the member that has just started on a host."""
@@ -85,6 +87,7 @@ class SharedLimitsChecker:
         enqueue = Renewals._enqueue
         record_error = _Progress.record_error
         cancel = _Stream._cancel_compacted
+        read_history = _Stream._read_history
 
         def observed_enqueue(renewals: Renewals, progress: _Progress, positions: Sequence[int]) -> None:
             self._is_at_limit = renewals._pending.total >= renewals._pending_max
@@ -106,26 +109,48 @@ class SharedLimitsChecker:
             self._check_cancellation(stream, watcher)
             cancel(stream, watcher, store)
 
+        def observed_read(stream: _Stream, watcher: Watcher, *args: Any) -> Any:
+            self._observe_read(stream, watcher)
+            return read_history(stream, watcher, *args)
+
         with (
+            patch.object(_Stream, "_read_history", observed_read),
             patch.object(Renewals, "_enqueue", observed_enqueue),
             patch.object(_Progress, "record_error", observed_error),
             patch.object(_Stream, "_cancel_compacted", observed_cancel),
         ):
             yield
 
-    def _check_cancellation(self, stream: _Stream, watcher: Watcher) -> None:
-        """Check that a member has waited long enough after a compaction before it cancels ``watcher``."""
+    def _seconds_waited(self, stream: _Stream, watcher: Watcher) -> float | None:
+        """Return the seconds since the watcher's next revision was compacted; None if no wait is required."""
         node = stream._service.member
         compactions = next((item for item in self._compactions.values() if item._node is node), None)
         oldest = watcher.oldest_unsent
         if compactions is None or oldest is None:
-            return
+            return None
         if oldest < watcher._compacted:  # it asked for a revision that was already compacted at its creation
+            return None
+        return compactions.seconds_since(oldest)
+
+    def _observe_read(self, stream: _Stream, watcher: Watcher) -> None:
+        """Record whether a watcher that reads the history is overdue.
+
+        Such a watcher can get further revisions before they are purged. It is then canceled at one that a
+        later compaction has removed, and for which the member need not wait again.
+        """
+        waited = self._seconds_waited(stream, watcher)
+        if not waited:
+            self._overdue.discard(watcher)
+        elif waited >= _required_seconds(stream) - _MARGIN_SECONDS:
+            self._overdue.add(watcher)
+
+    def _check_cancellation(self, stream: _Stream, watcher: Watcher) -> None:
+        """Check that a member has waited long enough after a compaction before it cancels ``watcher``."""
+        oldest = watcher.oldest_unsent
+        waited = self._seconds_waited(stream, watcher)
+        if oldest is None or waited is None or watcher in self._overdue:
             return
-        limits = stream._service.limits
-        # A member may stop retaining the history for a watcher once either limit has passed.
-        required = min(limits.watch_stall_ms, limits.watch_retention_ms) / 1000
-        waited = compactions.seconds_since(oldest)
+        required = _required_seconds(stream)
         if waited < required - _MARGIN_SECONDS:
             client = "had unread responses" if stream.waits_for_client else "had read everything"
             self._report(
@@ -142,3 +167,9 @@ class SharedLimitsChecker:
         if process is not None and process.alive and not self.violation:
             discrepancy = Discrepancy(detail, objects)
             self.violation = discrepancy.violation(Checker.DRIVER, rule, process.host.name, self._sim.now)
+
+
+def _required_seconds(stream: _Stream) -> float:
+    """Return how long a member must retain the history for a watcher: until either limit has passed."""
+    limits = stream._service.limits
+    return min(limits.watch_stall_ms, limits.watch_retention_ms) / 1000
