@@ -86,12 +86,14 @@ def test_block_uses_every_size_workload_fault_and_knob(first: int) -> None:
 
 @FIRST_SEEDS
 def test_block_uses_every_scenario(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    labeled = {name: lambda *_, name=name: [Fault(0, f"kill:{name}")] for name in SCENARIOS}
+    """Each scenario is replaced by a latency that no generator draws."""
+    marks = {name: Fault(0, "latency", 50, ("n1",), 9001 + number) for number, name in enumerate(SCENARIOS)}
+    labeled = {name: lambda *_, mark=mark: [mark] for name, mark in marks.items()}
     monkeypatch.setattr("tercet.jepsen_like.campaign.planner.SCENARIOS", labeled)
     plans = campaign_plans(range(first, first + BLOCK_SEEDS), Constraints())
-    assert set().union(*(kinds_of(plan) for plan in plans if plan.nodes >= 3)) >= {
-        f"kill:{name}" for name in SCENARIOS
-    }
+    faults = [fault for plan in plans if plan.nodes >= 3 for fault in plan.schedule]
+    latencies = {fault.amount for fault in faults if fault.kind == "latency"}
+    assert not [name for name, mark in marks.items() if mark.amount not in latencies]
 
 
 @FIRST_SEEDS
