@@ -43,7 +43,9 @@ help:
 
 include tests/tools/install.mk
 
-install: $(VENV)/.run-installed
+# Always install again, because the version is that of the commit at the time of the installation.
+install:
+	@$(MAKE) --no-print-directory --assume-new=pyproject.toml $(VENV)/.run-installed
 
 cluster: $(VENV)/.run-installed
 	@exec $(BIN)/tercet cluster $(CLUSTER_ARGS)

@@ -19,4 +19,8 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     assignment  errors  group  incarnation  row_key  suggest
 """
 
-__version__ = "0.1.0"
+# Code that can run in a simulation uses ``World.build`` instead.
+try:
+    from ._version import __version__ as __version__
+except ModuleNotFoundError:  # a source tree that was never installed
+    __version__ = "0+unknown"

@@ -464,7 +464,7 @@ class _Member:
 
     def _subscribe(self, world: World, node: Node, peers: Peers) -> None:
         """Register for metric scrapes, and for the events of the node and the transport."""
-        world.probe.add_source(partial(node_samples, self._parts, self._config))
+        world.probe.add_source(partial(node_samples, self._parts, self._config, world.build))
         world.probe.add_source(self._committer.space.samples)
         world.probe.add_source(partial(peer_samples, peers, self._peer_server))
         client_tls = self._config.client_tls

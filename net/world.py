@@ -18,6 +18,8 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
 
+from tercet.core import __version__
+
 from .common.request_memory import RequestMemory
 from .common.response_memory import ResponseMemory
 from .common.task_events import TaskEvent
@@ -709,6 +711,8 @@ class World:
     report_bug: Callable[[str, BaseException], None] = field(default=lambda source, error: None, kw_only=True)
     #: Receives the starts, ends and moves of the tasks of ``Client.spread``, which a simulation records.
     report_task: Callable[[TaskEvent], None] = field(default=lambda event: None, kw_only=True)
+    #: Tercet's version. It is constant in simulations, so that a seed gives the same bytes in every build.
+    build: str = field(default=__version__, kw_only=True)
     descriptors: int = 1 << 20  # open file limit
     #: False if the garbage collector belongs to an embedding program.
     owns_process: bool = field(default=True, kw_only=True)

@@ -62,7 +62,7 @@ def _python_files(directory: Path) -> Iterator[Path]:
     for path in directory.iterdir():
         if path.is_dir():
             yield from _python_files(path)
-        elif path.suffix == ".py":
+        elif path.suffix == ".py" and path.name != "_version.py":  # equal sources can differ in version
             yield path
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tercet.core import __version__
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.data_format import DATA_FORMAT
 from tercet.net.server.parts import MemberParts
@@ -15,11 +14,11 @@ from ..telemetry.metric_names import TTL_SECONDS
 from ..telemetry.metrics import HistogramSample, Sample
 
 
-def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
+def node_samples(parts: MemberParts, config: MemberConfig, build: str) -> Iterator[Sample | HistogramSample]:
     """Yield the current metrics of a member."""
     node = parts.node
     machine = node.machine
-    yield from _identity_samples(parts, config)
+    yield from _identity_samples(parts, config, build)
     yield from _raft_samples(parts)
     yield from _store_samples(parts)
     yield from _operation_samples(parts)
@@ -29,7 +28,7 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("etcd_server_quota_backend_bytes", float(config.quota_backend_bytes or DEFAULT_QUOTA_BYTES))
 
 
-def _identity_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample]:
+def _identity_samples(parts: MemberParts, config: MemberConfig, build: str) -> Iterator[Sample]:
     """Yield the member's role, its ID, its peers and its versions."""
     node = parts.node
     machine = node.machine
@@ -41,7 +40,7 @@ def _identity_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Samp
     if machine.cluster_version:
         version = machine.cluster_version.rpartition(".")[0]
         yield Sample("etcd_cluster_version", 1.0, (("cluster_version", version),))
-    yield Sample("tercet_version", 1.0, (("version", __version__),))
+    yield Sample("tercet_version", 1.0, (("version", build),))
     for gate, stage, enabled in config.feature_gates:
         yield Sample("etcd_server_feature_enabled", float(enabled), (("name", gate), ("stage", stage)))
     for member in node.members():

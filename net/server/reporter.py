@@ -7,7 +7,7 @@ from functools import partial
 
 import msgspec
 
-from tercet.core import __version__, rpc_errors
+from tercet.core import rpc_errors
 from tercet.core.wire.proto import cluster_health_pb2 as rpc
 
 from ..background.apply_version import supported_up_to
@@ -87,7 +87,7 @@ class Reporter:
     def _details(self) -> rpc.MemberDetails:
         size, in_use = self._parts.database_size()
         return rpc.MemberDetails(
-            version=__version__,
+            version=self._world.build,
             revision=self._node.machine.revision,
             db_size=size,
             db_in_use=in_use,

@@ -175,6 +175,7 @@ class SimWorld:
             report_task=lambda event: self._report_task(process, event),
             budget=WorkBudget(clock.monotonic),
             observe_member=self.observe_member,
+            build="0+sim",
         )
         return process
 

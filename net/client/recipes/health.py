@@ -18,7 +18,6 @@ from urllib.parse import SplitResult, quote, unquote, unquote_to_bytes, urljoin,
 
 import trio
 
-from tercet.core import __version__
 from tercet.core.rpc_errors import RpcError
 from tercet.net.common.address import read_url
 from tercet.net.common.tasks import in_background
@@ -38,7 +37,6 @@ HEAD_BYTES_MAX: Final = 1 << 18
 #: A failure message has this many bytes from both the start and the end of the output.
 OUTPUT_BYTES: Final = 300
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
-_USER_AGENT: Final = f"tercet-health-check/{__version__}"
 _HEADER_NAME: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 
 #: A check fails if it returns False or raises an exception.
@@ -274,6 +272,7 @@ class _HttpCheck:
     ) -> None:
         """Prepare two dialers, so that only the checked host gets the client certificate and TLS options."""
         self._clock = world.clock
+        self._user_agent = f"tercet-health-check/{world.build}"
         self._url = url
         self._headers = headers
         self._on_output = on_output
@@ -348,7 +347,7 @@ class _HttpCheck:
     def _header_fields(self, url: SplitResult, *, is_checked_host: bool) -> list[tuple[str, str]]:
         """Return the headers of a request. Only the checked host receives the configured ones."""
         _credentials, _, host = url.netloc.rpartition("@")
-        headers = {"host": host, "user-agent": _USER_AGENT, "accept": "*/*", "connection": "close"}
+        headers = {"host": host, "user-agent": self._user_agent, "accept": "*/*", "connection": "close"}
         if is_checked_host:
             headers.update(self._headers)
         return [(name.title(), value) for name, value in headers.items()]

@@ -7,7 +7,6 @@ import json
 import msgspec
 import pytest
 
-from tercet.core import __version__
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto.cluster_health_pb2 import (
@@ -77,7 +76,7 @@ def test_member_ignores_unknown_fields_of_a_query_and_rejects_a_malformed_one() 
         calls = cluster.parts["n1"].peer_calls
         query = msgspec.msgpack.encode({"with_details": True, "with_temperature": True})
         (report,) = ReportsResponse.FromString(await calls.serve(REPORT_METHOD, query)).reports
-        assert report.details.version == __version__
+        assert report.details.version == "0+sim"
         with pytest.raises(RpcError, match="request for a report"):
             await calls.serve(REPORT_METHOD, b"")
 

@@ -62,7 +62,7 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
 
 @pytest.mark.costly
 def test_metric_that_differs_between_members_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    def samples(parts: MemberParts, config: MemberConfig) -> list[Sample]:
+    def samples(parts: MemberParts, config: MemberConfig, build: str) -> list[Sample]:
         return [Sample("etcd_debugging_mvcc_keys_total", float(config.name == "n2"))]
 
     monkeypatch.setattr("tercet.net.member.node_samples", samples)
