@@ -26,7 +26,7 @@ NEWEST_HYPOTHESIS := 6.179.0
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 
-.PHONY: software bytecode debian-basic debian tools etcd-tools
+.PHONY: software bytecode debian-basic debian debootstrap tools etcd-tools
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:
@@ -66,6 +66,9 @@ debian-basic:
 
 debian: debian-basic
 	@$(call apt-install,$(PROGRAMS) $(FILES),$(DEBIAN_PACKAGES) $(if $(shell command -v npm),,nodejs npm))
+
+debootstrap:
+	@$(call apt-install,debootstrap ip pgrep,debootstrap iproute2 procps)
 
 # If one of the programs or files $(1) is missing, install the packages $(2) as root, or else print the command.
 define apt-install
