@@ -42,6 +42,7 @@ from .summary import (
     result_of,
     shortened,
     summarize,
+    summarize_batch,
     summarize_command,
 )
 
@@ -188,6 +189,9 @@ class AuditLog:
         self, line: Line, path: str, message: bytes, response: Sequence[bytes]
     ) -> Iterator[Line]:
         """Complete ``line`` from a request and yield its parts; nothing if the request only reads."""
+        if path == _CALL_MANY:
+            yield from _batch_lines(line, message, response)
+            return
         summary = summarize(path, message)
         details = summary.details
         is_query = path == _CALL and (details.get("machine"), details.get("method")) in self._query_methods
@@ -195,8 +199,9 @@ class AuditLog:
             return
         if path == AUTHENTICATE:
             line.user = details.pop("name", line.user)
-        if response and path in (_CALL, _CALL_MANY):
-            line.result = _result_of_commands(path, b"".join(response))
+        if response and path == _CALL:
+            has_failed = machines_pb2.CallResponse.FromString(b"".join(response)).HasField("failure")
+            line.result = _result_of_commands(failed=int(has_failed), total=1)
         yield from _complete_and_split(line, summary, [key for key in summary.keys if key.is_write])
 
 
@@ -221,15 +226,19 @@ def _as_short_line(parts: Iterator[Line]) -> Iterator[Line]:
     yield line
 
 
-def _result_of_commands(path: str, response: bytes) -> str:
+def _batch_lines(line: Line, message: bytes, response: Sequence[bytes]) -> Iterator[Line]:
+    """Yield a line for each group of a ``CallManyRequest``. ``response`` is empty after an error."""
+    outcomes = machines_pb2.CallManyResponse.FromString(b"".join(response)).groups
+    for position, summary in enumerate(summarize_batch(message)):
+        if outcomes:
+            line.result = _result_of_commands(
+                len(outcomes[position].failures), len(outcomes[position].results)
+            )
+        yield from _complete_and_split(line, summary, keys=[])
+
+
+def _result_of_commands(failed: int, total: int) -> str:
     """Return the result of a call whose status is OK, and whose response may yet contain failures."""
-    if path == _CALL:
-        failed = int(machines_pb2.CallResponse.FromString(response).HasField("failure"))
-        total = 1
-    else:
-        groups = machines_pb2.CallManyResponse.FromString(response).groups
-        failed = sum(len(group.failures) for group in groups)
-        total = sum(len(group.results) for group in groups)
     return f"{failed} of {total} commands failed" if failed else "OK"
 
 

@@ -23,8 +23,10 @@ from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.values import Expiry, Write
 from tercet.core.wire.proto import internal_pb2 as internal
+from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
+from tercet.net.statemachine.requests import CALLS_MAX
 
 #: A longer key or range end is truncated.
 KEY_BYTES_MAX: Final = 4096
@@ -205,6 +207,19 @@ def summarize(path: str, message: bytes) -> Summary:
         action = "delete" if operation == "V2Delete" else "put"
         return Summary(operation, [key_of(action, message[len(_V2_KEYS) :])], {})
     return Summary(operation, [], {"path": shortened(url_path)})
+
+
+def summarize_batch(message: bytes) -> Iterator[Summary]:
+    """Describe each group of a ``CallManyRequest``. An empty or malformed request has one summary."""
+    try:
+        request = machines_pb2.CallManyRequest.FromString(message)
+    except DecodeError:
+        request = machines_pb2.CallManyRequest()
+    if not request.calls:
+        yield Summary("CallMany", [], {})
+    # A request with more groups is invalid, but it may be cancelled before it is rejected.
+    for group in request.calls[:CALLS_MAX]:
+        yield Summary("CallMany", [], {**_details_of(group), "commands": len(group.arguments)})
 
 
 def read_command(entry: Entry) -> LoggedCommand | None:

@@ -342,6 +342,30 @@ def test_commands_of_state_machines_are_logged_without_arguments_or_error_texts(
     with_cluster(test, options={"machines": (definition_of(Vault),), "audit_log": PATH})
 
 
+def test_batch_has_a_line_for_each_group_unless_it_is_rejected() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        groups = [
+            machines_pb2.Calls(machine="vault", method="keep", arguments=[json.dumps([SECRET])] * count)
+            for count in range(1, 11)
+        ]
+        async with setting.connect() as db:
+            await db.call(Vault.read)
+            for calls in (groups, groups * 100, []):
+                await send(
+                    db._client, "/tercetpb.Machines/CallMany", machines_pb2.CallManyRequest(calls=calls)
+                )
+        *served, too_large, empty = await Audit(setting.sim).new_lines()
+        assert [line["details"] for line in served] == [
+            {"machine": "vault", "method": "keep", "commands": count} for count in range(1, 11)
+        ]
+        failures = [f"{count} of {count} commands failed" for count in range(2, 11)]
+        assert [line["result"] for line in served] == ["OK", *failures]
+        assert too_large["truncated"]
+        assert too_large["result"] == empty["result"] == "INVALID_ARGUMENT"
+
+    with_cluster(test, options={"machines": (definition_of(Vault),), "audit_log": PATH})
+
+
 def test_embedded_client_is_logged() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with tercet.member("embedded", audit_log=PATH) as db:
