@@ -393,6 +393,15 @@ class Store:
             return self._events_of_keys(self._keys.known(start, end), revision, self.revision, limit)
         return (yield from self._events_from_change_log(revision, start, end, limit, cost_of_histories))
 
+    def change_count(self, revision: int) -> int:
+        """Return the number of events of a revision, which must be at least 2 and ``intact_from``."""
+        return len(self._changes.keys_at(revision))
+
+    def change_at(self, revision: int, position: int) -> Event:
+        """Return one event of a revision. ``position`` is at least 0, and less than ``change_count``."""
+        history = self._histories[self._changes.keys_at(revision)[position]]
+        return event_at(history, index_from(history, revision, position))
+
     def _events_from_change_log(
         self, revision: int, start: bytes, end: bytes | None, limit: int, cost_of_histories: int
     ) -> Steps[tuple[list[Event], int]]:

@@ -277,6 +277,7 @@ class Watch:
             start_revision=self._replay_from,
             prev_kv=self._prev_kv,
             progress_notify=self._progress_notify,
+            fragment=True,
         )
         call.send(rpc.WatchRequest(create_request=request).SerializeToString())
         if self._track_progress:

@@ -3,8 +3,9 @@
 Two tasks serve a stream: the handler reads requests and the sender writes responses. The sender serves ready
 watchers round-robin, one response each, so a watcher that replays a long history does not starve the others.
 It sends the responses of many watchers together. Responses to control requests take priority and stay in
-order. The sender reserves memory before it encodes events (``net.common.response_memory``), and cancels a
-watch whose next revision exceeds ``RESPONSE_BYTES_MAX``.
+order. The sender reserves memory before it encodes events (``net.common.response_memory``). If a watch
+accepts fragments, it encodes a large revision one fragment at a time. It cancels any other watch whose next
+revision exceeds ``RESPONSE_BYTES_MAX``.
 
 Clients resume after the revision of a progress notification, so it has two bounds. It is sent only when the
 watchers that it covers have no pending events (etcd issue 15220). It is dropped while the store is below the
@@ -15,9 +16,11 @@ notification covers one watcher; a requested one covers all watchers of the stre
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from io import BytesIO
+from typing import NamedTuple
 
 import trio
 from google.protobuf.message import DecodeError
@@ -40,7 +43,7 @@ from tercet.net.node.node import Node
 from tercet.net.server.auth.authenticator import Authenticator
 
 from ...common.call import StreamCall
-from ...common.response_memory import SMALL_BYTES, account_of
+from ...common.response_memory import SMALL_BYTES, Reservation, account_of
 from ...config.member_config import SharedLimits
 from ...world import World
 from ..fanout import Fanout
@@ -53,7 +56,7 @@ from .watcher import CHUNK_BYTES, EventEncoder, Watcher
 
 #: Default interval of progress notifications for idle watchers.
 PROGRESS_SECONDS = 600.0  # Fixed: etcd's default for a flag.
-#: The size of the events of one revision for one watch, including previous values.
+#: The size of the events of one revision for a watch without fragments, including previous values.
 RESPONSE_BYTES_MAX = 32 << 20
 _PATH = "/etcdserverpb.Watch/Watch"
 _LEADERLESS_CHECKS = 3  # election timeouts without a leader before a hasleader stream ends
@@ -71,8 +74,15 @@ _DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 _TOO_MANY = "etcdserver: too many watches on one stream"
 _TOO_LARGE = (
     "etcdserver: the events of revision {revision} exceed the limit of {limit} bytes for a watch response: "
-    "watch a smaller range or without prev_kv, or read the keys and watch from a later revision"
+    "set fragment, omit prev_kv, watch a smaller range, or read the keys and watch from a later revision"
 )
+
+
+class _Unsent(NamedTuple):
+    """The first event of a revision that no fragment has carried yet."""
+
+    position: int  # among the changes of the revision
+    size: int  # in bytes; 0 if it is not known yet
 
 
 class WatchService:
@@ -487,15 +497,83 @@ class _Stream:
         limit_bytes = CHUNK_BYTES if self._account.has_room(CHUNK_BYTES) else min(CHUNK_BYTES, SMALL_BYTES)
         if self._ready:
             next_watcher = next(iter(self._ready.values()))
-            limit_bytes = max(limit_bytes, next_watcher.needed_bytes)  # a revision is never split
+            if next_watcher.fragment and next_watcher.lagging and next_watcher.needed_bytes > CHUNK_BYTES:
+                await self._send_in_fragments(next_watcher)
+                return
+            limit_bytes = max(limit_bytes, next_watcher.needed_bytes)  # the whole revision must fit
         with await self._account.reserve(limit_bytes) as reservation:
             if messages := await self._take_events(limit_bytes):
-                size = sum(map(len, messages))
-                reservation.resize(size)
-                sample_weight = self._service.traffic.sample(1, size)
-                if sample_weight:  # the traffic monitor has sampled these responses
-                    self._record_sample(sample_weight, messages, size)
-                await self._send(messages)
+                await self._send_reserved(messages, reservation)
+
+    async def _send_reserved(self, messages: list[bytes], reservation: Reservation) -> None:
+        size = sum(map(len, messages))
+        reservation.resize(size)
+        sample_weight = self._service.traffic.sample(1, size)
+        if sample_weight:  # the traffic monitor has sampled these responses
+            self._record_sample(sample_weight, messages, size)
+        await self._send(messages)
+
+    async def _send_in_fragments(self, watcher: Watcher) -> None:
+        """Send a lagging watcher's next revision, of any size, with memory for one fragment at a time.
+
+        The stream sends nothing else meanwhile: etcd's Go client assembles one response per stream, and loses
+        events if another response arrives between two fragments.
+        """
+        service = self._service
+        self._ready.move_to_end(watcher.id)  # it stays ready, so a compaction waits for it
+        unsent: _Unsent | None = _Unsent(position=0, size=0)
+        while unsent is not None:
+            limit_bytes = max(unsent.size, min(CHUNK_BYTES, service.fragment_bytes))
+            with await self._account.reserve(limit_bytes) as reservation:
+                read = partial(self._read_fragment, watcher, unsent.position, limit_bytes)
+                steps = restarting(lambda: service.member.machine, read)
+                with closing(steps):
+                    events, unsent = await service.world.budget.run(steps)
+                if not (self._is_active(watcher) and self._reauthorize(watcher)):
+                    return
+                if events:
+                    head = self._writer.header(watcher.next_revision) + watcher.id_field
+                    if unsent is not None:
+                        head += _FRAGMENT_FIELD
+                    self._count_sent(watcher, len(events))
+                    response = b"".join((head, *events))
+                    events.clear()  # the reservation covers one copy
+                    await self._send_reserved([response], reservation)
+            await trio.lowlevel.checkpoint()
+        watcher.needed_bytes = 0
+        watcher.read_from(watcher.next_revision + 1)
+
+    def _read_fragment(
+        self, watcher: Watcher, first_position: int, limit_bytes: int, machine: Machine
+    ) -> Steps[tuple[list[bytes], _Unsent | None]]:
+        """Encode the events of a watcher's next revision that fit, from the change at ``first_position`` on.
+
+        Returns:
+            These events, and the first one that does not fit. None means that the revision is complete, or
+                that the watch is cancelled.
+        """
+        store = machine.store
+        if self._is_active(watcher) and watcher.is_compacted(store):
+            self._cancel_compacted(watcher, store)
+        if not self._is_active(watcher):
+            return [], None
+        revision = watcher.next_revision
+        events: list[bytes] = []
+        free_bytes = limit_bytes
+        pace = Pace()
+        with _pinned_for_events(store, revision):
+            for position in range(first_position, store.change_count(revision)):
+                event = store.change_at(revision, position)
+                field = b""
+                if watcher.covers(event.record.key) and watcher.wants(event):
+                    (field,) = self._service.encoder.encode([event], store, watcher.prev_kv_from(store))
+                    if len(field) > free_bytes:
+                        return events, _Unsent(position, len(field))
+                    events.append(field)
+                    free_bytes -= len(field)
+                if pace.add(size=len(field)):
+                    yield
+        return events, None
 
     def _record_sample(self, weight: float, messages: list[bytes], size: int) -> None:
         """Attribute responses to one of their watches, which is chosen in proportion to its bytes."""
@@ -589,12 +667,12 @@ class _Stream:
     def _retry_with_more_memory(self, watcher: Watcher) -> None:
         """Put a watcher first in line, so that the next reservation fits its next revision.
 
-        If that revision exceeds ``RESPONSE_BYTES_MAX``, cancel the watch instead.
+        If that revision exceeds ``RESPONSE_BYTES_MAX`` and cannot be fragmented, cancel the watch instead.
         """
         # ``Watcher.take`` makes a synced watcher lag if its next revision is very large.
         if watcher.lagging:
             self._hub.remove_watcher(watcher)
-        if watcher.needed_bytes <= RESPONSE_BYTES_MAX:
+        if watcher.fragment or watcher.needed_bytes <= RESPONSE_BYTES_MAX:
             self._ready[watcher.id] = watcher
             self._ready.move_to_end(watcher.id, last=False)
             return
@@ -624,12 +702,9 @@ class _Stream:
         if watcher.is_compacted(store):
             self._cancel_compacted(watcher, store)
             return []
-        # Protect the history from a compaction between the steps. That includes the preceding revision,
-        # which has the previous values.
-        pinned_revision = max(first_revision - 1, store.intact_from)
-        store.pin(pinned_revision)
-        try:
-            events, revision = yield from watcher.read(store, limit, RESPONSE_BYTES_MAX)
+        with _pinned_for_events(store, first_revision):
+            measure_max = CHUNK_BYTES if watcher.fragment else RESPONSE_BYTES_MAX
+            events, revision = yield from watcher.read(store, limit, measure_max)
             if not self._is_active(watcher):  # cancelled in the meantime
                 return []
             if watcher.needed_bytes:  # its next revision does not fit into ``limit``
@@ -646,8 +721,6 @@ class _Stream:
                 return []
             self._count_sent(watcher, len(events))
             return responses
-        finally:
-            store.unpin(pinned_revision)
 
     def _encode_history(
         self, watcher: Watcher, events: list[Event], store: Store, revision: int
@@ -708,6 +781,17 @@ class _Stream:
         watcher = next((watcher for watcher in self._watchers.values() if watcher.has_output), None)
         has_output = watcher is not None or self._control or self._progress_requested
         report.queue(self, "it has watch responses to send", has_output, self._waker.task, watcher)
+
+
+@contextmanager
+def _pinned_for_events(store: Store, first_revision: int) -> Iterator[None]:
+    """Protect the events from ``first_revision`` on, and their previous values, from a compaction."""
+    pinned_revision = max(first_revision - 1, store.intact_from)
+    store.pin(pinned_revision)
+    try:
+        yield
+    finally:
+        store.unpin(pinned_revision)
 
 
 def _watch_id_of(response: bytes) -> int:

@@ -148,6 +148,10 @@ class Watcher:
         """
         return max(self._compacted, store.intact_from) + 1 if self.prev_kv else inf
 
+    def covers(self, key: bytes) -> bool:
+        """Return whether the key is in the watched range."""
+        return self.start <= key and (self.end is None or key < self.end)
+
     def wants(self, event: Event) -> bool:
         """Return whether the event is at or after ``next_revision`` and passes the filters."""
         if event.record.mod_revision < self.next_revision:

@@ -13,7 +13,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.http2.frames import window_frame
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Get, Put, WatchCancelled, open_client
+from tercet.net.client.rpc import Get, Put, open_client
 from tercet.net.common import response_memory
 from tercet.net.common.response_memory import Account, ResponseMemory
 from tercet.net.server import read_scheduler
@@ -264,7 +264,7 @@ def test_range_streams_beyond_the_waiting_limit_are_rejected(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("from_history", [False, True])
-def test_revision_that_cannot_fit_cancels_only_the_watch_with_previous_values(
+def test_client_receives_a_revision_that_fits_in_no_response(
     monkeypatch: pytest.MonkeyPatch, from_history: bool
 ) -> None:
     monkeypatch.setattr(watch, "RESPONSE_BYTES_MAX", KEYS * VALUE // 2)
@@ -279,10 +279,23 @@ def test_revision_that_cannot_fit_cancels_only_the_watch_with_previous_values(
         ):
             await client.delete(b"k/", range_end=b"k0")
             assert len((await small.receive()).events) == KEYS
-            with pytest.raises(WatchCancelled, match=f"revision {revision} exceed the limit of 10000 bytes"):
-                await large.receive()
+            assert len((await large.receive()).events) == KEYS
 
     on_member(test)
+
+
+def test_client_that_never_reads_a_large_revision_holds_only_a_few_fragments() -> None:
+    async def test(member: Member) -> None:
+        await member.client.delete(b"k/", range_end=b"k0")
+        create = rpc.WatchCreateRequest(
+            key=b"k/", range_end=b"k0", start_revision=KEYS + 2, prev_kv=True, fragment=True
+        )
+        message = rpc.WatchRequest(create_request=create).SerializeToString()
+        await member.send(grpc_without_window([("/etcdserverpb.Watch/Watch", message)], ()))
+        await member.world.clock.sleep(0.5)
+        assert VALUE < member.memory.total < KEYS * VALUE / 4
+
+    on_member(test, knobs={"watch.chunk_bytes": 500})
 
 
 def test_queues_of_blocked_watchers_are_dropped_when_their_sum_is_large(

@@ -17,7 +17,7 @@ from tercet.core.mvcc.store import Store
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.fanout import BATCH_SIZE
-from tercet.net.server.services import watch_hub
+from tercet.net.server.services import watch, watch_hub
 from tercet.net.server.services.watcher import EventEncoder, Watcher, queued_size
 from tercet.net.world import World
 
@@ -427,6 +427,92 @@ def test_large_responses_are_fragmented_only_if_allowed() -> None:
         assert {piece.watch_id for piece in pieces} == {1}
 
     with_harness(test, max_request_bytes=1100)
+
+
+@pytest.fixture
+def small_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_small_pages(monkeypatch)
+    monkeypatch.setattr(watch, "CHUNK_BYTES", 500)
+    monkeypatch.setattr(watch, "RESPONSE_BYTES_MAX", 2000)
+
+
+def delete_large_values(harness: ServiceHarness) -> list[tuple[bytes, bytes]]:
+    """Write keys, and delete them in revision 3. Return those that start with "k", and their values."""
+    values = [(b"k%02d" % number, bytes(number * 30)) for number in range(24)]
+    puts = [
+        {"request_put": {"key": key, "value": value}} for key, value in [(b"a", b""), *values, (b"z", b"")]
+    ]
+    harness.request("KV/Txn", rpc.TxnRequest(success=puts))
+    harness.request("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"a", range_end=b"\0"))
+    return values
+
+
+async def fragments_of(stream: FakeStream) -> list[rpc.WatchResponse]:
+    """Return the next responses, up to the first that is not a fragment."""
+    responses = [await stream.response()]
+    while responses[-1].fragment:
+        responses.append(await stream.response())
+    return responses
+
+
+@pytest.mark.usefixtures("small_responses")
+def test_revision_above_the_limit_cancels_a_watch_without_fragments() -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        delete_large_values(harness)
+        stream = harness.open(nursery, "Watch/Watch")
+        await started(stream, create(range_end=b"l", start_revision=3, prev_kv=True))
+        assert "revision 3 exceed the limit of 2000 bytes" in (await stream.response()).cancel_reason
+
+    with_harness(test)
+
+
+@pytest.mark.usefixtures("small_responses")
+@pytest.mark.parametrize("interruption", ["create", "progress", "event", "compaction", "snapshot"])
+def test_fragments_of_a_revision_above_the_limit_are_complete_and_consecutive(interruption: str) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        values = delete_large_values(harness)
+        stream = harness.open(nursery, "Watch/Watch")
+        await started(stream, create(b"other"))
+        await started(stream, create(range_end=b"l", start_revision=3, prev_kv=True, fragment=True))
+        first = await stream.response()
+        match interruption:
+            case "create":
+                stream.request(create(b"third"))
+            case "progress":
+                stream.request(PROGRESS)
+            case "event":
+                harness.put(b"other")
+            case "compaction":
+                harness.request("KV/Compact", rpc.CompactionRequest(revision=3))
+            case "snapshot":
+                leader = ServiceHarness(harness.world)
+                delete_large_values(leader)
+                harness.member.machine = leader.member.machine
+        pieces = [first, *await fragments_of(stream)]
+        assert {(piece.watch_id, piece.header.revision) for piece in pieces} == {(1, 3)}
+        assert [(event.kv.key, event.prev_kv.value) for piece in pieces for event in piece.events] == values
+        assert all(piece.events for piece in pieces)
+
+    with_harness(test)
+
+
+@pytest.mark.usefixtures("small_responses")
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_watch_can_end_between_two_fragments(is_compacted: bool) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        delete_large_values(harness)
+        stream = harness.open(nursery, "Watch/Watch")
+        await started(stream, create(range_end=b"l", start_revision=3, prev_kv=True, fragment=True))
+        assert (await stream.response()).fragment
+        if is_compacted:
+            harness.member.machine = ServiceHarness(harness.world).member.machine
+            harness.member.machine.store.load(5, 5, [])
+        else:
+            stream.request(cancel(0))
+        *_, last = await fragments_of(stream)
+        assert (last.canceled, last.compact_revision) == (True, 5 if is_compacted else 0)
+
+    with_harness(test)
 
 
 def test_undecodable_request_ends_the_stream() -> None:
