@@ -56,6 +56,7 @@ from ..server.console.live_trace import Player
 from ..telemetry.log_queue import flush_logs
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import GcPauses
+from ..tls.directory import check_member
 from ..world import Probe, World
 
 #: Requests create no reference cycles, so garbage collections can be rare.
@@ -219,6 +220,8 @@ def _warn_about_pure_python(probe: Probe) -> None:
 
 async def _serve(world: World, config: MemberConfig, player: Callable[[], Player] | None) -> int:
     """Run the member or the proxy until a stop signal arrives, or the member is removed. Return 0."""
+    if config.tls_dir:
+        check_member(world, config.tls_dir, config.name, config.advertised_urls)
     serve_failpoints = _failpoint_task(world)
     try:
         with trio.CancelScope() as scope, _stop_on_signal(world, scope):

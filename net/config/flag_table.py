@@ -364,6 +364,15 @@ _OTHER = (
         "or rejoins by itself. Replaces --initial-cluster. Its own HOST alone means the ports 2380 "
         "and 2379; with a port, it serves clients only on --listen-client-urls.",
     ),
+    Flag(
+        "tls-dir",
+        _T,
+        "",
+        "Tercet",
+        _USED,
+        "Directory with ca.crt, NAME.crt and NAME.key from 'tercet certs'. Clients then need a certificate, "
+        "and peers that of a member. Replaces the flags for the certificates, keys and CAs of both ports.",
+    ),
     Flag("max-learners", _I, "1", "Features", _USED, "Maximum number of learners."),
     Flag(
         "auto-promote",

@@ -135,6 +135,7 @@ class MemberConfig:
     enable_lease_checkpoint_persist: bool = False
     lease_checkpoint_interval: float = 300.0  # seconds; shorter leases get no checkpoints
     watch_progress_notify_interval: float = 600.0  # seconds
+    tls_dir: str = ""  # the source of the files in the next two fields; "": etcd's flags
     client_tls: TlsSettings = field(default_factory=TlsSettings)
     peer_tls: TlsSettings = field(default_factory=TlsSettings)
     listen_client_http_urls: tuple[str, ...] = ()  # if set, listen_client_urls serve only gRPC
@@ -214,6 +215,11 @@ class MemberConfig:
     def wal_directory(self) -> str:
         """The directory of the WAL segments."""
         return self.wal_dir or default_wal_dir(self.data_dir)
+
+    @property
+    def advertised_urls(self) -> tuple[str, ...]:
+        """The URLs at which peers and clients reach this member."""
+        return (*self.initial_advertise_peer_urls, *self.advertise_client_urls)
 
     @property
     def own_peer_urls(self) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from .flag_values import check_url, read_value
 from .goflags.go_format import parse_duration
 from .goflags.parser import FlagError, Value
 from .peers import expand_peers
+from .tls_dir import check_encrypted, expand_tls_dir
 
 ELECTION_MS_MAX: Final = 50_000  # Fixed: the range of a flag.
 #: A request must fit into one peer frame (``core.wire.peer.FRAME_BYTES_MAX``).
@@ -127,6 +128,8 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
         warnings: Startup warnings are appended to this list.
         default_host: This host's externally reachable address, or "" if unknown.
     """
+    if given.get("tls-dir"):
+        given = expand_tls_dir(given)
     peers: dict[str, str] = {}
     if given.get("peers"):
         peers, given = expand_peers(given)
@@ -150,7 +153,9 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
     _check_tls(values, client_tls, peer_tls, warnings)
     config = replace(_configure(values, client_tls, peer_tls, warnings), peers=peers)
     if not values.has_client_port:
-        return replace(config, listen_client_urls=(), advertise_client_urls=())
+        config = replace(config, listen_client_urls=(), advertise_client_urls=())
+    if config.tls_dir:
+        check_encrypted(config)
     return config
 
 

@@ -35,7 +35,7 @@ from ..real.member_world import LOGGER, member_world
 from ..real.world import RealProbe
 from ..startup.state_machine_loader import find_machines
 from ..telemetry.log_queue import flush_logs
-from ..tls.directory import check_member, member_flags, reject_plaintext
+from ..tls.directory import check_member
 from ..tls.settings import TlsError
 from ..world import CURRENT_WORLD, World
 from .directory_lock import wait_for_directory
@@ -136,7 +136,7 @@ def member(
     definitions = tuple(definition_of(machine) for machine in machine_classes(machines))
     run = partial(
         _run,
-        {"name": name, "peers": peer_list, "tls": tls, "log_level": _default_log_level(), **flags},
+        {"name": name, "peers": peer_list, "tls_dir": tls, "log_level": _default_log_level(), **flags},
         definitions,
         timeout,
         login,
@@ -247,24 +247,17 @@ def _create_member(
         raise MemberStopped(describe(problem)) from problem
     if startup.show or starts_as_proxy(world, config):
         raise ValueError(f"these flags do not start a member: {shlex.join(args)}")
-    if flags.get("tls") is not None:
-        _check_tls(world, config, str(flags["tls"]))
+    if config.tls_dir:
+        try:
+            check_member(world, config.tls_dir, config.name, config.advertised_urls)
+        except TlsError as problem:
+            raise MemberStopped(str(problem)) from None
+    elif flags.get("tls_dir") is not None:
+        raise ValueError("tls= would have no effect: pass a directory, or set tls-dir in the config_file")
     for warning in startup.warnings:
         world.probe.log("warn", warning)
     seed = config.seed or (world.rng.stream("member").getrandbits(56) | 1)  # never 0
     return _EmbeddedMember(world, replace(config, seed=seed), args)
-
-
-def _check_tls(world: World, config: MemberConfig, directory: str) -> None:
-    """Raise ``ValueError`` for a plaintext URL, and ``MemberStopped`` for unusable certificates."""
-    advertised = (*config.initial_advertise_peer_urls, *config.advertise_client_urls)
-    listening = (*config.listen_peer_urls, *config.listen_client_urls, *config.listen_client_http_urls)
-    for urls in (advertised, listening, *config.initial_cluster.values()):
-        reject_plaintext(urls)
-    try:
-        check_member(world, directory, config.name, advertised)
-    except TlsError as problem:
-        raise MemberStopped(str(problem)) from None
 
 
 def _command_line(flags: dict[str, object]) -> list[str]:
@@ -279,14 +272,6 @@ def _command_line(flags: dict[str, object]) -> list[str]:
     if peer_urls:
         texts.setdefault("initial_advertise_peer_urls", ",".join(peer_urls))
         texts.setdefault("listen_peer_urls", ",".join(peer_urls))
-    if "tls" in texts:
-        for flag, text in member_flags(texts.pop("tls"), texts["name"]).items():
-            if texts.setdefault(flag, text) != text:
-                raise ValueError(f"tls= replaces {flag}: omit one of them")
-    if flags.get("tls") is not None and "peers" not in texts:
-        texts.setdefault("initial_advertise_peer_urls", "https://localhost:2380")
-        texts.setdefault("listen_peer_urls", "https://localhost:2380")
-        texts.setdefault("listen_client_urls", "https://localhost:2379")
     client_urls = texts.get("listen_client_urls", "")
     has_wildcard = "//0.0.0.0:" in client_urls or "//[::]:" in client_urls  # which no client can dial
     if "listen_client_urls" in texts and not has_wildcard:

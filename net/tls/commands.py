@@ -16,7 +16,6 @@ import click
 
 from ..common import portable
 from .authority import Authority, Pair, to_pkcs12
-from .directory import member_flags
 
 AUTHORITY_DAYS: Final = 3650
 _LOCAL: Final = ("localhost", "127.0.0.1")
@@ -93,10 +92,11 @@ def _instructions(directory: Path, members: list[str], clients: list[str]) -> st
     """Return the text that shows the flags for using the first member's and client's certificates."""
     lines = ["", f'In Python, pass tls="{directory}" to tercet.member and tercet.connect.']
     if members:
-        name = members[0]
-        lines += ["", f"Start a standalone {name} with https:// in all its URLs and:"]
-        for flag, value in member_flags(str(directory), name).items():
-            lines.append(f"  --{flag.replace('_', '-')}={value}")
+        lines += [
+            "",
+            f"Start a standalone {members[0]} with:",
+            f"  --name={members[0]} --tls-dir={directory}",
+        ]
     if clients:
         name = clients[0]
         lines += [

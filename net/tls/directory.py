@@ -1,4 +1,4 @@
-"""The directory of ``tercet certs``, which is the argument ``tls`` of ``member`` and ``connect``.
+"""The directory of ``tercet certs``, which is ``--tls-dir``, and ``tls`` of ``member`` and ``connect``.
 
 The CA in ``ca.crt`` issues the clients' certificates. An intermediate CA issues those of the members, and is
 the second certificate in each member's ``NAME.crt``. The peer port trusts that file instead of ``ca.crt``, so
@@ -27,18 +27,18 @@ def _files(directory: str, name: str) -> ClientTls:
     return ClientTls(f"{directory}/ca.crt", f"{directory}/{name}.crt", f"{directory}/{name}.key")
 
 
-def member_flags(directory: str, name: str) -> dict[str, str]:
-    """Return a member's TLS flags, named like keyword arguments. Reads no files."""
+def member_flags(directory: str, name: str) -> dict[str, str | bool]:
+    """Return the values of etcd's TLS flags for a member. Reads no files."""
     files = _files(directory, name)
     return {
-        "cert_file": files.cert_file,
-        "key_file": files.key_file,
-        "trusted_ca_file": files.ca_file,
-        "client_cert_auth": "true",
-        "peer_cert_file": files.cert_file,
-        "peer_key_file": files.key_file,
-        "peer_trusted_ca_file": files.cert_file,
-        "peer_client_cert_auth": "true",
+        "cert-file": files.cert_file,
+        "key-file": files.key_file,
+        "trusted-ca-file": files.ca_file,
+        "client-cert-auth": True,
+        "peer-cert-file": files.cert_file,
+        "peer-key-file": files.key_file,
+        "peer-trusted-ca-file": files.cert_file,
+        "peer-client-cert-auth": True,
     }
 
 

@@ -31,7 +31,8 @@ Not exercised yet; a campaign has no TLS: >
   --client-cert-auth --client-cert-file --client-crl-file --client-key-file --key-file --peer-auto-tls
   --peer-cert-allowed-cn --peer-cert-allowed-hostname --peer-cert-file --peer-client-cert-auth
   --peer-client-cert-file --peer-client-key-file --peer-crl-file --peer-key-file
-  --peer-skip-client-san-verification --peer-trusted-ca-file --self-signed-cert-validity --tls-max-version
+  --peer-skip-client-san-verification --peer-trusted-ca-file --self-signed-cert-validity --tls-dir
+  --tls-max-version
   --tls-min-version --trusted-ca-file
 
 Not exercised yet; a campaign has no v2 proxy: >

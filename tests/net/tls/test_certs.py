@@ -51,7 +51,7 @@ def handshake(server: tuple[Path, str], client: tuple[Path, str], host: str) -> 
 
 def test_issued_certificates_pass_mutual_tls(tmp_path: Path) -> None:
     output = run(tmp_path, "--member", "n1=10.0.0.1,n1.example.org", "--client", "alice")
-    assert "--cert-file" in output and "--cacert" in output
+    assert f"--tls-dir={tmp_path}" in output and "--cacert" in output
     for host in ("10.0.0.1", "n1.example.org", "localhost"):
         assert handshake((tmp_path, "n1"), (tmp_path, "alice"), host) == {"commonName": "alice"}
     with pytest.raises(ssl.SSLCertVerificationError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import shutil
+import subprocess
 import time
 from contextlib import AbstractAsyncContextManager, closing
 from pathlib import Path
@@ -15,8 +16,10 @@ from click.testing import CliRunner
 from cryptography import x509
 
 import tercet
+from tercet.net.config.command_line import parse
 from tercet.net.connections.dial import Dialer
 from tercet.net.real.client_world import client_world
+from tercet.net.real.launch import TERCET
 from tercet.net.tls.authority import Authority, Pair
 from tercet.net.tls.commands import certs
 from tercet.net.tls.directory import check_member, client_tls
@@ -122,12 +125,34 @@ async def test_error_has_the_command_that_repairs_the_files(message: str) -> Non
         {"listen_client_urls": "http://127.0.0.1:1"},
         {"initial_cluster": "n1=https://10.0.0.1:1,n2=http://10.0.0.2:1"},
         {"peer_trusted_ca_file": "certs/ca.crt"},
+        {"client_cert_auth": "false"},
+        {"listen_client_http_urls": "http://127.0.0.1:1"},
+        {"listen_peer_urls": "unix://peer:1"},
+        {"tls": ""},
+        {"config_file": "/dev/null"},
     ],
 )
 async def test_member_rejects_settings_that_weaken_tls(flags: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="tls="):
         async with member("n1", **flags):
             pass
+
+
+def test_variable_secures_both_ports_of_a_standalone_member() -> None:
+    config = parse(["--name=n1", "--peers=n1=10.0.0.1"], {"ETCD_TLS_DIR": "certs"}).config
+    assert config.listen_client_urls == ("https://10.0.0.1:2379",)
+    assert config.listen_peer_urls == ("https://10.0.0.1:2380",)
+    assert (config.client_tls.client_cert_auth, config.client_tls.trusted_ca_file) == (True, "certs/ca.crt")
+    assert (config.peer_tls.client_cert_auth, config.peer_tls.trusted_ca_file) == (True, "certs/n1.crt")
+
+
+@pytest.mark.costly
+def test_standalone_member_does_not_start_if_its_peer_port_would_trust_clients() -> None:
+    append_authority()
+    command = [*TERCET, "--name=n1", "--peers=n1=10.0.0.1", "--tls-dir=certs"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
+    assert done.returncode == 1
+    assert "tercet: cannot use certs/n1.crt: it is not a member's" in done.stderr
 
 
 def test_client_does_not_guess_between_users_or_fall_back_to_plaintext() -> None:
