@@ -7,6 +7,7 @@ reports from Status, which shows less.
 from __future__ import annotations
 
 import re
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +35,7 @@ from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import timeout_advice, wants_token
 from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess
+from tercet.net.config.goflags.go_format import size_text
 from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import BlockingClient
@@ -278,8 +280,10 @@ def render(status: ClusterStatus) -> Group:
     health = status.health()
     writes = "" if status.writes is None else f"   {status.writes:,.0f} writes/s"
     table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, 3, 0, 0))
-    for name in ("member", "role", "log", "term", "database", "version", "client"):
-        table.add_column(name, no_wrap=name != "client")
+    for name in ("member", "role", "log", "term", "database"):
+        table.add_column(name, no_wrap=True)
+    for name in ("version", "client"):
+        table.add_column(name, overflow="fold")
     newest = max((state.raftIndex for state in status.states.values()), default=0)
     reports = _shown_reports(status)
     for member in status.members:
@@ -324,7 +328,7 @@ def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[Membe
             alarms=[name for _, name in _alarms(state)],
             problem=BEHIND if newest - state.raftAppliedIndex > _ETCD_LAG_MAX else "",
             etcd_version=state.version,
-            details=MemberDetails(db_size=state.dbSize),
+            details=MemberDetails(db_in_use=state.dbSizeInUse),
         )
         for member_id, state in states.items()
     ]
@@ -353,12 +357,15 @@ def _row(
     log = Text(f"{behind:,} behind", "yellow") if is_lagging else Text(f"{report.applied_index:,}")
     size = Text(style="bold red" if alarms else "")
     if report.HasField("details"):
-        size.append(f"{report.details.db_size / 1e6:,.1f} MB")
+        size.append(size_text(report.details.db_in_use))
     if alarms:
         size.append(" " + ", ".join(alarms))
     bold = "bold" if role == "leader" else ""
     client = Text(url or "no client port", "dim")
-    return Text(name, bold), Text(role, bold), log, str(report.term), size, report.etcd_version, client
+    version = report.details.version
+    if not version and report.etcd_version:  # an etcd member, or a relayed report
+        version = f"etcd API {report.etcd_version}"
+    return Text(name, bold), Text(role, bold), log, str(report.term), size, version, client
 
 
 @click.command("top")
@@ -397,7 +404,8 @@ def top(
     poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)), fallbacks)
     if once:
         status = _poll_past_election(poller, timeout)
-        console.print(render(status), soft_wrap=True)  # scripts read the summary as one line
+        console.width = sys.maxsize  # scripts read the summary and each member as one line
+        console.print(render(status))
         raise SystemExit(0 if status.health().accepts_writes else 1)
     _show_live(poller, console, interval)
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from rich.console import Console
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -29,8 +30,8 @@ def member(number: int, **more: bool) -> rpc.Member:
 
 def status(applied: int = 90, errors: tuple[str, ...] = ()) -> rpc.StatusResponse:
     return rpc.StatusResponse(
-        leader=1, raftIndex=5000, raftTerm=3, raftAppliedIndex=applied, dbSize=2_100_000, version="3.4.35",
-        errors=errors,
+        leader=1, raftIndex=5000, raftTerm=3, raftAppliedIndex=applied, dbSize=9_000_000, version="3.4.35",
+        dbSizeInUse=2_100_000, errors=errors,
     )  # fmt: skip
 
 
@@ -40,10 +41,10 @@ def test_top_shows_leader_lagging_and_unreachable_members() -> None:
     assert shown(snapshot) == [
         "Degraded: 2 of 3 voters up; the next failure loses quorum. n3 does not respond. 12 writes/s",
         "member role log term database version client",
-        "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
-        "n2 follower 4,990 3 2.1 MB 3.4.35 http://10.0.0.2:2379",
+        "n1 leader 5,000 3 2.1 MB etcd API 3.4.35 http://10.0.0.1:2379",
+        "n2 follower 4,990 3 2.1 MB etcd API 3.4.35 http://10.0.0.2:2379",
         "n3 unreachable http://10.0.0.3:2379",
-        "n4 learner 4,991 behind 3 2.1 MB 3.4.35 http://10.0.0.4:2379",
+        "n4 learner 4,991 behind 3 2.1 MB etcd API 3.4.35 http://10.0.0.4:2379",
     ]
 
 
@@ -52,21 +53,31 @@ def test_top_shows_alarm_in_summary_and_on_its_member() -> None:
     assert shown(ClusterStatus((member(1), member(2)), {1: full, 2: full})) == [
         "Writes are blocked by alarm NOSPACE: fix the cause and disarm it.",
         "member role log term database version client",
-        "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
-        "n2 follower 5,000 3 2.1 MB NOSPACE 3.4.35 http://10.0.0.2:2379",
+        "n1 leader 5,000 3 2.1 MB etcd API 3.4.35 http://10.0.0.1:2379",
+        "n2 follower 5,000 3 2.1 MB NOSPACE etcd API 3.4.35 http://10.0.0.2:2379",
     ]
 
 
 def test_top_prefers_details_to_a_relayed_report_and_accepts_their_absence() -> None:
     members = (member(1), rpc.Member(ID=2, name="n2"), rpc.Member(ID=3, name="n3"), member(4))
     relayed = [MemberReport(member_id=number, term=3, leader=1, applied_index=5000) for number in (2, 3, 4)]
-    direct = MemberReport(etcd_version="3.7.5", details=MemberDetails(db_size=700_000))
+    details = MemberDetails(version="0.2.0", db_size=9_000_000, db_in_use=700_000)
+    direct = MemberReport(etcd_version="3.7.5", details=details)
     direct.MergeFrom(relayed[0])
     assert shown(ClusterStatus(members, {1: status(5000)}, reports=(direct, *relayed)))[-3:] == [
-        "n2 follower 5,000 3 0.7 MB 3.7.5 no client port",
+        "n2 follower 5,000 3 700 kB 0.2.0 no client port",
         "n3 follower 5,000 3 no client port",
         "n4 unreachable http://10.0.0.4:2379",
     ]
+
+
+def test_once_prints_each_member_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    version = "0.2.0.dev1798841769+g6a889eb6c"
+    report = MemberReport(member_id=1, term=3, leader=1, details=MemberDetails(version=version))
+    polled = ClusterStatus((member(1),), {1: status(5000)}, reports=(report,))
+    monkeypatch.setattr(StatusPoller, "poll", lambda self: polled)
+    output = CliRunner().invoke(top.top, ["--once"], env={"COLUMNS": "80"}).output
+    assert output.splitlines()[-1].split()[-2:] == [version, "http://10.0.0.1:2379"]
 
 
 def test_top_reports_unreachable_cluster() -> None:
