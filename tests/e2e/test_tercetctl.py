@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tercet.core import __version__
+
 from tests.support.e2e.processes import (
     CTL,
     CTL_TIMEOUT_ENV,
@@ -304,10 +306,13 @@ def _run_with_prompt(cluster: Cluster, text: str, *args: str) -> str:
 def test_tool_shows_its_own_name_unless_it_is_called_by_etcds(
     tool: str, api: str, version: str, tmp_path: Path
 ) -> None:
-    def names_in_output(program: Path, argument: str) -> set[str]:
+    def output_of(program: Path, argument: str) -> str:
         variables = environment() | {"ETCDCTL_API": api}
         result = subprocess.run([program, argument], capture_output=True, text=True, env=variables)
-        return set(re.findall(rf"\w+{tool}", result.stdout + result.stderr))
+        return result.stdout + result.stderr
+
+    def names_in_output(program: Path, argument: str) -> set[str]:
+        return set(re.findall(rf"\w+{tool}", output_of(program, argument)))
 
     installed = Path(sys.executable).with_name(f"tercet{tool}")
     link = tmp_path / f"etcd{tool}"
@@ -316,3 +321,5 @@ def test_tool_shows_its_own_name_unless_it_is_called_by_etcds(
         assert names_in_output(program, "--help") == {program.name}
         assert names_in_output(program, "--no-such-flag") == {program.name}
     assert names_in_output(installed, version) == {link.name}
+    assert f"Tercet Version: {__version__}\n" in output_of(installed, "--version")
+    assert __version__ not in output_of(link, "--version")

@@ -7,6 +7,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 
+from tercet.core import __version__
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 from tercet.net.common import portable
@@ -28,6 +29,9 @@ HELD_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 def run_program(program: Program, argv: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run a command line and return its exit status."""
     name = program.root.name
+    if name == program.tercet_name and list(argv) == ["--version"]:  # etcd's tools reject this flag
+        write(f"Tercet Version: {__version__}\n")
+        return 0
     try:
         path, rest = find(program, argv)
     except UnknownCommand as error:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from tercet.core import __version__
+
 from ...config.goflags.parser import Flag, bool_flag
 from ..ctl.definitions.command import Command, Program
 
@@ -13,7 +15,10 @@ VERSION = bool_flag("version", "print the version", short="v")
 
 def version_text(program: Program) -> str:
     """Return the ``--version`` output, with the name and version of the emulated etcd tool."""
-    return f"{program.etcd_name} version: {program.version}\nAPI version: 2\n"
+    text = f"{program.etcd_name} version: {program.version}\nAPI version: 2\n"
+    if program.root.name == program.tercet_name:
+        text += f"Tercet Version: {__version__}\n"
+    return text
 
 
 def help_text(program: Program, path: Sequence[Command]) -> str:
