@@ -14,7 +14,7 @@ import grimp
 import pytest
 
 from tests.support.paths import ROOT
-from tests.support.project.sources import PACKAGES, python_files
+from tests.support.project.sources import PACKAGES, project_files, python_files
 
 #: Modules in net that are process entry points or implement the real I/O interfaces.
 NOT_DRIVERS = {
@@ -111,6 +111,8 @@ def _direct_host_access(path: Path) -> list[str]:
                 found.append(ast.unparse(node))
             case ast.ImportFrom(module=str(module), level=0) if module.split(".")[0] in FORBIDDEN_MODULES:
                 found.append(module)
+            case ast.alias(name="__version__") if path != ROOT / "net" / "world.py":
+                found.append("__version__ instead of World.build")
             case ast.Attribute(value=ast.Name(id="trio"), attr=attr) if FORBIDDEN_TRIO.fullmatch(attr):
                 found.append(f"trio.{attr}")
             case ast.Call(func=ast.Name(id="open")):
@@ -138,6 +140,7 @@ def test_drivers_access_the_host_only_through_their_world() -> None:
         "open('x')",
         "from uuid import uuid4",
         "datetime.now()",
+        "from tercet.core import __version__",
     ],
 )
 def test_driver_check_detects_direct_host_access(
@@ -232,18 +235,9 @@ def test_only_the_simulation_constructs_a_simulated_cluster() -> None:
 
 
 def test_no_file_contains_a_host_specific_path() -> None:
-    listed = subprocess.run(
-        ["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.split("\n")
     pattern = re.compile(r"(?<![\w.])/(?:wor" + r"k|far" + r"m|roo" + r"t|home/[a-z]+)/")
-    named = []
-    for name in filter(None, listed):
-        path = ROOT / name
-        if path.is_symlink() or not path.is_file() or path.suffix in {".png", ".ico"}:
-            continue
-        if pattern.search(path.read_text(errors="replace")):
-            named.append(name)
-    assert named == []
+    paths = [path for path in project_files() if path.suffix not in {".png", ".ico"}]
+    assert [path for path in paths if pattern.search(path.read_text(errors="replace"))] == []
 
 
 def test_every_task_in_net_belongs_to_a_nursery() -> None:

@@ -27,6 +27,7 @@ from tests.kubernetes.kubelet import container_variables, expand
 from tests.support.e2e.processes import Cluster
 from tests.support.e2e.systemd_units import run_backup, settings_of
 from tests.support.paths import ROOT
+from tests.support.project.sources import PACKAGES, project_files
 
 PACKAGING = ROOT / "packaging"
 FILES = [
@@ -179,7 +180,7 @@ def test_readme_describes_every_file(name: str) -> None:
     assert f"[`{name}`]({name})" in (PACKAGING / "README.md").read_text()
 
 
-def test_package_data_covers_every_tracked_resource() -> None:
+def test_package_data_covers_every_resource() -> None:
     root = PACKAGING.parent
     declared = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     packaged = {
@@ -188,9 +189,14 @@ def test_package_data_covers_every_tracked_resource() -> None:
         for pattern in patterns
         for path in root.joinpath(*package.split(".")[1:]).glob(pattern)
     }
-    directories = ("core", "net", "sim", "jepsen_like", "reports", ":!reports/gallery", ":!*.py", ":!*.md")
-    tracked = subprocess.check_output(["git", "ls-files", *directories], cwd=root, text=True).split()
-    assert [name for name in tracked if root / name not in packaged] == []
+    resources = {
+        path
+        for path in project_files()
+        if path.relative_to(root).parts[0] in PACKAGES
+        and path.suffix not in {".py", ".md"}
+        and not path.is_relative_to(root / "reports" / "gallery")
+    }
+    assert resources and resources <= packaged
 
 
 def test_every_dependency_is_pinned_to_an_allowed_version() -> None:
