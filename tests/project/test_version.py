@@ -27,8 +27,8 @@ def test_clones_archives_copies_and_the_changelog_name_the_same_release() -> Non
     log_format = SETTINGS["scm"]["git"]["describe_command"].partition("--format=format:")[2]
     assert log_format == (RELEASE if IS_RELEASE else f"{RELEASE}.dev0-%ct-g%H")
     expanded = re.escape(log_format).replace("%ct", r"\d+").replace("%H", r"\w+")  # in an archive
-    archived = (ROOT / ".git_archival.txt").read_text().removeprefix("describe-name: ").strip()
-    assert archived == f"$Format:{log_format}$" or re.fullmatch(expanded, archived)
+    archived = (ROOT / ".git_archival.txt").read_text().splitlines()[0].removeprefix("describe-name: ")
+    assert archived == f"$Format:{log_format}%(describe:exclude=*)$" or re.fullmatch(expanded, archived)
     assert f"\n## {RELEASE} (" in (ROOT / "CHANGELOG.md").read_text()
 
 
@@ -90,16 +90,16 @@ def test_newer_commit_replaces_an_older_one(python: Path, repository: Path) -> N
 
 
 @pytest.mark.nightly
-@pytest.mark.needs("git")
+@pytest.mark.needs("git", ROOT / ".git")  # in an archive, .git_archival.txt has lost its placeholders
 def test_copy_does_not_take_the_version_of_an_enclosing_repository(python: Path, repository: Path) -> None:
     copy = repository / "vendored"
-    shutil.copytree(repository, copy, ignore=shutil.ignore_patterns(".git", ".git_archival.txt"))
+    shutil.copytree(repository, copy, ignore=shutil.ignore_patterns(".git"))
     commit(repository, 1_800_000_000)
     assert install(python, copy) == SETTINGS["fallback_version"]
 
 
 @pytest.mark.nightly
-@pytest.mark.needs("git", ROOT / ".git")  # in an archive, .git_archival.txt has lost its placeholders
+@pytest.mark.needs("git", ROOT / ".git")
 def test_archive_and_its_sdist_need_no_git(python: Path, repository: Path, tmp_path: Path) -> None:
     version = commit(repository, 1_800_000_000)
     run("git", "archive", "--prefix=source/", "--output=../source.tar", "HEAD", cwd=repository)
