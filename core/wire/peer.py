@@ -18,8 +18,9 @@ that accepted the connection is the dialer, and begins with the magic bytes and 
 from __future__ import annotations
 
 import struct
+from contextlib import suppress
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import google_crc32c
 import msgspec
@@ -30,7 +31,7 @@ from ..raft.types import Message, Natural, SnapshotRequest
 
 MAGIC: Final = b"TERCET\r\n"
 #: Members of different versions do not connect.
-FORMAT_VERSION: Final = 8
+FORMAT_VERSION: Final = 9
 #: Maximum payload after the handshake: a 1 MiB append, the largest request (64 MiB), and headroom.
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.
@@ -51,6 +52,7 @@ HTTP_PEER: Final = (
 _MESSAGE_BYTES: Final = 64
 _ENTRY_BYTES: Final = 32
 _PREFIX: Final = struct.Struct(">II")
+_DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _HTTP_PREFIX: Final = int.from_bytes(b"HTTP", "big")
 
 
@@ -72,6 +74,13 @@ class Purpose(IntEnum):
 
 class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=True):
     pass
+
+
+class _Opening(msgspec.Struct, frozen=True, array_like=True):
+    """The start of the dialer's first frame, which is the same in every version."""
+
+    tag: Literal["Hello", "Inquiry"]
+    format_version: int
 
 
 class Hello(_Frame, frozen=True, array_like=True, tag="Hello"):
@@ -337,5 +346,10 @@ def _decode(payload: bytes, checksum: int) -> Frame:
         raise PeerProtocolError("frame checksum mismatch")
     try:
         return _decoder.decode(payload)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except _DECODE_ERRORS as error:
+        # The first frame of another version may have other fields. Its sender must still learn the reason.
+        with suppress(*_DECODE_ERRORS):
+            opening = msgspec.msgpack.decode(payload, type=_Opening)
+            if opening.format_version != FORMAT_VERSION:
+                return Inquiry(opening.format_version, sender=0)
         raise PeerProtocolError(f"malformed frame: {error}") from error

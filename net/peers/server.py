@@ -180,8 +180,10 @@ class PeerServer:
             return
         if not frames:  # the connection has ended before its hello
             return
+        if await _reject_other_version(self._world, connection, frames[0]):
+            return
         if isinstance(frames[0], Inquiry) and self._inquiry_handler is not None:
-            await _respond(connection, frames[0], self._inquiry_handler)
+            await connection.send_all(encode(await self._inquiry_handler(frames[0])))
             return
         hello = await self._admit(connection, frames)
         if hello is not None:
@@ -235,8 +237,6 @@ class PeerServer:
     def _check_hello(self, hello: Hello) -> HelloReject | None:
         """Return the rejection for a hello, or None if its sender is admitted."""
         local = self._identity
-        if rejection := _check_version(hello.format_version):
-            return rejection
         if hello.cluster_id != local.cluster_id:
             return HelloReject(f"cluster ID mismatch: got {hello.cluster_id:x}, this is {local.cluster_id:x}")
         reason = self._guard.check_peer(hello.sender, hello.claim, has_leader=hello.has_leader)
@@ -435,23 +435,26 @@ async def serve_before_start(
         prefix = await _read_prefix(connection)
         if prefix.startswith(MAGIC):
             frames = await _read_first_frames(connection, FrameDecoder(), prefix.removeprefix(MAGIC))
-            if frames and isinstance(frames[0], Inquiry):
-                await _respond(connection, frames[0], inquiry_handler)
+            if not frames or await _reject_other_version(world, connection, frames[0]):
+                return
+            if isinstance(frames[0], Inquiry):
+                await connection.send_all(encode(await inquiry_handler(frames[0])))
         elif http_handler is not None and prefix[:1].isalpha():
             await http_handler(connection, prefix)
 
 
-async def _respond(connection: Connection, inquiry: Inquiry, handler: InquiryHandler) -> None:
-    await connection.send_all(encode(_check_version(inquiry.format_version) or await handler(inquiry)))
-
-
-def _check_version(version: int) -> HelloReject | None:
-    if version == FORMAT_VERSION:
-        return None
-    return HelloReject(
-        f"peer protocol version mismatch: got {version}, this is {FORMAT_VERSION}; "
-        "these builds of Tercet cannot be members of one cluster"
+async def _reject_other_version(world: World, connection: Connection, first: Frame) -> bool:
+    """Return whether the dialer has another protocol version. If so, log the reason and send it there."""
+    if not isinstance(first, Hello | Inquiry) or first.format_version == FORMAT_VERSION:
+        return False
+    reason = (
+        f"unsupported build: Tercet {world.build} has peer protocol version {FORMAT_VERSION}, and cannot "
+        f"share a cluster with a build that has version {first.format_version}. Run the cluster's build on "
+        "all members, or restore a snapshot on all of them with the newer build"
     )
+    world.probe.log("warn", "rejected a peer connection", remote=connection.remote, error=reason)
+    await connection.send_all(encode(HelloReject(reason)))
+    return True
 
 
 async def _read_prefix(connection: Connection) -> bytes:

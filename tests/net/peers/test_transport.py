@@ -243,13 +243,22 @@ async def test_peer_that_has_swapped_addresses_with_this_member_is_found() -> No
 
 
 @pytest.mark.parametrize(
+    "first", [Hello(1, CLUSTER, 1, 2), ("Inquiry", 1, 1), ("Hello", 1, {"other": "fields"}), ("Inquiry", 1)]
+)
+async def test_other_version_is_told_so_whatever_fields_its_first_frame_has(first: Frame) -> None:
+    async with harness() as one:
+        connection = await one.dial()
+        await connection.send_all(MAGIC + encode(first))
+        [rejection] = FrameDecoder().feed(await connection.receive(4096))
+        assert isinstance(rejection, HelloReject) and rejection.reason.startswith("unsupported build: Tercet")
+        assert "a build that has version 1." in rejection.reason
+        assert await connection.receive(4096) == b""
+        connection.close()
+
+
+@pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (
-            Hello(1, CLUSTER, 1, 2),
-            f"peer protocol version mismatch: got 1, this is {FORMAT_VERSION}; "
-            "these builds of Tercet cannot be members of one cluster",
-        ),
         (Hello(FORMAT_VERSION, 0xBAD, 1, 2), "cluster ID mismatch: got bad, this is c1"),
         (Hello(FORMAT_VERSION, CLUSTER, 1, 5), "member ID mismatch: dialed 5, this is 2"),
         (Hello(FORMAT_VERSION, CLUSTER, 9, 2), "member 9 is not part of this cluster"),
