@@ -1,10 +1,6 @@
-"""The version of the formats in which Tercet stores data.
+"""The versions of the formats in which Tercet stores data. CONTRIBUTING.md says how to change a format.
 
-One number covers the whole data directory. It is recorded in every part that can be moved by itself: the file
-``member/format``, each WAL segment (``--wal-dir``), the backend's meta row (which is also part of a snapshot
-sent to a member), and snapshot files. A build reads only its own format.
-
-The format version covers the layout of bytes. ``core.apply_version`` covers what entries do.
+They cover the layout of bytes. ``core.apply_version`` covers what entries do.
 """
 
 from __future__ import annotations
@@ -13,9 +9,15 @@ from typing import Final
 
 from .errors import Rejected
 
-DATA_FORMAT: Final = 5
-
-_REMEDY: Final = "use the build of Tercet that wrote it"
+#: The version of a data directory. It is recorded in every part that can be moved by itself: the file
+#: ``member/format``, each WAL segment (``--wal-dir``), and the backend's meta row.
+DATA_FORMAT: Final = 6
+#: The version of the snapshot files that this build saves. docs/storage.md lists what each one changed.
+BACKUP_FORMAT: Final = 6
+#: A build restores every version from this one to its own.
+OLDEST_BACKUP_FORMAT: Final = 4
+#: The version of all builds that did not record theirs. They wrote the formats up to 5.
+UNRECORDED_BUILD: Final = "0.1.0"
 
 
 class UnsupportedFormat(Rejected):
@@ -24,19 +26,32 @@ class UnsupportedFormat(Rejected):
 
 def missing_format(source: str) -> UnsupportedFormat:
     """Return the error for a file or directory that has no format version."""
-    return UnsupportedFormat(f"{source} has no format version: {_REMEDY}")
+    return UnsupportedFormat(f"{source} has no format version: use the build of Tercet that wrote it")
 
 
-def check_format(version: int | bytes, source: str) -> None:
-    """Raise ``UnsupportedFormat`` unless ``version`` is this build's.
+def check_format(
+    version: int | bytes, source: str, *, writer: str = "the build that wrote it", reader: str = "this build"
+) -> None:
+    """Raise ``UnsupportedFormat`` unless ``version`` is ``DATA_FORMAT``.
 
     Args:
         version: a number, or its decimal digits as stored. Other bytes are an unknown version.
         source: the file or directory that has this version, for the message.
+        writer, reader: the names of the two builds, for the message.
     """
     digits = str(version) if isinstance(version, int) else version.strip()[:20].decode("ascii", "replace")
-    if digits != str(DATA_FORMAT):
-        shown = digits if digits.isdigit() else repr(digits)
+    if digits == str(DATA_FORMAT):
+        return
+    if not digits.isdigit():
         raise UnsupportedFormat(
-            f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {_REMEDY}"
+            f"{source} has format version {digits!r}, which no build writes: it is damaged"
         )
+    remedy = f"start the member with {writer}"
+    if OLDEST_BACKUP_FORMAT <= int(digits) < DATA_FORMAT:
+        remedy += (
+            ", and run `tercetctl snapshot save`. Then stop all members, and create their new data "
+            "directories with this build's `tercetutl snapshot restore`"
+        )
+    raise UnsupportedFormat(
+        f"{source} has format version {digits}, but {reader} supports only {DATA_FORMAT}: {remedy}"
+    )

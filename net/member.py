@@ -246,7 +246,7 @@ def _log_closed(world: World, name: str) -> None:
 async def _discover_cluster(world: World, config: MemberConfig) -> MemberConfig:
     """Return the configuration with its generated certificates and its discovered initial cluster."""
     # First reject a data directory of another format, because the next steps may write to it.
-    check_directory(world.disk, config.data_dir, config.wal_directory)
+    check_directory(world, config.data_dir, config.wal_directory)
     config = with_auto_certificates(world, config)
     config = await discover(world, config)
     return await join_discovery(world, config)

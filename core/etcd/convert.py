@@ -36,6 +36,7 @@ from ..row_key import HASHED_PREFIX
 from ..v2.snapshot import saved_rows as saved_v2
 from ..wire.proto import kv_pb2
 from .schema import (
+    BUILD,
     Batch,
     BatchedEntries,
     Entries,
@@ -46,6 +47,7 @@ from .schema import (
     encode_lease,
     encode_revisions,
     encode_state,
+    no_entries,
     tombstone_entry,
 )
 
@@ -107,9 +109,10 @@ class StoredState:
 
     Args:
         keys: the entries of the ``key`` bucket, usually ``StoredKeys``.
+        build: the version of Tercet that the snapshot records.
     """
 
-    def __init__(self, rows: Rows, meta: Meta, keys: Entries) -> None:
+    def __init__(self, rows: Rows, meta: Meta, keys: Entries, build: str) -> None:
         """Load the small components from ``rows``, whose meta row is ``meta``."""
         machine = Machine()
         large_buckets = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
@@ -132,8 +135,9 @@ class StoredState:
         }
         # ``state`` has no leases, users or roles, so their streams replace its empty buckets.
         all_buckets = dict(encode_state(state, keys)) | streamed_buckets
+        all_buckets[BUILD + build.encode()] = no_entries
         #: All buckets, sorted by name, for ``snapshot.Export``.
-        self.buckets = list(all_buckets.items())
+        self.buckets = sorted(all_buckets.items())
         self.cluster_version = state.cluster_version
 
 

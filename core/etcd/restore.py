@@ -7,7 +7,7 @@ entry and the log starts after that entry, so a member that joins later receives
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import TypeAlias
 
@@ -47,6 +47,7 @@ class RestoreJob:
         index: the index of the last entry that the state includes.
         term: the term of that entry.
         v2: the v2 store; None for an empty one.
+        machines: the rows of the user state machines, in the current layout.
         is_snapshot: all members start from this same state, unlike those of a migrated cluster.
 
     Raises:
@@ -61,11 +62,13 @@ class RestoreJob:
         term: int,
         v2: V2Store | None = None,
         *,
+        machines: Iterable[tuple[bytes, bytes]],
         is_snapshot: bool = True,
     ) -> None:
         """Read everything except the keys and the rows of user state machines, which ``changes`` streams."""
         state = source.state()
         self._source = source
+        self._machine_rows = machines
         self._is_snapshot = is_snapshot
         self._machine = _machine_of(state, members)
         if v2 is not None:
@@ -94,7 +97,7 @@ class RestoreJob:
         for (bucket, key), value in self._machine.take_changes().items():
             if value is not None:  # a new backend has nothing to delete, and rejects the v2 root's empty key
                 yield bucket, key, value
-        yield from ((MACHINE_BUCKET, key, value) for key, value in self._source.machines())
+        yield from ((MACHINE_BUCKET, key, value) for key, value in self._machine_rows)
         for chunk in split_into_chunks(self._records()):
             key = chunk_key(position_of(chunk[0]))
             yield INDEX_BUCKET, key, encode_index(chunk)

@@ -3,8 +3,8 @@
 There are 10 root buckets: ``key`` (every revision of every key), ``lease``, ``alarm``, ``members``,
 ``members_removed``, ``cluster`` (the cluster version), ``auth``, ``authUsers``, ``authRoles`` and ``meta``
 (applied index, compaction and storage version). The encodings are the same in etcd 3.4 to 3.7. Tercet
-adds one bucket for its version numbers and, if they are not empty, ``tercetMachines`` (user state machines)
-and ``tercetV2`` (the v2 store). etcd ignores all three.
+adds buckets for its versions and its build and, if they are not empty, ``tercetMachines`` (user state
+machines) and ``tercetV2`` (the v2 store). etcd ignores them.
 
 An entry of ``key`` is named by its revision: main and sub revision, 8 bytes each, big-endian, joined by
 ``_``, plus a ``t`` for a tombstone. Its value is a ``mvccpb.KeyValue``, which for a tombstone has only the
@@ -18,13 +18,19 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from struct import Struct as Layout
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import msgspec
 from google.protobuf.message import DecodeError
 
 from ..apply_version import INITIAL
-from ..data_format import DATA_FORMAT, check_format, missing_format
+from ..data_format import (
+    BACKUP_FORMAT,
+    OLDEST_BACKUP_FORMAT,
+    UNRECORDED_BUILD,
+    UnsupportedFormat,
+    missing_format,
+)
 from ..mvcc.record import Record
 from ..versions import read_version_rows, storage_version, version_rows
 from ..wire.proto import auth_pb2, kv_pb2, stored_pb2
@@ -41,6 +47,9 @@ BUCKETS = (
 #: A file without it is read as etcd's.
 VERSIONS = b"tercet:"
 _VERSIONS = re.compile(rb"tercet:format=(?P<format>\d{1,9})(?::apply=(?P<apply>\d{1,9})$)?")
+
+#: The prefix of an empty bucket whose name ends with the version of the build that has saved the file.
+BUILD = b"tercetBuild="
 
 #: The prefix of an empty bucket whose name ends with the hexadecimal ID of a cluster with ``peers``.
 CLUSTER_ID = b"tercetCluster="
@@ -72,6 +81,14 @@ class BatchedEntries(ABC):
     def __call__(self) -> Iterator[tuple[bytes, bytes]]:
         for keys, values in self.batches():
             yield from zip(keys, values, strict=True)
+
+
+class Versions(NamedTuple):
+    """The versions in a snapshot file. The defaults are those of a file of etcd."""
+
+    format: int | None = None
+    apply: int = INITIAL  # at which a restored cluster starts
+    build: str = ""
 
 
 class StoredLease(msgspec.Struct, frozen=True, array_like=True):
@@ -182,7 +199,7 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
     for name in BUCKETS:
         entries = keys if name == b"key" else _as_entries(sorted(small_buckets[name]))
         buckets.append((name, entries))
-    versions_name = VERSIONS + b"format=%d:apply=%d" % (DATA_FORMAT, state.apply_version)
+    versions_name = VERSIONS + b"format=%d:apply=%d" % (BACKUP_FORMAT, state.apply_version)
     buckets.append((versions_name, no_entries))
     if state.machines is not None:
         buckets.append((MACHINES, state.machines))
@@ -240,24 +257,31 @@ def encode_lease(lease: StoredLease) -> tuple[bytes, bytes]:
     return _SIGNED.pack(lease.id), stored.SerializeToString()
 
 
-def read_versions(bucket_names: Collection[bytes]) -> int:
-    """Check the file's format version and return its apply version; ``INITIAL`` for a file of etcd.
+def read_versions(bucket_names: Collection[bytes]) -> Versions:
+    """Return the versions of a file.
 
     Raises:
-        UnsupportedFormat: the file has another format version, or has user state machines but no version.
+        UnsupportedFormat: this build cannot restore the file, or it has user state machines but no version.
         DamagedDatabase: the name of the ``VERSIONS`` bucket is malformed.
     """
     name = next((name for name in bucket_names if name.startswith(VERSIONS)), None)
     if name is None:
         if MACHINES in bucket_names:  # Tercet wrote this file, but the layout of these rows is unknown
             raise missing_format("the snapshot")
-        return INITIAL
+        return Versions()
+    builds = (bucket.removeprefix(BUILD) for bucket in bucket_names if bucket.startswith(BUILD))
+    build = next(builds, b"").decode(errors="replace") or UNRECORDED_BUILD
     match = _VERSIONS.match(name)
-    if match is not None:  # check the format first, because another one may have other fields
-        check_format(int(match["format"]), "the snapshot")
+    # Check the format first, because another one may have other fields.
+    if match is not None and not OLDEST_BACKUP_FORMAT <= int(match["format"]) <= BACKUP_FORMAT:
+        raise UnsupportedFormat(
+            f"the snapshot has format version {int(match['format'])}, but this build restores "
+            f"{OLDEST_BACKUP_FORMAT} to {BACKUP_FORMAT}: use the build that saved it, Tercet {build}"
+        )
     if match is None or match["apply"] is None:
         raise DamagedDatabase(f"the snapshot's versions are malformed: {name[:60]!r}")
-    return int(match["apply"])
+    # A snapshot has no log entries, so its cluster needs no apply version that has been retired.
+    return Versions(int(match["format"]), max(int(match["apply"]), INITIAL), build)
 
 
 def decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
@@ -297,7 +321,7 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
         ),
         cluster_version=version,
         downgrade=downgrade,
-        apply_version=read_versions(buckets),
+        apply_version=read_versions(buckets).apply,
         leases=[_decode_lease(key, value) for key, value in entries(b"lease")],
         alarms=sorted((alarm.memberID, int(alarm.alarm)) for alarm in alarms),
         members=[msgspec.json.decode(value, type=StoredMember) for _, value in entries(b"members")],

@@ -24,6 +24,7 @@ from .bbolt import Database, DatabaseWriter, Read
 from .bbolt.format import Meta
 from .bbolt.reader import Bucket
 from .schema import (
+    BUILD,
     CLUSTER_ID,
     MACHINES,
     V2_STORE,
@@ -41,7 +42,7 @@ from .schema import (
 HASH_BYTES: Final = 32
 _SECTOR = 512  # a database is a multiple of this size, so a remainder indicates a hash
 _ENTRIES_PER_STEP = 1000
-_UNHASHED = (VERSIONS, CLUSTER_ID)  # prefixes of bucket names
+_UNHASHED = (VERSIONS, BUILD, CLUSTER_ID)  # prefixes of bucket names
 _UNHASHED_META_KEYS = (b"consistent_index", b"term", b"storageVersion")
 
 
@@ -146,7 +147,8 @@ class Import:
     def __init__(self, read: Read, size: int) -> None:
         self._database = Database(read, size)
         self._buckets = dict(self._database.buckets())
-        check_supported(read_versions(self._buckets), "the snapshot")
+        self.versions = read_versions(self._buckets)
+        check_supported(self.versions.apply, "the snapshot")
 
     def buckets(self) -> Iterator[tuple[bytes, Bucket]]:
         """Yield all raw buckets with their names."""

@@ -120,7 +120,7 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
 def _checked_identity(world: World, config: MemberConfig) -> Identity:
     """Return the IDs in the WAL. Raise as ``open_survivor`` does if this build cannot open the directory."""
     disk = world.disk
-    check_directory(disk, config.data_dir, config.wal_directory)
+    check_directory(world, config.data_dir, config.wal_directory)
     backend = posixpath.join(config.data_dir, "member", "backend")
     if not disk.exists(backend) and has_etcd_database(disk, config.data_dir):
         raise ForceNewClusterError("the data has etcd's format; start the member with --force-new-cluster")

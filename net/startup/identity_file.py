@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import posixpath
 from enum import StrEnum
-from typing import Final
 
 import msgspec
 
-from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption
 from tercet.core.incarnation import NO_INCARNATION, Incarnation
 from tercet.core.members import MemberView
 
 from ..world import Disk
-
-#: Earlier builds kept these facts in separate files. Ignoring one could give a lost vote back.
-_FORMER_FILES: Final = ("cluster-token", "excluded", "force-new-cluster", "joined", "joining", "restoring")
 
 
 class Cause(StrEnum):
@@ -69,13 +64,7 @@ class StoredIdentity(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unk
 
 
 def read_identity(disk: Disk, data_dir: str) -> StoredIdentity:
-    """Read the file. This blocks. Raises ``Corruption``, ``UnsupportedFormat`` or ``OSError``."""
-    for name in _FORMER_FILES:
-        if disk.exists(posixpath.join(data_dir, "member", name)):
-            raise UnsupportedFormat(
-                f"{data_dir} has member/{name}, which this build does not read: use the build of Tercet that "
-                "wrote it, or restore a snapshot"
-            )
+    """Read the file. This blocks. Raises ``Corruption`` or ``OSError``."""
     path = posixpath.join(data_dir, "member", "identity")
     try:
         return msgspec.json.decode(disk.read(path) if disk.exists(path) else b"{}", type=StoredIdentity)

@@ -34,6 +34,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
+from ..statemachine.backup_rows import machine_rows_of
 from ..storage.data_format import mark_directory
 from ..storage.wal import Storage
 from ..world import World
@@ -103,7 +104,7 @@ def _retire_database(world: World, data_dir: str, database: str) -> None:
     world.disk.sync_dir(posixpath.join(data_dir, "member"))
     world.disk.rename(database, f"{database}.etcd")
     world.disk.sync_dir(posixpath.dirname(database))
-    write_placeholder(world.disk, data_dir)
+    write_placeholder(world, data_dir)
 
 
 def _etcd_wal_dir(wal_dir: str) -> str:
@@ -153,7 +154,8 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
     v2_store = _migrated_v2_store(world, member_dir, log, source, index)
     # etcd does not record every entry in the applied index, so only a log that ends there shows a restore.
     is_snapshot = is_new(log, index) and not entries
-    job = RestoreJob(source, members, index, term, v2_store, is_snapshot=is_snapshot)
+    machines = machine_rows_of(source)
+    job = RestoreJob(source, members, index, term, v2_store, machines=machines, is_snapshot=is_snapshot)
     await write_backend(world, f"{backend}.new", job)
     world.probe.point("adopt.staged")
 
@@ -161,7 +163,7 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
     _move_etcd_wal_aside(world, wal_dir)
     world.probe.point("adopt.moved")
     await _create_wal(world, data_dir, wal_dir, log, entries, index=index, term=term)
-    mark_directory(disk, data_dir)
+    mark_directory(world, data_dir)
     world.probe.point("adopt.logged")
 
     disk.rename(f"{backend}.new", backend)

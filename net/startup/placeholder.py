@@ -10,18 +10,19 @@ from contextlib import closing
 from typing import Final
 
 from ..storage.data_format import mark_directory
-from ..world import Disk
+from ..world import Disk, World
 
 #: It must not be empty, because etcd's tools would restore an empty file as a database without keys.
 PLACEHOLDER: Final = b"This file is a placeholder, not a backup. Tercet stores its data in member/backend.\n"
 
 
-def write_placeholder(disk: Disk, data_dir: str) -> None:
+def write_placeholder(world: World, data_dir: str) -> None:
     """Durably create the placeholder, unless there is a file in its place."""
+    disk = world.disk
     path = _path(data_dir)
     if not disk.exists(path):
         disk.make_dirs(posixpath.dirname(path))
-        mark_directory(disk, data_dir)  # first, so that a crash cannot leave only the placeholder
+        mark_directory(world, data_dir)  # first, so that a crash cannot leave only the placeholder
         disk.write_atomic(path, PLACEHOLDER)
 
 

@@ -26,7 +26,7 @@ from tercet.core.wal import Identity, Recovery
 
 from ..config.member_config import MemberConfig
 from ..storage.committer import Committer, CommitterConfig
-from ..storage.data_format import mark_directory
+from ..storage.data_format import mark_directory, record_build
 from ..storage.wal import Recovered, Storage
 from ..world import World
 from .identity_file import read_identity, update_identity
@@ -87,7 +87,7 @@ async def recover(
     """
     member_id = start.identity.member_id
     # If a crash left a WAL without the placeholder, a start script would remove the ID that the WAL holds.
-    write_placeholder(world.disk, config.data_dir)
+    write_placeholder(world, config.data_dir)
     if not has_log(world, config.wal_directory):
         is_discovered = config.discovery or config.discovery_endpoints
         uses_token = config.initial_cluster_state == "new" and not is_discovered
@@ -102,7 +102,7 @@ async def recover(
         window_bytes=REPLAY_BYTES,
     )
     resources.callback(storage.close)
-    mark_directory(world.disk, config.data_dir)
+    mark_directory(world, config.data_dir)
     log = await _with_bootstrap_entries(storage, recovered, start.entries)
 
     committer = Committer(world, config.data_dir, storage, committer_config(config))
@@ -112,6 +112,7 @@ async def recover(
     await _defragment(world, committer, config.bootstrap_defrag_threshold_megabytes)
 
     hard_state, entries, base_term = await load_log(world, storage, log, committer)
+    record_build(world, config.data_dir)
     # The membership in the backend, or None if it has applied no entry yet.
     applied_configuration = committer.meta.configuration if committer.meta.index else None
     world.probe.log(

@@ -205,7 +205,7 @@ async def _write_data_dir(
     snap_dir = posixpath.join(config.data_dir, "member", "snap")
     # With a flag from an earlier recovery attempt, each restored member would form a cluster of its own.
     update_identity(disk, config.data_dir, is_restoring=True, has_used_force_flag=len(members) > 1)
-    mark_directory(disk, config.data_dir)
+    mark_directory(world, config.data_dir)
     disk.make_dirs(snap_dir)
     disk.make_dirs(config.wal_directory)
     v2_store = source.v2_store()

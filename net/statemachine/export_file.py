@@ -28,6 +28,7 @@ from .layout import EVENTS, event_key
 from .preview import complete_json
 from .table_keys import KeyCodec, decode_key
 
+EXPORT_FORMAT: Final = 1
 _LINE_BYTES_MAX: Final = 256 << 20
 _TRAILER: Final = re.compile(rb'\{"sha256": ?"([0-9a-f]{64})"\}\n')
 _KEY_CODECS: Final = {kind: KeyCodec(kind, "a table") for kind in (str, int)}
@@ -164,7 +165,7 @@ class ExportWriter:
         """Return the JSON for the first line of the file, without a line break."""
         header = _Header(
             format="tercet-machine",
-            format_version=1,
+            format_version=EXPORT_FORMAT,
             machine=self._machine,
             rows=first_response.row_count,
             time_shift=first_response.time_shift,

@@ -1,21 +1,31 @@
-"""Write and check the format version of a data directory (``core.data_format``)."""
+"""``member/format``: two lines, with ``DATA_FORMAT`` and the last build that has used the data directory."""
 
 from __future__ import annotations
 
 import posixpath
 
-from tercet.core.data_format import DATA_FORMAT, check_format, missing_format
+from tercet.core.data_format import DATA_FORMAT, UNRECORDED_BUILD, check_format, missing_format
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal.format import check_segment_format
 
-from ..world import Disk
+from ..world import Disk, World
 
 
 def _format_path(data_dir: str) -> str:
     return posixpath.join(data_dir, "member", "format")
 
 
-def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
+def _read(disk: Disk, data_dir: str) -> tuple[bytes, str]:
+    """Return the format version as it is stored, and the build."""
+    version, _, build = disk.read(_format_path(data_dir)).partition(b"\n")
+    return version, build.decode(errors="replace").strip() or UNRECORDED_BUILD
+
+
+def _write(world: World, data_dir: str) -> None:
+    world.disk.write_atomic(_format_path(data_dir), f"{DATA_FORMAT}\n{world.build}\n".encode())
+
+
+def check_directory(world: World, data_dir: str, wal_dir: str = "") -> None:
     """Check the format of a data directory and its WAL without modifying either.
 
     A missing or empty directory passes, and so does an etcd data directory.
@@ -27,8 +37,15 @@ def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
         UnsupportedFormat: This build cannot read the directory.
         OSError: A file cannot be read.
     """
+    disk = world.disk
     if disk.exists(_format_path(data_dir)):
-        check_format(disk.read(_format_path(data_dir)), f"the data directory {data_dir}")
+        version, build = _read(disk, data_dir)
+        check_format(
+            version,
+            f"the data directory {data_dir}",
+            writer=f"the build that wrote it ({build})",
+            reader=f"this build ({world.build})",
+        )
     elif disk.exists(posixpath.join(data_dir, "member", "backend")):
         raise missing_format(f"the data directory {data_dir} (member/format is missing)")
     if not wal_dir or not disk.exists(wal_dir):
@@ -46,7 +63,15 @@ def _check_segment(disk: Disk, path: str) -> None:
         file.close()
 
 
-def mark_directory(disk: Disk, data_dir: str) -> None:
-    """Durably record this build's format in a directory that has none. Call it before creating a backend."""
-    if not disk.exists(_format_path(data_dir)):
-        disk.write_atomic(_format_path(data_dir), b"%d\n" % DATA_FORMAT)
+def mark_directory(world: World, data_dir: str) -> None:
+    """Durably create the file in a directory that has none. Call it before creating a backend."""
+    if not world.disk.exists(_format_path(data_dir)):
+        _write(world, data_dir)
+
+
+def record_build(world: World, data_dir: str) -> None:
+    """Replace the build of a marked directory. Call it once this build has loaded the data."""
+    _, previous = _read(world.disk, data_dir)
+    if previous != world.build:
+        _write(world, data_dir)
+        world.probe.log("info", "opened the data of another build", previous=previous, build=world.build)

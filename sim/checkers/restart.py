@@ -101,7 +101,7 @@ def recovered_copy(
     config = replace(member.config, initial_cluster_problem="it has no WAL", machines=())
 
     async def start() -> RecoveredState:
-        check_directory(world.disk, config.data_dir, config.wal_directory)
+        check_directory(world, config.data_dir, config.wal_directory)
         return await recover(world, config, await plan_start(world, config), resources)
 
     with ExitStack() as resources:

@@ -84,7 +84,8 @@ def written(export: Export) -> Import:
 def test_restored_backup_has_the_same_rows(machine: Machine) -> None:
     saved = written(Export(encode_state(state_of(machine), lambda: ())))
     restored = Machine()
-    for bucket, key, value in RestoreJob(written(Export(restored_buckets(saved, []))), (), 1, 1).changes():
+    source = written(Export(restored_buckets(saved, [])))
+    for bucket, key, value in RestoreJob(source, (), 1, 1, machines=source.machines()).changes():
         if bucket == BUCKET and value is not None:
             restored.custom.load(key, value)
     assert list(restored.custom.groups["m.items"]) == [b"a", b"b"]

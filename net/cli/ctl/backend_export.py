@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from tercet.core import __version__
 from tercet.core.backend_schema import load_machine
 from tercet.core.errors import Corruption
 from tercet.core.etcd.convert import StoredKeys, StoredState
@@ -116,7 +117,7 @@ def _prepare_export(backend: RealBackend, path: str) -> Export:
         raise Failure(ERROR, f"{path} is empty: the member has never committed any state")
     store = loaded.machine.store
     keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
-    export = Export(StoredState(backend, loaded.meta, keys).buckets)
+    export = Export(StoredState(backend, loaded.meta, keys, __version__).buckets)
     for _ in export.measure():  # the first pass, which computes the layout
         pass
     return export

@@ -39,7 +39,7 @@ def check_data_format(data_dir: str, wal_dir: str = "") -> None:
     from .connect import world
 
     try:
-        check_directory(world().disk, data_dir, wal_dir or os.path.join(data_dir, "member", "wal"))
+        check_directory(world(), data_dir, wal_dir or os.path.join(data_dir, "member", "wal"))
     except OSError as problem:
         raise Failure(ERROR, f"open {problem.filename}: {reason(problem)}") from None
 

@@ -109,8 +109,8 @@ async def _write_log(
     """Create a WAL that begins after the applied index of the copied backend, and append ``entries``."""
     storage, _ = await Storage.open(world(), str(target.parent), identity, directory=str(wal_dir))
     try:
-        mark_directory(world().disk, str(target.parent))
-        write_placeholder(world().disk, str(target.parent))
+        mark_directory(world(), str(target.parent))
+        write_placeholder(world(), str(target.parent))
         commit = max(hard_state.commit_index, meta.index)
         await storage.restart_at(meta.index, meta.term, replace(hard_state, commit_index=commit))
         if entries:

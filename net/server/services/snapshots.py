@@ -48,7 +48,7 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
     revision: int  # the newest revision in the view
     cluster_version: str
 
-    def __init__(self, parts: MemberParts) -> None:
+    def __init__(self, parts: MemberParts, build: str) -> None:
         """Open a view of the last commit."""
         node = parts.node
         committer = parts.committer
@@ -69,7 +69,7 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
             holds=None if is_compaction_stored else holds,
             compacted_now=lambda: node.machine.store.compacted,
         )
-        state = StoredState(view, meta, keys)
+        state = StoredState(view, meta, keys, build)
         self.buckets = state.buckets
         if any(member.peers for member in node.members()):  # a restore cannot derive the ID from its flags
             self.buckets = sorted([*state.buckets, (CLUSTER_ID + b"%016x" % node.cluster_id, no_entries)])
@@ -80,10 +80,10 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         self._view.close()
 
 
-async def _open_view(parts: MemberParts) -> SnapshotView:
+async def _open_view(world: World, parts: MemberParts) -> SnapshotView:
     """Return a view that includes every entry applied so far, and possibly later ones."""
     await parts.committer.wait_saved(parts.node.machine.applied_index)
-    return SnapshotView(parts)
+    return SnapshotView(parts, world.build)
 
 
 async def _confirm_revision(node: Node) -> int:
@@ -156,7 +156,7 @@ class SnapshotService:
             header = rpc.ResponseHeader(revision=await _confirm_revision(node))
             await caller.send(rpc.SnapshotResponse(header=header).SerializeToString())
         sent_at = started
-        with self._counting_view(account_of(caller.call)), await _open_view(self._parts) as view:
+        with self._counting_view(account_of(caller.call)), await _open_view(self._world, self._parts) as view:
             next_messages = partial(next, _messages_in_steps(view), None)  # returns None after the last step
             while (messages := await self._world.budget.call(next_messages)) is not None:
                 # Check at each step, because the alarm may be raised during a long download.
@@ -175,7 +175,10 @@ class SnapshotService:
     async def hash(self, request: rpc.HashRequest, caller: Caller) -> Reply:
         """Respond with the hash that etcd computes for a database with the same entries."""
         started = self._world.clock.monotonic()
-        with self._counting_view(account_of(caller.call.client)), await _open_view(self._parts) as view:
+        with (
+            self._counting_view(account_of(caller.call.client)),
+            await _open_view(self._world, self._parts) as view,
+        ):
             caller.recheck()
             database_hash = DatabaseHash(view.buckets)
             await self._world.budget.run(database_hash.compute())

@@ -54,7 +54,7 @@ class Table:
 def restored(data: bytes, members: list[MemberView] = MEMBERS) -> Table:
     source = Import(lambda offset, length: data[offset : offset + length], len(data))
     table = Table()
-    for bucket, key, value in RestoreJob(source, members, 3, 1).changes():
+    for bucket, key, value in RestoreJob(source, members, 3, 1, machines=()).changes():
         table.put(bucket, key, value)
     return table
 
@@ -79,7 +79,7 @@ def export(table: Table, machine: Machine) -> bytes:
     assert row is not None
     meta = decode_meta(row)
     keys = StoredKeys(table, meta.compacted, machine.store.holds, lambda: machine.store.compacted)
-    made = Export(StoredState(table, meta, keys).buckets)
+    made = Export(StoredState(table, meta, keys, "1.0").buckets)
     for _ in made.measure():
         pass
     return b"".join(made.chunks(4096))

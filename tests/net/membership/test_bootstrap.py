@@ -91,7 +91,7 @@ def test_backup_that_is_copied_over_the_placeholder_is_kept_and_reported() -> No
 
 def test_member_does_not_start_on_a_copy_of_the_placeholder() -> None:
     async def test(world: World) -> None:
-        write_placeholder(world.disk, "/data")
+        write_placeholder(world, "/data")
         check_restored(world, "/data")  # as after a crash of the first start
         world.disk.make_dirs("/copy/member/snap")
         world.disk.write_atomic("/copy/member/snap/db", world.disk.read("/data/member/snap/db"))

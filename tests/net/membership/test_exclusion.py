@@ -117,14 +117,11 @@ def test_members_that_a_recovery_has_removed_stop_without_an_election_until_that
     in_unchecked_cluster(test)
 
 
-@pytest.mark.parametrize(
-    "name", ["cluster-token", "excluded", "force-new-cluster", "joined", "joining", "restoring", "identity"]
-)
-def test_former_marker_file_or_unknown_field_prevents_the_start(name: str) -> None:
+def test_unknown_field_of_the_identity_prevents_the_start() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        sim.world_for("n1").disk.write_atomic(f"/data/member/{name}", b'{"unknown": 1}')
+        sim.world_for("n1").disk.write_atomic("/data/member/identity", b'{"unknown": 1}')
         await sim.sleep(1.0)  # blocking writes run ahead of virtual time
         await reboot(sim, "n1")
-        assert f"member/{name}" in str(take_failure(sim, "n1"))
+        assert "member/identity" in str(take_failure(sim, "n1"))
 
     in_unchecked_cluster(test, members=1)

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 import trio
 
-from tercet.core import apply_version
+from tercet.core import __version__, apply_version
 from tercet.core.apply_version import INITIAL, SUPPORTED
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
-from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat
-from tercet.core.etcd.schema import VERSIONS, EtcdState, encode_state
+from tercet.core.data_format import BACKUP_FORMAT, DATA_FORMAT, UnsupportedFormat
+from tercet.core.etcd.schema import BUILD, VERSIONS, EtcdState, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal import format as wal_format
@@ -61,13 +61,16 @@ def contents(directory: Path) -> dict[Path, bytes | None]:
 
 
 def newer_directory(directory: Path) -> str:
-    (directory / "data/member/format").write_text(f"{NEWER}\n")
-    return f"the data directory {directory}/data has format version {NEWER}, but this build supports only"
+    (directory / "data/member/format").write_text(f"{NEWER}\n7.1\n")
+    return (
+        f"the data directory {directory}/data has format version {NEWER}, but this build ({__version__}) "
+        f"supports only {DATA_FORMAT}: start the member with the build that wrote it (7.1)"
+    )
 
 
 def older_directory(directory: Path) -> str:
     (directory / "data/member/format").write_text(f"{OLDER}\n")
-    return f"has format version {OLDER}, but this build supports only {DATA_FORMAT}"
+    return "with the build that wrote it (0.1.0), and run `tercetctl snapshot save`"
 
 
 def garbled_version(directory: Path) -> str:
@@ -139,6 +142,7 @@ def restore(directory: Path, data_format: int | None, apply_version: int) -> int
     buckets = [one for one in buckets if not one[0].startswith(VERSIONS)]
     if data_format is not None:
         buckets.append((VERSIONS + b"format=%d:apply=%d" % (data_format, apply_version), tuple))
+    buckets.append((BUILD + b"7.1", tuple))
     export = Export(sorted(buckets, key=lambda one: one[0]))
     list(export.measure())
     (directory / "snapshot.db").write_bytes(b"".join(export.chunks(1 << 20)))
@@ -150,9 +154,13 @@ def restore(directory: Path, data_format: int | None, apply_version: int) -> int
     ("data_format", "apply_version", "message"),
     [
         (None, INITIAL, "the snapshot has no format version"),
-        (OLDER, INITIAL, f"the snapshot has format version {OLDER}"),
-        (NEWER, INITIAL, f"the snapshot has format version {NEWER}"),
-        (DATA_FORMAT, SUPPORTED.stop, f"the snapshot requires apply version {SUPPORTED.stop}"),
+        (3, INITIAL, "the snapshot has format version 3"),
+        (
+            BACKUP_FORMAT + 1,
+            INITIAL,
+            f"restores 4 to {BACKUP_FORMAT}: use the build that saved it, Tercet 7.1",
+        ),
+        (BACKUP_FORMAT, SUPPORTED.stop, f"the snapshot requires apply version {SUPPORTED.stop}"),
     ],
 )
 def test_snapshot_of_another_build_is_not_restored(
@@ -171,10 +179,10 @@ def test_restore_writes_the_format_and_keeps_the_apply_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(apply_version, "SUPPORTED", range(INITIAL, SUPPORTED.stop + 1))
-    assert restore(tmp_path, DATA_FORMAT, SUPPORTED.stop) == 0
-    assert (tmp_path / "data/member/format").read_text() == f"{DATA_FORMAT}\n"
+    assert restore(tmp_path, BACKUP_FORMAT, SUPPORTED.stop) == 0
+    assert (tmp_path / "data/member/format").read_text() == f"{DATA_FORMAT}\n{__version__}\n"
     start_and_stop(tmp_path)
     with as_snapshot(str(tmp_path / "data")) as path:
         data = Path(path).read_bytes()
     saved = Import(lambda offset, length: data[offset : offset + length], len(data))
-    assert saved.state().apply_version == SUPPORTED.stop
+    assert saved.versions == (BACKUP_FORMAT, SUPPORTED.stop, __version__)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
-from tercet.core.etcd.bbolt import DamagedDatabase, Database
+from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.config.goflags.go_format import size_text
 
@@ -24,6 +24,7 @@ from ..peer_urls import check_peer_urls
 from ..settings import Settings
 
 if TYPE_CHECKING:
+    from tercet.core.etcd.snapshot import Import
     from tercet.net.client.snapshot_download import Download
     from tercet.net.startup.restore import RestoreOptions
     from tercet.net.statemachine.inspection import Summary
@@ -112,14 +113,18 @@ def status(context: Context) -> None:
     """Run ``snapshot status``, which scans every entry of the file."""
     context.require(len(context.arguments) == 1, "snapshot status requires exactly one argument")
     printer = context.printer
-    from tercet.core.etcd.snapshot import snapshot_status
+    from tercet.core.etcd.snapshot import Import, snapshot_status
 
     from ..backend_export import as_snapshot
     from ..files import opened
 
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
         summary = snapshot_status(read, size)
-        machines = _machines(Database(read, size))
+        source = Import(read, size)
+        machines = _machines(source)
+    # Scripts parse etcd's standard output. The temporary export of a backend says nothing about its origin.
+    if source.versions.build and path == context.arguments[0]:
+        log("info", "saved by Tercet", build=source.versions.build, format=source.versions.format)
     # JSON output is one object, which includes the state machines. Other formats list them afterwards.
     if printer.format == "json":
         printer.show("db_status", summary, *machines)
@@ -129,19 +134,17 @@ def status(context: Context) -> None:
         printer.show("db_machines", machines)
 
 
-def _machines(database: Database) -> list[Summary]:
+def _machines(source: Import) -> list[Summary]:
     """Return the user state machines in a snapshot file."""
     import msgspec
 
-    from tercet.core.etcd.schema import MACHINES
-
-    bucket = dict(database.buckets()).get(MACHINES)
-    if bucket is None:
+    if not any(source.machines()):
         return []
+    from tercet.net.statemachine.backup_rows import machine_rows_of
     from tercet.net.statemachine.inspection import summarize
 
     try:
-        return summarize(bucket.items())
+        return summarize(machine_rows_of(source))
     except (msgspec.DecodeError, UnicodeDecodeError) as problem:
         raise Failure(ERROR, f"the state machines in the snapshot are damaged: {problem}") from None
 

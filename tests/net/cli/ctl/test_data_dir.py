@@ -38,7 +38,7 @@ def data_dir(tmp_path: Path) -> Path:
     """Return a data directory whose WAL is in the separate directory ``log``."""
     member = tmp_path / "data" / "member"
     member.mkdir(parents=True)
-    mark_directory(world().disk, str(member.parent))
+    mark_directory(world(), str(member.parent))
     trio.run(_fill, member / "backend")
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "0-0.wal").touch()
