@@ -70,7 +70,7 @@ def test_snapshot_status_reports_the_same_size_as_inspect(cluster: Cluster, tmp_
     assert "Snapshot saved" in ctl(cluster, f"snapshot save {file}")
     status = json.loads(run("tercetutl", "snapshot", "status", file, "-w", "json"))
     assert status["machines"] == [{"name": "shop", "version": 1, "rows": live["rows"], "size": live["size"]}]
-    _, line = run("tercetutl", "snapshot", "status", file).splitlines()
+    _, line, _build = run("tercetutl", "snapshot", "status", file).splitlines()
     assert f"\n{line}\n" in GUIDE
     assert "STATE MACHINE" in run("tercetutl", "snapshot", "status", file, "-w", "table")
     assert '"Machine" : shop' in run("tercetutl", "snapshot", "status", file, "-w", "fields")

@@ -122,13 +122,13 @@ def status(context: Context) -> None:
         summary = snapshot_status(read, size)
         source = Import(read, size)
         machines = _machines(source)
-    # Scripts parse etcd's standard output. The temporary export of a backend says nothing about its origin.
-    if source.versions.build and path == context.arguments[0]:
-        log("info", "saved by Tercet", build=source.versions.build, format=source.versions.format)
     # JSON output is one object, which includes the state machines. Other formats list them afterwards.
     if printer.format == "json":
         printer.show("db_status", summary, *machines)
         return
+    # Scripts parse etcd's standard output. The temporary export of a backend says nothing about its origin.
+    if source.versions.build and path == context.arguments[0]:
+        log("info", "saved by Tercet", build=source.versions.build, format=source.versions.format)
     printer.show("db_status", summary)
     if machines:
         printer.show("db_machines", machines)
