@@ -1,0 +1,151 @@
+"""The upgrade promise of docs/operations.md, with the real build that it names as the baseline."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+import tercet
+from tercet.core import __version__
+from tercet.core.apply_version import SUPPORTED
+
+from tests.support.e2e import shop
+from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
+from tests.support.e2e.builds import install_build
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
+from tests.support.e2e.shop import Shop
+from tests.support.e2e.stored_data import MACHINE_FLAGS, use_peers
+from tests.support.paths import DOCS
+
+[BASELINE] = re.findall(r"baseline is commit `(\w+)`", (DOCS / "operations.md").read_text())
+CURRENT = Path(sys.executable)
+#: The logs are short, so a member that was down needs a snapshot. Members that differ raise an alarm.
+FLAGS = ("--snapshot-count", "20", "--snapshot-catchup-entries", "5", "--corrupt-check-time", "1s")
+RECEIVED = "received and saved database snapshot"
+
+
+@pytest.fixture(scope="module")
+def baseline(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return install_build(BASELINE, tmp_path_factory.mktemp("baseline"))
+
+
+def connect(*members: Member) -> tercet.SyncClient:
+    return tercet.connect_sync([member.endpoint for member in members], timeout=TIMEOUT)
+
+
+class MixedCluster(Cluster):
+    """Three members. A build is given as the interpreter in which it is installed."""
+
+    def __init__(self, directory: Path, build: Path, arguments: tuple[str, ...]) -> None:
+        super().__init__(directory, 3)
+        use_peers(self, *FLAGS, "--log-level", "info")
+        self.sales: dict[str, int] = {}  # the acknowledged results of ``Shop.sell``
+        for member in self.members:
+            member.program = [str(build), "-P", *arguments]
+
+    @contextmanager
+    def selling(self) -> Iterator[None]:
+        """Call a command of the state machine in the background."""
+        stopping = threading.Event()
+
+        def sell() -> None:
+            with connect(*self.members) as db:
+                for item in map(str, range(WRITES_MAX)):
+                    with suppress(tercet.Unavailable, tercet.OutcomeUnknown):
+                        self.sales[item] = db.call(Shop.sell, item)
+                    if stopping.wait(PAUSE_SECONDS):
+                        return
+
+        with ThreadPoolExecutor(1) as executor:
+            selling = executor.submit(sell)
+            try:
+                yield
+            finally:
+                stopping.set()
+            selling.result()
+
+    def restart(self, member: Member, build: Path, *, snapshot_from: Member | None = None) -> None:
+        assert member.stop() == 0, member.log
+        received = member.log.count(RECEIVED)
+        if snapshot_from is not None:
+            self.elect(snapshot_from)
+            target = snapshot_from.log.count("saved snapshot") + 2
+            with connect(snapshot_from) as db:
+                wait_until(
+                    "the leader truncates its log",
+                    lambda: db.put("filler", "") and snapshot_from.log.count("saved snapshot") >= target,
+                )
+        member.program[0] = str(build)
+        member.start()
+        self.wait_healthy()
+        assert (__version__ if build == CURRENT else BASELINE) in (
+            member.data_dir / "member/format"
+        ).read_text()
+        self.check_members()
+        assert snapshot_from is None or member.log.count(RECEIVED) > received
+
+    def elect(self, member: Member) -> None:
+        def is_leader() -> bool:
+            with connect(self.leader()) as db, suppress(tercet.TercetError):
+                db.transfer_leadership(int(member.status()["header"]["member_id"]))
+            return self.leader() is member
+
+        wait_until(f"{member.name} is the leader", is_leader)
+
+    def check_members(self) -> None:
+        """Make each member forward calls to the leader, query its peers, and show all acknowledged sales."""
+        for member in self.members:
+            with connect(member) as db:
+                item = f"through {member.name} after {len(self.sales)}"
+                self.sales[item] = db.call(Shop.sell, item)
+                acknowledged = self.sales.copy()
+                numbers = db.call(Shop.numbers)
+                assert acknowledged.items() <= numbers.items()
+                assert sorted(numbers.values()) == list(range(1, len(numbers) + 1)), "a command ran twice"
+                wait_until(lambda: db.health().summary, lambda: db.health().state == "healthy")
+            assert member.http("/v3/lease/keepalive", {"ID": 1})["result"]["TTL"] == "3600"
+            assert member.http("/v3/lease/timetolive", {"ID": 1})["grantedTTL"] == "3600"
+            assert "alarms" not in member.http("/v3/maintenance/alarm", {"action": "GET"})
+
+
+@pytest.mark.nightly
+@pytest.mark.xdist_group("baseline")
+@pytest.mark.parametrize(
+    "arguments", [("-m", "tercet", *MACHINE_FLAGS), (shop.__file__,)], ids=["standalone", "embedded"]
+)
+def test_upgrade_and_rollback_lose_no_write(
+    baseline: Path, arguments: tuple[str, ...], tmp_path: Path
+) -> None:
+    cluster = MixedCluster(tmp_path, baseline, arguments)
+    first, second, third = members = cluster.members
+    with cluster:
+        assert first.http("/v3/lease/grant", {"ID": 1, "TTL": 3600})
+        with BackgroundWriter(lambda: connect(*members)) as writer, cluster.selling():
+            writer.wait_for_write()
+            cluster.restart(first, CURRENT, snapshot_from=third)  # the leader has the baseline
+            cluster.restart(second, CURRENT)
+
+            cluster.restart(first, baseline, snapshot_from=second)  # the leader has this build
+            cluster.restart(second, baseline)
+
+            for member in members:
+                cluster.restart(member, CURRENT)
+                writer.wait_for_write()
+            wait_until(
+                "the newest apply version is active", lambda: third.apply_versions()[0] == SUPPORTED[-1]
+            )
+        cluster.check_members()
+        for member in members:
+            with connect(member) as db:
+                writer.check(db)
+            assert "Traceback" not in member.log
+        print(
+            f"{len(writer.acknowledged)} puts, {len(writer.failures)} failed; {len(cluster.sales)} commands"
+        )
