@@ -1,4 +1,4 @@
-"""The versions of the formats in which Tercet stores data. CONTRIBUTING.md says how to change a format.
+"""The versions of the formats in which Tercet stores data. CONTRIBUTING.md describes how to change one.
 
 They cover the layout of bytes. ``core.apply_version`` covers what entries do.
 """

@@ -245,7 +245,7 @@ async def test_peer_that_has_swapped_addresses_with_this_member_is_found() -> No
 @pytest.mark.parametrize(
     "first", [Hello(1, CLUSTER, 1, 2), ("Inquiry", 1, 1), ("Hello", 1, {"other": "fields"}), ("Inquiry", 1)]
 )
-async def test_other_version_is_told_so_whatever_fields_its_first_frame_has(first: Frame) -> None:
+async def test_other_version_gets_the_reason_whatever_fields_its_first_frame_has(first: Frame) -> None:
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(first))

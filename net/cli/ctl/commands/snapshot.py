@@ -126,7 +126,7 @@ def status(context: Context) -> None:
     if printer.format == "json":
         printer.show("db_status", summary, *machines)
         return
-    # Scripts parse etcd's standard output. The temporary export of a backend says nothing about its origin.
+    # Scripts parse etcd's standard output. The temporary export of a backend would only name this build.
     if source.versions.build and path == context.arguments[0]:
         log("info", "saved by Tercet", build=source.versions.build, format=source.versions.format)
     printer.show("db_status", summary)
