@@ -44,9 +44,9 @@ function stateFacts(member, status) {
   const facts = [
     logFact(member, status),
     fact("Term", count(term)),
+    fact("Version", version, "build"),
     fact("Database", database, kind),
     fact("etcd API", etcd_version),
-    fact("Version", version, "build"),
   ];
   return [h("dl", {}, facts), meter(Math.max(1, percentUsed), kind)];
 }
