@@ -35,7 +35,7 @@ help:
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
 	@echo "make test-extended  the rest of CI: costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
-	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, the upstream suites and the soak; takes hours"
+	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, Kubernetes, the upstream suites and the soak; takes hours"
 	@echo "make docs           build the documentation site into build/site; PYODIDE=1 adds the lessons' what-if branches, and needs npm"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make clean          remove build products and tools; cluster data is kept"
@@ -80,7 +80,7 @@ test-extended: software
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
 	@$(MAKE) --no-print-directory -j 1 --keep-going tool-test-nightly tool-test-unpinned new-seeds tool-zoo tool-test-blocks \
-		tool-simulate-packages tool-simulate-servers tool-simulate-applications tool-test-windows tool-upstream tool-soak
+		tool-simulate-packages tool-simulate-servers tool-simulate-applications tool-test-windows tool-statefulset tool-upstream tool-soak
 
 docs: $(VENV)/.dev-installed $(if $(PYODIDE),$(TOOLS)/browser/.installed)
 	$(BIN)/mkdocs build
@@ -116,6 +116,6 @@ new-seeds: $(VENV)/.run-installed
 TOOL_OPTIONS = $(PYTEST_ARGS)
 tool-simulate-packages: TOOL_OPTIONS = $(PACKAGE_OPTIONS) $(PYTEST_ARGS)
 tool-zoo: TOOL_OPTIONS = --jobs 2
-tool-upstream tool-soak: TOOL_OPTIONS =
+tool-statefulset tool-upstream tool-soak: TOOL_OPTIONS =
 tool-%: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.tools $* $(TOOL_OPTIONS)

@@ -55,6 +55,8 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: tercet
+      annotations:
+        kubectl.kubernetes.io/default-container: tercet
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -63,6 +65,7 @@ spec:
         runAsUser: 1000
         runAsGroup: 1000
         fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch  # by default, each new pod makes all data group-writable
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
@@ -73,9 +76,22 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: tercet
+      initContainers:
+        # If the ConfigMap sets MAINTENANCE, a new pod stays here, with its volume but without a member.
+        - name: maintenance
+          image: &image tercet
+          command: [sh, -c, 'if [ "$MAINTENANCE" ]; then trap "exit 1" TERM; sleep infinity & wait; fi']
+          envFrom:
+            - configMapRef: {name: tercet}
+          securityContext: &restricted
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts: &mounts
+            - {name: data, mountPath: /var/lib/tercet}
+            - {name: tls, mountPath: /etc/tercet, readOnly: true}
       containers:
         - name: tercet
-          image: tercet
+          image: *image
           command:
             - tercet
             - --name=$(POD_NAME)
@@ -124,12 +140,8 @@ spec:
             failureThreshold: 3
           resources:
             requests: {cpu: 500m, memory: 512Mi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/tercet}
-            - {name: tls, mountPath: /etc/tercet, readOnly: true}
+          securityContext: *restricted
+          volumeMounts: *mounts
       volumes:
         - name: tls
           secret: {secretName: tercet-tls, defaultMode: 0440}

@@ -1,80 +1,40 @@
-"""Execute docs/statefulset.md; ``python -m tests.tools statefulset`` runs this script.
+"""Execute docs/statefulset.md on Kubernetes; ``python -m tests.tools statefulset`` runs this script as root.
 
-Every shell block runs verbatim against a real API server and its controllers, with ``kubelet.py`` acting as
-a node. A comment before a block lists what to check: ``N voters`` afterwards, that ``writes continue``
-meanwhile, and ``after lose_volume`` erases a volume first. The guide's last block, the restart of all pods,
-also runs with 5 members, and finally the leader is disconnected. The script must run as root of new user,
-mount, network and PID namespaces. The programs' logs remain in the directory given as its argument.
+Every ``sh`` block runs verbatim, while one client writes. After the installation, a comment before each block
+lists what to check:
+
+- ``N voters``: the members afterwards. Each must have all acknowledged writes.
+- ``stopped``: the procedure continues in the next block.
+- ``writes continue``: the client does not pause for long.
+- ``after NAME`` and ``then NAME``: a method of ``GuideRun`` to call before or after the block.
+
+The logs remain in the directory given as the argument. Read them with ``journalctl -D host1/journal``.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
+import signal
+import subprocess
 import sys
 import time
-from collections.abc import Callable
-from itertools import count, pairwise
 from pathlib import Path
-from urllib.error import HTTPError
 
 import tercet
 
-from .kubelet import CORE, NODE_IP, PROXY_PORT, STATE, Node, api, in_background, shell
+from .cluster import CONTROL_PLANE_NODE, IMAGE, NEXT_IMAGE, kubectl, kubernetes_cluster, shell
+from tests.support.e2e.background_writer import BackgroundWriter
+from tests.support.e2e.processes import wait_until
+from tests.support.e2e.systemd_hosts import SystemdHost
+from tests.support.paths import DOCS, ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-GUIDE = ROOT / "docs" / "statefulset.md"
 STEP = re.compile(r"(?:<!-- check: ([^\n]*) -->\n)?```sh\n(.*?)```", re.DOTALL)
+PODS = ("tercet-0", "tercet-1", "tercet-2")
 #: The longest time without an acknowledged write while a quorum is up.
 GAP_SECONDS_MAX = 10.0
-#: The API server cannot execute a command in a pod without a kubelet.
-KUBECTL_EXEC = f"""
-kubectl() {{
-    if [ $1 = exec ]; then sh {STATE}/$2 "${{@:4}}"; else command kubectl "$@"; fi
-}}
-"""
-CONTROLLERS = "statefulset,endpointslice,disruption,pvc-protection,serviceaccount"
-
-
-def start_control_plane() -> None:
-    """Make /etc, /run and /var/lib private, and start the API server on a member of its own."""
-    os.environ["KUBECONFIG"] = "/var/lib/kubeconfig"
-    os.environ["KUBECACHEDIR"] = "/var/lib/kubectl"
-    shell(f"""
-        mount -t tmpfs tmpfs /run
-        mount -t tmpfs tmpfs /var/lib
-        mkdir /var/lib/etc /var/lib/overlay /var/lib/tercet {STATE}
-        mount -t overlay -o lowerdir=/etc,upperdir=/var/lib/etc,workdir=/var/lib/overlay overlay /etc
-        mkdir -p /etc/tercet
-        rm -f /etc/resolv.conf /etc/nsswitch.conf
-        echo 'hosts: files dns' > /etc/nsswitch.conf
-        cat > /etc/resolv.conf <<< 'nameserver {NODE_IP}
-search tercet.svc.cluster.local svc.cluster.local cluster.local
-options ndots:5'
-        ip link set lo up
-        ip link add pods address 02:00:00:00:00:01 type bridge
-        ip address add {NODE_IP}/24 dev pods
-        ip link set pods up
-
-        tercet certs --out plane --member api=127.0.0.1 > /dev/null
-        echo secret,admin,admin,system:masters > plane/tokens
-        tercet --data-dir /var/lib/plane &> store.log &
-        kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {NODE_IP} \
-            --tls-cert-file plane/api.crt --tls-private-key-file plane/api.key \
-            --service-account-key-file plane/api.crt --service-account-signing-key-file plane/api.key \
-            --service-account-issuer https://api --service-cluster-ip-range 10.96.0.0/24 \
-            --token-auth-file plane/tokens &> kube-apiserver.log &
-        kubectl config set-cluster test --server https://127.0.0.1:6443 --certificate-authority plane/ca.crt
-        kubectl config set-credentials admin --token secret
-        kubectl config set-context test --cluster test --user admin
-        kubectl config use-context test
-        until kubectl get --raw /readyz &> /dev/null; do kill -0 $!; sleep 2; done
-        kube-controller-manager --kubeconfig $KUBECONFIG --leader-elect=false --secure-port 0 \
-            --controllers {CONTROLLERS} &> kube-controller-manager.log &
-        kubectl proxy --port {PROXY_PORT} &> proxy.log &
-        until kubectl --server http://127.0.0.1:{PROXY_PORT} get --raw /readyz &> /dev/null; do sleep 1; done
-    """)
 
 
 def connect(host: str) -> tercet.SyncClient:
@@ -82,40 +42,8 @@ def connect(host: str) -> tercet.SyncClient:
     return tercet.connect_sync(url, tls="certs", user="app")
 
 
-class Writer:
-    """A client with the default settings that writes 5 new keys per second through the Service's name."""
-
-    def __init__(self) -> None:
-        self.acknowledged: list[tuple[str, float]] = []  # each key, with the monotonic time of its response
-        self.failures = 0  # writes that raised an error
-        in_background(self._run)
-
-    def _run(self) -> None:
-        with connect("clients") as client:
-            for number in count():
-                key = f"written/{number}"
-                try:
-                    client.put(key, "1")
-                    self.acknowledged.append((key, time.monotonic()))
-                except tercet.TercetError as error:
-                    self.failures += 1
-                    print(f"{time.strftime('%T')} a write failed: {error!r}", flush=True)
-                time.sleep(0.2)
-
-    def longest_gap(self, since: float) -> float:
-        """Wait for one more write, and return the most seconds between two writes after ``since``."""
-        written = len(self.acknowledged)
-        wait_until(lambda: len(self.acknowledged) > written, "the client writes")
-        times = [since, *(moment for _, moment in self.acknowledged if moment > since)]
-        return max(later - earlier for earlier, later in pairwise(times))
-
-
-def wait_until(condition: Callable[[], bool], description: str) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting until {description}")
-        time.sleep(1)
+def field_of(resource: str, path: str) -> str:
+    return kubectl(f"get {resource} --output jsonpath={{{path}}}")
 
 
 def voter_ids() -> set[int]:
@@ -123,94 +51,173 @@ def voter_ids() -> set[int]:
         return {member.id for member in client.members() if not member.is_learner}
 
 
-def lose_volume(node: Node) -> None:
-    """Kill tercet-1 and erase its volume. It must replace itself."""
-    pod = node.pod("tercet-1")
-    assert pod.process is not None
-    before = voter_ids()
-    pod.process.kill()
-    shutil.rmtree(pod.mounts["data"] / "data")
-    wait_until(lambda: bool(voter_ids() - before), "the empty node is a voter with a new ID")
+def can_evict(pod: str) -> bool:
+    time.sleep(1)  # callers poll, and kubectl is expensive
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+    path = f"/api/v1/namespaces/tercet/pods/{pod}/eviction?dryRun=All"
+    command = ["kubectl", "create", "--raw", path, "-f", "-"]
+    done = subprocess.run(command, input=json.dumps(eviction), capture_output=True, text=True)
+    assert done.returncode == 0 or "disruption budget" in done.stderr, done.stderr
+    return done.returncode == 0
 
 
-def disconnect_leader(node: Node, writer: Writer) -> None:
-    """Cut the leader's link for a while. It must not count as ready."""
-    with connect("clients") as client:
-        leader_id = client.status().leader
-        (leader,) = (member.name for member in client.members() if member.id == leader_id)
-    other = "tercet-1" if leader == "tercet-0" else "tercet-0"
-    print(f"\n--- disconnect the leader, {leader}", flush=True)
-    started = time.monotonic()
-    shell(f"ip link set {node.pod(leader).link} nomaster")
-    wait_until(lambda: not can_evict(other), "the disruption budget protects the quorum")
-    gap = writer.longest_gap(started)
-    print(f"--- the longest gap was {gap:.1f} s", flush=True)
-    assert gap <= GAP_SECONDS_MAX
-    shell(f"ip link set {node.pod(leader).link} master pods")
-    wait_until(lambda: can_evict(other), "the former leader is ready")
+class GuideRun:
+    """The steps after the installation, with their faults and checks."""
+
+    def __init__(self, nodes: dict[str, SystemdHost], writer: BackgroundWriter, helpers: str) -> None:
+        self._nodes = nodes
+        self._writer = writer
+        self._helpers = helpers
+        self._measured_until = time.monotonic()
+        self._reported_failures = 0
+        self._backup_began = 0.0
+        self.forgotten_writes = 0
+
+    def run_step(self, checks: str, script: str) -> None:
+        print(f"\n--- {checks}\n{script}", flush=True)
+        for method in re.findall(r"after (\w+)", checks):
+            getattr(self, method)()
+        shell(self._helpers + script)
+        for method in re.findall(r"then (\w+)", checks):
+            getattr(self, method)()
+        if checks.endswith("stopped"):
+            return
+        gap = self._writer.longest_gap(self._measured_until)
+        errors = self._writer.failures[self._reported_failures :]
+        self._measured_until = time.monotonic()
+        self._reported_failures += len(errors)
+        print(f"--- the longest gap was {gap:.1f} s; {len(errors)} writes failed {errors[:1]}", flush=True)
+        assert gap <= GAP_SECONDS_MAX or "writes continue" not in checks
+        self._check_members(int(re.findall(r"(\d) voters", checks)[0]))
+
+    def _check_members(self, voters: int) -> None:
+        names = [f"tercet-{number}" for number in range(voters)]
+        for name in names:
+            with connect(f"{name}.members") as client:
+                self._writer.check(client)
+                members = sorted((member.name, member.is_learner) for member in client.members())
+                assert members == [(expected, False) for expected in names], members
+            assert "check file permission" not in kubectl(f"logs {name}")
+        wait_until("the disruption budget allows an eviction", lambda: can_evict("tercet-0"))
+
+    def _node_of(self, pod: str) -> SystemdHost:
+        return self._nodes[field_of(f"pod/{pod}", ".spec.nodeName")]
+
+    def _erase_volume(self, pod: str) -> None:
+        """Kill a member, and delete its data before the kubelet can restart it."""
+        container = field_of(f"pod/{pod}", ".status.containerStatuses[0].containerID").split("/")[-1]
+        self._node_of(pod).run(f"""
+            ctr --namespace k8s.io tasks kill --signal STOP {container}
+            rm -r /volumes/{field_of(f"pvc/data-{pod}", ".spec.volumeName")}/data
+            ctr --namespace k8s.io tasks kill --signal KILL {container}
+        """)
+
+    def _forget_writes(self, since: float) -> None:
+        """Allow the loss of the writes after a monotonic time. The cluster must have no quorum."""
+        failures = len(self._writer.failures)
+        wait_until("a write fails", lambda: len(self._writer.failures) > failures)
+        while self._writer.acknowledged[-1].acknowledged_at >= since:
+            self._writer.acknowledged.pop()
+            self.forgotten_writes += 1
+
+    def check_spread(self) -> None:
+        assert len({self._node_of(pod) for pod in PODS}) == len(PODS), "two members share a node"
+
+    def disconnect_leader(self) -> None:
+        """Cut the leader off from all but its kubelet for a while. It must not count as ready."""
+        with connect("clients") as client:
+            leader_id = client.status().leader
+            (leader,) = (member.name for member in client.members() if member.id == leader_id)
+        other = "tercet-1" if leader == "tercet-0" else "tercet-0"
+        self._node_of(leader).run("sysctl net.ipv4.ip_forward=0")
+        wait_until("the disruption budget protects the quorum", lambda: not can_evict(other))
+        self._writer.wait_for_write()
+        self._node_of(leader).run("sysctl net.ipv4.ip_forward=1")
+
+    def stagger_starts(self) -> None:
+        """Let the nodes accept new pods one after another."""
+        kubectl(f"cordon {' '.join(self._nodes)}")
+        for position, node in enumerate(self._nodes.values(), 1):
+            uncordon = f"kubectl --kubeconfig /cluster/kubeconfig uncordon {node.name}"
+            node.run(f"systemd-run sh -c 'sleep {12 * position}; {uncordon}'")
+
+    def lose_volume(self) -> None:
+        before = voter_ids()
+        self._erase_volume("tercet-1")
+        wait_until("the empty pod is a voter with a new ID", lambda: voter_ids() - before)
+        self._check_members(3)
+
+    def choose_image(self) -> None:
+        os.environ["IMAGE"] = NEXT_IMAGE
+
+    def check_image(self) -> None:
+        assert set(field_of("pods", ".items[*].spec..image").split()) == {NEXT_IMAGE}
+
+    def note_backup_time(self) -> None:
+        self._backup_began = time.monotonic()
+
+    def lose_two_volumes(self) -> None:
+        """Leave one member with data that is newer than the backup, which a restore must not use."""
+        with connect("tercet-2.members") as client:
+            client.put("after the backup", "1")
+        self._erase_volume("tercet-0")
+        self._erase_volume("tercet-1")
+        self._forget_writes(self._backup_began)
+
+    def check_rollback(self) -> None:
+        for pod in PODS:
+            with connect(f"{pod}.members") as client:
+                assert not list(client.range(prefix="after the backup"))
+
+    def lose_two_nodes(self) -> None:
+        self.check_spread()
+        (survivor,) = (pod for pod in PODS if self._node_of(pod).name == CONTROL_PLANE_NODE)
+        lost_nodes = self._nodes.keys() - {CONTROL_PLANE_NODE}
+        replicated_until = time.monotonic()
+        with connect(f"{survivor}.members") as client:
+            self._writer.check(client)
+        for name in lost_nodes:
+            self._nodes[name].kill()
+        self._forget_writes(replicated_until)
+        os.environ["SURVIVOR"] = survivor
+        os.environ["LOST_NODES"] = " ".join(lost_nodes)
+        os.environ["LOST_PODS"] = " ".join(set(PODS) - {survivor})
 
 
-def can_evict(name: str) -> bool:
-    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
-    try:
-        api(f"{CORE}/pods/{name}/eviction?dryRun=All", "POST", eviction)
-    except HTTPError as error:
-        error.close()
-        if error.code != 429:
-            raise
-        return False
-    return True
+def run_guide(nodes: dict[str, SystemdHost]) -> None:
+    blocks = STEP.findall((DOCS / "statefulset.md").read_text())
+    helpers, prepare, *install = (script for checks, script in blocks if not checks)
+    scale_up, *steps = ((checks, script) for checks, script in blocks if checks)
+    (restart_all,) = (script for _, script in steps if script.startswith("kubectl delete pods"))
+    manifest = (ROOT / "packaging/statefulset.yaml").read_text()
+    Path("packaging").mkdir()
+    Path("packaging/statefulset.yaml").write_text(manifest.replace("&image tercet", f"&image {IMAGE}"))
 
-
-def check_members(voters: int, writer: Writer) -> None:
-    """Check that the cluster has exactly ``voters`` members, all voters with every acknowledged write."""
-    written = {key for key, _ in list(writer.acknowledged)}
-    names = [f"tercet-{number}" for number in range(voters)]
-    for name in names:
-        with connect(f"{name}.members") as client:
-            stored = {entry.key for entry in client.range(prefix="written/")}
-            assert written <= stored, f"{name} has lost writes"
-            members = sorted((member.name, member.is_learner) for member in client.members())
-            assert members == [(expected, False) for expected in names], members
-    wait_until(lambda: can_evict("tercet-0"), "the disruption budget allows an eviction")
+    shell(helpers + prepare)
+    kubectl("label namespace tercet pod-security.kubernetes.io/enforce=restricted")
+    shell(helpers + "".join(install))
+    with BackgroundWriter(lambda: connect("clients")) as writer:
+        run = GuideRun(nodes, writer, helpers)
+        run.run_step("after check_spread, 3 voters", "")
+        run.run_step("after disconnect_leader, writes continue, 3 voters", "wait_until_healthy")
+        run.run_step(*scale_up)
+        run.run_step("after stagger_starts, 5 voters", restart_all)
+        for checks, script in steps:
+            run.run_step(checks, script)
+    print(
+        f"\nall steps passed: {len(writer.acknowledged)} writes were checked, {len(writer.failures)} failed,"
+        f" and the restore and the recovery were allowed to lose {run.forgotten_writes}"
+    )
 
 
 def main(directory: Path) -> None:
-    if os.getpid() != 1:
-        sys.exit("this script needs its own namespaces: run 'python -m tests.tools statefulset'")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # remove the hosts, as after Ctrl-C
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     os.chdir(directory)
-    Path("packaging").symlink_to(ROOT / "packaging")
-    start_control_plane()
-    node = Node()
-    (_, helpers), (_, prepare), (_, install), *steps = STEP.findall(GUIDE.read_text())
-    prelude = KUBECTL_EXEC + helpers
-    shell(prelude + prepare)
-    shell("kubectl label namespace tercet pod-security.kubernetes.io/enforce=restricted")
-    shell(prelude + install)
-    writer = Writer()
-    writer.longest_gap(time.monotonic())
-    check_members(3, writer)
-    steps.insert(1, ("staggered, 5 voters", steps[-1][1]))
-    for checks, script in steps:
-        print(f"\n--- {checks}\n{script}", flush=True)
-        started = time.monotonic()
-        failures = writer.failures
-        node.stagger_seconds = 12.0 if "staggered" in checks else 0.0
-        if "after lose_volume" in checks:
-            lose_volume(node)
-            check_members(3, writer)
-        shell(prelude + script)
-        gap = writer.longest_gap(started)
-        print(f"--- {writer.failures - failures} writes failed; the longest gap was {gap:.1f} s", flush=True)
-        assert gap <= GAP_SECONDS_MAX or "writes continue" not in checks
-        check_members(int(re.findall(r"(\d) voters", checks)[0]), writer)
-    disconnect_leader(node, writer)
-    shell(prelude + "wait_until_healthy")
-    check_members(3, writer)
-    print(f"\nall steps passed with {len(writer.acknowledged)} writes; logs are in {directory}")
+    with kubernetes_cluster() as nodes:
+        run_guide(nodes)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))  # as PID 1, its exit ends all other processes
+    main(Path(sys.argv[1]))

@@ -23,7 +23,6 @@ from packaging.utils import canonicalize_name
 from tercet.net.config.command_line import parse
 from tercet.net.config.flag_table import FLAGS
 
-from tests.kubernetes.kubelet import container_variables, expand
 from tests.support.e2e.processes import Cluster
 from tests.support.e2e.systemd_units import run_backup, settings_of
 from tests.support.paths import ROOT
@@ -137,8 +136,8 @@ def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
     config_map = dict(re.findall(r"(ETCD_\w+)=(\S+)", guide.replace("$DOMAIN", domain)))
     (container,) = template["spec"]["containers"]
     for name in ("tercet-0", "tercet-1", "tercet-2"):
-        variables = container_variables(container, config_map, name, "10.1.0.2")
-        config = parse([expand(word, variables) for word in container["command"][1:]], variables).config
+        flags = [word.replace("$(POD_NAME)", name) for word in container["command"][1:]]
+        config = parse(flags, config_map).config
         assert config.initial_cluster[name] == config.initial_advertise_peer_urls
         assert len(config.initial_cluster) == 3
         assert config.peers[name] == f"https://{name}.{domain}:2380"

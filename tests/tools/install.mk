@@ -199,7 +199,7 @@ $(TOOLS)/discovery/bin/coredns:
 	@command -v micromamba >/dev/null || { echo "install micromamba, which fetches nginx and CoreDNS from conda-forge" >&2; exit 1; }
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(TOOLS)/discovery --channel conda-forge 'nginx>=1.27.3' coredns
 
-$(TOOLS)/kubernetes/bin/kubectl:
+$(TOOLS)/kubernetes/bin/kubectl $(TOOLS)/kubernetes/bin/coredns:
 	@command -v micromamba >/dev/null || { echo "install micromamba: it fetches Kubernetes from conda-forge" >&2; exit 1; }
 	micromamba create --yes --quiet --prefix $(abspath $(TOOLS))/kubernetes --channel conda-forge \
-		kubernetes-server=$(KUBERNETES) kubernetes-client=$(KUBERNETES)
+		kubernetes-server=$(KUBERNETES) kubernetes-node=$(KUBERNETES) kubernetes-client=$(KUBERNETES) coredns

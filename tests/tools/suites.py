@@ -239,26 +239,21 @@ def upstream(arguments: Arguments) -> None:
     os.execv(sys.executable, [sys.executable, str(ROOT / "tests/upstream/suite.py"), *arguments])
 
 
-def _run_isolated(*arguments: str) -> None:
-    """Run Python in new namespaces, with Kubernetes on its path."""
-    make(".tools/kubernetes/bin/kubectl")
-    unshare = ("unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
-    run(
-        *unshare, "python", *arguments, PATH=f"{_BIN}:{TOOLS}/kubernetes/bin:{TOOLS}/bin:{os.environ['PATH']}"
-    )
-
-
 @suites.command()
 def statefulset() -> None:
-    """Execute docs/statefulset.md. Needs micromamba, ip and user namespaces."""
-    _run_isolated("-m", "tests.kubernetes.run_statefulset", "build/statefulset")
+    """Execute docs/statefulset.md on real kubelets. Needs root and micromamba; takes 20 minutes."""
+    make(".tools/kubernetes/bin/coredns")
+    path = f"{_BIN}:{os.environ['PATH']}"
+    run("python", "-m", "tests.kubernetes.run_statefulset", "build/statefulset", PATH=path)
 
 
 @suites.command()
 def kubernetes() -> None:
     """Execute docs/kubernetes.md. Needs micromamba, ip, user namespaces and Go 1.26 or later."""
-    make(".tools/bin/etcd37")
-    _run_isolated("tests/kubernetes/run_guide.py", "build/kubernetes")
+    make(".tools/bin/etcd37", ".tools/kubernetes/bin/kubectl")
+    unshare = ("unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
+    path = f"{_BIN}:{TOOLS}/kubernetes/bin:{TOOLS}/bin:{os.environ['PATH']}"
+    run(*unshare, "python", "tests/kubernetes/run_guide.py", "build/kubernetes", PATH=path)
 
 
 @chores.command()

@@ -131,7 +131,9 @@ class SystemdHost:
             if with_address:
                 self.add_address()
             process.stdin.write(b"\n")
-        wait_until("systemd has started", Path(f"/proc/{self._systemd_pid}/root/run/systemd/private").exists)
+        wait_until(
+            "systemd has started", Path(f"/proc/{self._systemd_pid}/root", "run/systemd/private").exists
+        )
 
     def add_address(self) -> None:
         self.run(f"ip address add {self.address}/24 dev eth0; ip route add default via {WORKSTATION_ADDRESS}")
