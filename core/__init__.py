@@ -9,7 +9,6 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     backend_schema
     machine
     state_hash
-    serialize
     auth  apply_version  lifecycle  alarms  machine_rows  versions  v2  force_new_cluster
     lease  members  incarnation_rule
     command

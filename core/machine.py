@@ -17,14 +17,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from hashlib import blake2b
 from itertools import chain
 from typing import Final
 
 import msgspec
 from google.protobuf.message import DecodeError
 
-from . import rpc_errors, serialize
+from . import rpc_errors
 from .alarms import Alarm, Alarms
 from .apply_version import INTRODUCED_IN, ApplyVersion
 from .auth.commands import AUTH_COMMANDS, AuthCommands, authorize_command, unwrap
@@ -507,27 +506,6 @@ class Machine:
         """
         is_finished = self.store.purge(limit)
         self.purging = not is_finished
-
-    # ---- snapshots
-
-    def digest(self) -> bytes:
-        """Return a hash of the replicated state. It is equal on all members at the same index."""
-        return blake2b(self.snapshot(), digest_size=16).digest()
-
-    def snapshot(self) -> bytes:
-        """Serialize the whole state. Equal states produce equal bytes."""
-        return serialize.pack(self)
-
-    @classmethod
-    def restore(cls, data: bytes) -> Machine:
-        """Build a machine from the result of ``snapshot()``.
-
-        Raises:
-            Corruption: ``data`` is not a valid snapshot.
-        """
-        machine = cls()
-        serialize.unpack_into(machine, data)
-        return machine
 
 
 #: Every command that has a handler. ``AS_USER`` only wraps one of them.

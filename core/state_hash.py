@@ -16,16 +16,24 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
+from .alarms import Alarm
+from .apply_version import ApplyVersion
+from .auth.store import AuthStore
 from .auth.values import User, encode_role
 from .command import Handled
-from .members import MemberView
+from .incarnation import Incarnation
+from .lease.lessor import Lessor
+from .machine_rows import MachineRows
+from .members import Members, MemberView
 from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, run_first_step
 from .mvcc.record import Delta
-from .serialize import Serializable
+from .mvcc.store import Store
+from .v2.store import V2Store
+from .versions import Versions
 
 #: Captures that a member keeps until they are requested; one more evicts the oldest.
 CAPTURES_MAX: Final = 8
@@ -37,6 +45,22 @@ _Page: TypeAlias = dict[Any, Any]
 _Encoder: TypeAlias = Callable[[Any, Any], tuple[str, bytes]]
 
 _pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class _State(Protocol):
+    """The attributes of ``core.machine.Machine`` that this module hashes."""
+
+    applied_index: int
+    store: Store
+    lessor: Lessor
+    alarms: tuple[Alarm, ...]
+    members: Members
+    incarnation: Incarnation
+    auth: AuthStore
+    versions: Versions
+    apply_version: ApplyVersion
+    v2: V2Store
+    custom: MachineRows
 
 
 class ComponentHash(msgspec.Struct, frozen=True, array_like=True):
@@ -67,7 +91,7 @@ class Captures:
     def __init__(self) -> None:
         self.pending: dict[int, Capture] = {}  # by log index, oldest first
 
-    def handle(self, machine: Serializable, payload: bytes) -> Handled:
+    def handle(self, machine: _State, payload: bytes) -> Handled:
         """Apply a ``CAPTURE_STATE`` entry. The response is its log index in 8 bytes, big-endian."""
         result = run_first_step(self._capture(machine, machine.applied_index))
         if not isinstance(result, tuple):  # a large state needs further steps
@@ -75,7 +99,7 @@ class Captures:
         (body,), delta = result  # the response has a single part
         return body, delta
 
-    def _capture(self, machine: Serializable, index: int) -> Steps[tuple[list[bytes], Delta]]:
+    def _capture(self, machine: _State, index: int) -> Steps[tuple[list[bytes], Delta]]:
         """Copy the rows into ``pending[index]`` in steps, and return the response with no events."""
         capture = Capture()
         rows_in_step = 0
@@ -118,7 +142,7 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
     }
 
 
-def _sources(machine: Serializable) -> Iterator[_Source]:
+def _sources(machine: _State) -> Iterator[_Source]:
     """Yield all replicated state except the records of the key-value store.
 
     A row is a key and a value. Values that have no key of their own are keyed by their position.

@@ -43,16 +43,6 @@ _write = msgspec.msgpack.Decoder(Write)
 _expiry = msgspec.msgpack.Decoder(Expiry)
 
 
-class Dump(msgspec.Struct, array_like=True):
-    """The whole store. Fields may only be appended."""
-
-    index: int = 0
-    known_from: int = 1
-    nodes: list[Node] = []
-    events: list[Event] = []
-    secrets: list[Node] = []
-
-
 class V2Store:
     """One member's copy of the store. Only the state machine modifies it."""
 
@@ -249,22 +239,6 @@ class V2Store:
         """Finish loading after the last row."""
         self.events.extend(self._history.finish_loading())
         self._saved_index = self.index
-
-    def dump(self) -> Dump:
-        """Return the replicated state. Equal states give equal dumps."""
-        events = list(self.events_from(self.oldest_watchable_index))
-        return Dump(self.index, self.known_from, self.tree.dump(), events, self.secrets.dump())
-
-    def restore(self, dump: Dump) -> None:
-        """Load a dump into this store, which must be empty."""
-        self.index = dump.index
-        self.known_from = dump.known_from
-        self.events.extend(dump.events)
-        for node in dump.nodes:
-            self.tree.load(node)
-        for node in dump.secrets:
-            self.secrets.load(node)
-        self.finish_loading()
 
 
 def _take_node_rows(bucket: str, tree: Tree) -> list[_Rows]:

@@ -203,10 +203,6 @@ class Tree:
             self.expirations[path] = parse_timestamp(node.expiration)
         self.children.setdefault(parent_of(path), {})[path] = None
 
-    def dump(self) -> list[Node]:
-        """Return all nodes sorted by path, for ``load``."""
-        return [self.nodes[path] for path in sorted(self.nodes)]
-
     # ---- client views
 
     def with_ttl(self, node: Node, now: int) -> Node:

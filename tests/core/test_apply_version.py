@@ -14,6 +14,7 @@ from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.state_dump import dump
 
 #: A version that this build does not support.
 FUTURE = SUPPORTED.stop
@@ -78,10 +79,10 @@ def test_entry_of_a_newer_build_stops_the_member_and_changes_nothing(
 ) -> None:
     machine = cluster()
     apply(machine, Command.PUT, PUT)
-    before = machine.snapshot()
+    before = dump(machine)
     with pytest.raises(CannotApply, match=message):
         apply(machine, kind, payload)
-    assert machine.snapshot() == before
+    assert dump(machine) == before
 
 
 def test_stored_version_is_restored_and_stops_an_older_build(newer_build: pytest.MonkeyPatch) -> None:
@@ -91,12 +92,10 @@ def test_stored_version_is_restored_and_stops_an_older_build(newer_build: pytest
     assert value is not None
     loaded = Machine()
     loaded.loaders()[bucket](key, value)
-    assert loaded.apply_version.active == Machine.restore(machine.snapshot()).apply_version.active == FUTURE
+    assert loaded.apply_version.active == FUTURE
     newer_build.undo()
     with pytest.raises(CannotApply, match=f"requires apply version {FUTURE}"):
         Machine().loaders()[bucket](key, value)
-    with pytest.raises(CannotApply, match=f"requires apply version {FUTURE}"):
-        Machine.restore(machine.snapshot())
 
 
 def test_known_commands_are_exactly_those_with_a_handler() -> None:

@@ -13,6 +13,9 @@ from tercet.core.machine import KNOWN_COMMANDS, ApplyResult, Command, Machine, e
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.state_dump import dump
+
+from tests.support.core.restart import restarted
 
 
 def apply(machine: Machine, kind: int, request: Message, term: int = 1) -> ApplyResult:
@@ -130,20 +133,15 @@ def busy_machine() -> Machine:
 
 def test_restored_machine_behaves_like_the_original() -> None:
     original = busy_machine()
-    copy = Machine.restore(original.snapshot())
-    assert copy.digest() == original.digest()
+    copy = restarted(original)
+    assert dump(copy) == dump(original)
     for request in (rpc.LeaseRevokeRequest(ID=5), rpc.LeaseRevokeRequest(ID=5)):
         assert apply(copy, Command.LEASE_REVOKE, request) == apply(original, Command.LEASE_REVOKE, request)
-    assert copy.digest() == original.digest()
+    assert dump(copy) == dump(original)
 
 
-def test_same_entries_produce_the_same_digest() -> None:
+def test_same_entries_produce_the_same_state() -> None:
     one, other = busy_machine(), busy_machine()
-    assert one.digest() == other.digest()
+    assert dump(one) == dump(other)
     put(other, b"more")
-    assert one.digest() != other.digest()
-
-
-def test_invalid_snapshot_raises_corruption() -> None:
-    with pytest.raises(Corruption, match="snapshot"):
-        Machine.restore(b"nonsense")
+    assert dump(one) != dump(other)

@@ -24,6 +24,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
+from tests.support.core.restart import restarted
+
 FIRST = ((1, "a", ("http://a:2380",)), (2, "b", ("http://b:2380",)), (3, "c", ("http://c:2380",)))
 
 
@@ -210,7 +212,7 @@ def test_members_survive_snapshots_and_backend_rows() -> None:
     machine = cluster()
     remove(machine, 2)
     add(machine, 9, "http://d:2380", learner=True)
-    assert Machine.restore(machine.snapshot()).members.dump() == machine.members.dump()
+    assert restarted(machine).members.dump() == machine.members.dump()
 
 
 def test_version_increases_only_on_successful_changes() -> None:

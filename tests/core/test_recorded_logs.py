@@ -75,7 +75,7 @@ class Replayed(Machine):
 
 def state_of(machine: Replayed) -> dict[str, Any]:
     """Return the replicated state by component, as JSON values."""
-    store, v2 = machine.store, machine.v2.dump()
+    store, v2 = machine.store, machine.v2
     records = sorted(store.records(), key=lambda record: (record.mod_revision, record.sub))
     state = {
         "keys": [store.compacted, [store.data_of_all([record])[0] for record in records]],
@@ -85,7 +85,7 @@ def state_of(machine: Replayed) -> dict[str, Any]:
         "members": machine.members.dump(),
         "incarnation": machine.incarnation,
         "auth": machine.auth.rows(),
-        "v2": [v2.nodes, v2.secrets],
+        "v2": [[tree.nodes[path] for path in sorted(tree.nodes)] for tree in (v2.tree, v2.secrets)],
         "machines": {name: machine.rows_of(name) for name in sorted(machine.custom.groups)},
     }
     return dict(msgspec.json.decode(msgspec.json.encode(state)))

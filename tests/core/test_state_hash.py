@@ -24,6 +24,7 @@ from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from tests.support.core.machine_writes import next_writes
+from tests.support.core.restart import restarted
 
 
 def entry(machine: Machine, kind: int, request: Message | msgspec.Struct | bytes = b"") -> Entry:
@@ -80,18 +81,6 @@ def mismatches(one: Machine, other: Machine) -> list[str]:
     ours, theirs = hashes(one), hashes(other)
     common = [name for name in ours if name in theirs and ours[name].layout == theirs[name].layout]
     return sorted(name for name in common if ours[name].value != theirs[name].value)
-
-
-def restarted(machine: Machine, without: str = "") -> Machine:
-    """Load the rows that ``machine`` writes to its backend, except those of the bucket ``without``."""
-    loaded = Machine()
-    rows = sorted(machine.take_changes().items())
-    for bucket, load in loaded.loaders().items():
-        for (found, key), value in rows:
-            if found == bucket != without and value is not None:
-                load(key, value)
-    loaded.load_records(machine.revision, machine.store.compacted, machine.store.records())
-    return loaded
 
 
 @pytest.mark.parametrize("bucket", sorted(Machine().loaders().keys() - {"apply_version"}))

@@ -9,6 +9,9 @@ from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.versions import minor_version, version_rows
 from tercet.core.wire.proto import internal_pb2 as internal
+from tercet.sim.checkers.state_dump import dump
+
+from tests.support.core.restart import restarted
 
 
 @pytest.mark.parametrize(("text", "numbers"), [
@@ -33,17 +36,12 @@ def changed(target: str) -> Machine:
 
 
 @pytest.mark.parametrize("target", ["3.4.0", ""])
-def test_versions_survive_a_restart_and_a_snapshot(target: str) -> None:
+def test_versions_survive_a_restart(target: str) -> None:
     machine = changed(target)
-    again = Machine()
-    for (bucket, key), value in machine.take_changes().items():
-        if value is not None:
-            again.loaders()[bucket](key, value)
-    assert (again.cluster_version, again.downgrade) == ("3.5.0", target)
-    restored = Machine.restore(machine.snapshot())
+    restored = restarted(machine)
     assert (restored.cluster_version, restored.downgrade) == ("3.5.0", target)
-    assert restored.digest() == machine.digest()
-    assert (changed("").digest() == machine.digest()) == (not target)
+    assert dump(restored) == dump(machine)
+    assert (dump(changed("")) == dump(machine)) == (not target)
 
 
 @pytest.mark.parametrize("target", ["3.4.0", ""])

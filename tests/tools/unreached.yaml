@@ -13,10 +13,7 @@ core/machine.py:
   command_of: No member proposes a malformed command, and Raft delivers entries in order.
   Machine._execute: All members have one apply version.
   Machine._apply_evaluation: A write must finish its evaluation in one step and still change more than a page of keys.
-  Machine.take_changes: Members use the backend for this, not the in-memory form.
-  Machine.digest: Members use the backend for this, not the in-memory form.
-  Machine.snapshot: Members use the backend for this, not the in-memory form.
-  Machine.restore: Members use the backend for this, not the in-memory form.
+  Machine.take_changes: Only the conversion of an etcd database calls it.
 core/machine_rows.py:
   decode_writes: Only an imported row with a long key or group is invalid, which few runs draw.
   MachineRows.rows: Members use the backend for this, not the in-memory form.

@@ -11,6 +11,9 @@ from tercet.core.auth.values import Identity
 from tercet.core.machine import Machine, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.state_dump import dump
+
+from tests.support.core.restart import restarted
 
 _NAMES = st.sampled_from(["root", "alice", "bob", "", "é" * 200])
 _KEYS = st.sampled_from([b"", b"\0", b"a", b"b", b"c"])
@@ -70,10 +73,4 @@ def test_arbitrary_auth_commands_keep_replicas_consistent(commands: list[tuple[i
         entry = Entry(1, index, encode_command(kind, 1, index, payload))  # type: ignore[arg-type]
         assert one.apply(entry) == other.apply(entry)
         assert not one.auth.enabled or one.auth.is_root("root")
-    assert one.digest() == other.digest() == Machine.restore(one.snapshot()).digest()
-    fresh = Machine()
-    loaders = fresh.auth.loaders()
-    for (bucket, key), value in one.changes.items():
-        if value is not None and bucket in loaders:
-            loaders[bucket](key, value)
-    assert fresh.auth.rows() == one.auth.rows()
+    assert dump(one) == dump(other) == dump(restarted(one))

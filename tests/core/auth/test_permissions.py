@@ -9,13 +9,15 @@ from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_range, require_txn
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, unwrap, wrap
 from tercet.core.auth.values import ANONYMOUS, Identity
-from tercet.core.machine import Command, Machine, encode_command
+from tercet.core.machine import Command, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.state_dump import dump
 
 from tests.support.core.auth.machine import AuthMachine
+from tests.support.core.restart import restarted
 from tests.support.core.steps import error_of
 
 _DENIED = rpc_errors.PERMISSION_DENIED
@@ -261,15 +263,15 @@ def test_nested_envelope_is_rejected() -> None:
 
 def test_restored_machine_enforces_auth_identically() -> None:
     world = AuthMachine()
-    again = Machine.restore(world.machine.snapshot())
-    assert again.digest() == world.machine.digest()
+    again = restarted(world.machine)
+    assert dump(again) == dump(world.machine)
     assert again.auth.enabled
     entry = Entry(
         1, again.applied_index + 1,
         encode_command(Command.PUT, 1, 1, rpc.PutRequest(key=b"a").SerializeToString()),
     )  # fmt: skip
     assert again.apply(entry).error == world.machine.apply(entry).error == rpc_errors.USER_EMPTY
-    assert again.digest() == world.machine.digest()
+    assert dump(again) == dump(world.machine)
 
 
 def test_authenticate_returns_the_index_but_not_the_secret() -> None:

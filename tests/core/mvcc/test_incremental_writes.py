@@ -20,6 +20,7 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.mvcc.ranges import serve_range
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.state_dump import dump
 
 from tests.support.core.applied_body import body_of
 
@@ -156,15 +157,15 @@ def applied(machine: Machine, entry: Entry) -> ApplyResult:
 def test_incremental_apply_is_equivalent_and_atomic(seed: int) -> None:
     log = entries(random.Random(seed))
     reference = Machine()
-    expected = [(reference.apply(entry), reference.digest()) for entry in log]
+    expected = [(reference.apply(entry), dump(reference)) for entry in log]
     machine = Machine()
     with small_pages():
-        for entry, (outcome, digest) in zip(log, expected, strict=True):
+        for entry, (outcome, state) in zip(log, expected, strict=True):
             found = applied(machine, entry)
             assert body_of(machine, found) == body_of(reference, outcome)
             assert (found.error, found.revision) == (outcome.error, outcome.revision)
             assert found.events == outcome.events
-            assert machine.digest() == digest
+            assert dump(machine) == state
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -17,6 +17,9 @@ from tercet.core.mvcc.ranges import range_end_of
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.state_dump import dump
+
+from tests.support.core.restart import restarted
 
 KEYS = st.sampled_from([b"a", b"ab", b"abc", b"b", b"ba", b"c", b"\x00", b"\xff", b"a\xff"])
 ENDS = st.sampled_from([b"", b"", b"\x00", b"b", b"c", b"ac", b"a", b"\xff", b"\x00\x00"])
@@ -126,9 +129,9 @@ class StoreAgainstTwin(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        before = self.machine.digest()
-        self.machine = Machine.restore(self.machine.snapshot())
-        assert self.machine.digest() == before
+        before = dump(self.machine)
+        self.machine = restarted(self.machine)
+        assert dump(self.machine) == before
 
     @rule(key=KEYS, end=ENDS, back=st.integers(-1, 8), limit=st.integers(0, 3), descending=st.booleans())
     def read(self, key: bytes, end: bytes, back: int, limit: int, descending: bool) -> None:
@@ -172,7 +175,7 @@ class StoreAgainstTwin(RuleBasedStateMachine):
     @rule(back=st.integers(0, 5))
     def hash_survives_a_restore(self, back: int) -> None:
         revision = max(self.model.revision - back, self.model.compacted, 1)
-        again = Machine.restore(self.machine.snapshot())
+        again = restarted(self.machine)
         assert hash_history(again.store, revision) == hash_history(self.machine.store, revision)
 
     @invariant()

@@ -17,6 +17,7 @@ from tercet.net.common.work_budget import SLICE_SECONDS, WorkBudget
 from tercet.net.node import apply
 from tercet.net.node.apply import Applier
 from tercet.net.node.pending import PendingProposals
+from tercet.sim.checkers.state_dump import dump
 
 STEPS_PER_CHUNK = 8
 #: The number of rows that one step writes.
@@ -51,7 +52,7 @@ def test_rows_of_a_partly_applied_entry_are_neither_visible_nor_committed() -> N
     applier = with_writes(machine, 1, 3 * STEPS_PER_CHUNK * STEP)
     assert [applier.apply_chunk() for _ in range(2)] == [1, 0]
     with_writes(reference, 1).apply_chunk()
-    assert machine.snapshot() == reference.snapshot()
+    assert dump(machine) | {"._staged": None} == dump(reference)  # only the withheld rows differ
     assert machine.take_changes() == reference.take_changes() != {}
 
 

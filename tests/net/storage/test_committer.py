@@ -21,6 +21,7 @@ from tercet.net.startup.recovery import is_obsolete, match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
 from tercet.net.storage.wal import Recovered, Storage, StorageFailed
 from tercet.net.world import World
+from tercet.sim.checkers.state_dump import dump
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.storage.fake_node import ME, TERM, FakeNode, entry
@@ -32,17 +33,17 @@ LIMITS = CommitterConfig(
 )
 
 
-def digests() -> list[bytes]:
-    """Return the state machine's digest before the first entry and after each one."""
+def states() -> list[object]:
+    """Return the replicated state before the first entry and after each one."""
     machine = Machine()
-    found = [machine.digest()]
+    found = [dump(machine)]
     for index in range(1, ENTRIES + 1):
         machine.apply(entry(index))
-        found.append(machine.digest())
+        found.append(dump(machine))
     return found
 
 
-DIGESTS = digests()
+STATES = states()
 #: (operation type of the first crash, disk operation of a second crash during recovery; 0: none).
 CRASHES = [("disk", 0), ("disk", 12), ("sync", 0), ("sync", 15)]
 
@@ -84,7 +85,7 @@ class CrashRun:
         self.installing = False
         self.crashed_resuming = False  # the second crash came after the recovery had read the log
         self.found_index = -1
-        self.found_digest = b""
+        self.found_state: object = None
 
     async def run_workload(self, world: World) -> None:
         member = await OpenMember.open(world)
@@ -100,7 +101,7 @@ class CrashRun:
     async def recover(self, world: World) -> None:
         member = await OpenMember.open(world)
         self.found_index = member.node.machine.applied_index
-        self.found_digest = member.node.machine.digest()
+        self.found_state = dump(member.node.machine)
         member.close()
 
     async def run(self, operation: str, crash_at: int, crash_again_at: int) -> bool:
@@ -136,7 +137,7 @@ def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_aga
         crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
         assert trial.sim.failures == []
         assert trial.acknowledged <= trial.found_index <= trial.acknowledged + 1
-        assert trial.found_digest == DIGESTS[trial.found_index]
+        assert trial.found_state == STATES[trial.found_index]
         crashes += crashed
         crashed_resuming |= trial.crashed_resuming
         if not crashed:
@@ -153,7 +154,7 @@ def test_log_is_truncated_behind_backend_index() -> None:
         await trial.run_workload(world)
         again = await OpenMember.open(world)
         assert again.log[0].index == again.committer.meta.base_index + 1
-        assert again.node.machine.digest() == DIGESTS[ENTRIES]
+        assert dump(again.node.machine) == STATES[ENTRIES]
         again.close()
         return again.committer.meta, world.disk.list("/data/member/wal")
 
@@ -350,10 +351,10 @@ def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
         assert member.committer.backend.size_in_use() < size / 4
         assert sum(1 for _ in store.records()) == 20
         assert all(b"0" * 0 in store.data_of(record) for record in store.records())
-        digest = machine.digest()
+        state = dump(machine)
         member.node.storage.close()
         again = Committer(world, "/data", member.storage, LIMITS)
-        assert again.machine.digest() == digest
+        assert dump(again.machine) == state
 
     run_in_world(body)
 
@@ -448,7 +449,7 @@ def test_snapshot_install_is_atomic_across_crashes(operation: str, crash_again_a
         trial = Receiver(seed=crash_at)
         crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
         assert trial.sim.failures == []
-        assert trial.found_digest == DIGESTS[trial.found_index]
+        assert trial.found_state == STATES[trial.found_index]
         installed = trial.acknowledged == 10 and trial.found_index == ENTRIES - 8
         assert installed or trial.acknowledged <= trial.found_index <= trial.acknowledged + 1
         seen[trial.found_index] = None
@@ -595,11 +596,11 @@ def test_deleted_key_stays_deleted_after_tombstone_chunk_is_dropped() -> None:
             node.machine.purge(100)
         await committer.commit()
         await committer.commit()
-        kept = node.machine.digest()
+        kept = dump(node.machine)
         opened.close()
         again = await OpenMember.open(world)
         assert again.node.machine.store.latest(b"k0") is None
-        assert again.node.machine.digest() == kept
+        assert dump(again.node.machine) == kept
         again.close()
 
     run_in_world(main)
@@ -620,7 +621,7 @@ def test_no_commit_follows_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None
             with pytest.raises(StorageFailed):
                 await member.committer.commit()
         member.close()
-        assert (await OpenMember.open(world)).node.machine.digest() == member.node.machine.digest()
+        assert dump((await OpenMember.open(world)).node.machine) == dump(member.node.machine)
 
     run_in_world(body)
 
@@ -652,5 +653,5 @@ def test_disk_error_in_a_defragmentation_loses_no_entry(failing: int) -> None:
     sim = trial.sim
     sim.run(main)
     assert sim.failures == []
-    assert trial.found_digest == DIGESTS[ENTRIES]
+    assert trial.found_state == STATES[ENTRIES]
     assert errors == [Corruption if failing == 3 else OSError]
