@@ -56,13 +56,6 @@ class Latencies:
         """Serialize to HdrHistogram's compressed text form."""
         return bytes(self._histogram.encode())
 
-    @classmethod
-    def decode(cls, data: bytes) -> Latencies:
-        """Deserialize the result of ``encode``."""
-        latencies = cls()
-        latencies._histogram.decode_and_add(data)
-        return latencies
-
     def distribution(self) -> bytes:
         """Return the content of a ``.hgrm`` file, in milliseconds."""
         written = io.BytesIO()

@@ -43,7 +43,6 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 _RealMap: Any = mmap.mmap
 _MAP_SHARED = 1
 _MS_SYNC = 4
-_PROT_READ = 1
 _PROT_WRITE = 2
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
 _COMPARED_BYTES: Final = 1 << 16  # how much of the mirror is read and compared at a time

@@ -73,7 +73,6 @@ class Environment(Flag):
     PROGRAMS = auto()  # of a test
     WORKLOADS = auto()  # the built-in ones, which tolerate administrative faults and know their own faults
     CAMPAIGN = SIMULATOR | MEMBERS | WORKLOADS
-    REAL_CAMPAIGN = MEMBERS | WORKLOADS
 
 
 def needs_of(kind: Kind) -> Environment | None:

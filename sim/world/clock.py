@@ -44,7 +44,6 @@ class HostClock:
         self._anchor_true_ns = 0
         self._anchor_local_ns = 1_000_000_000 * (host.index + 1)
         self._rate_ppm = _MILLION
-        self._epoch = epoch_ns  # the correct wall time at virtual time 0
         self._offset = epoch_ns - self._anchor_local_ns
         self._timers: dict[_Timer, None] = {}
 
@@ -94,11 +93,6 @@ class HostClock:
         self._set_reading(self.monotonic_ns() + max(0, nanoseconds))
         for timer in self._timers:
             self._schedule(timer)
-
-    def correct(self) -> None:
-        """Restore the correct rate and wall time, as a time service eventually would."""
-        self.set_rate(_MILLION)
-        self._offset = self._epoch + self._now() - self.monotonic_ns()
 
     def start_timer(self, nanoseconds: int, target: _TimerTarget) -> _Timer:
         """Fire ``target`` after ``nanoseconds`` on this clock. ``stop_timer`` takes the result."""

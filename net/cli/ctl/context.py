@@ -45,7 +45,6 @@ class Context:
         path: tuple[Command, ...],
         parsed: Parsed,
         environment: Mapping[str, str],
-        argv: list[str],
     ) -> None:
         """Combine the given flags with the defaults. Environment variables are read only by ``settings``."""
         self.program = program
@@ -53,7 +52,6 @@ class Context:
         self.arguments = parsed.arguments
         self.dash = parsed.dash
         self.environment = environment
-        self.argv = argv  # the whole command line
         self._flags = all_flags(program, path)
         self._values: dict[str, Value] = {name: flag.default for name, flag in self._flags.items()}
         self._values.update(parsed.given)

@@ -80,7 +80,7 @@ def read_credentials(given: GivenFlags, environment: Mapping[str, str]) -> Crede
         if _variable(name) in variables:
             raise click.UsageError(f"both --{name} and {_variable(name)} are set; remove either")
     try:
-        context = Context(ETCDCTL, (ETCDCTL.root,), Parsed(given, arguments=[]), variables, argv=[])
+        context = Context(ETCDCTL, (ETCDCTL.root,), Parsed(given, arguments=[]), variables)
         settings = context.settings()
     except Failure as failure:
         raise click.UsageError(f"{failure.text}; check --cacert, --cert and --key") from None

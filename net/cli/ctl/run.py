@@ -44,7 +44,7 @@ def run_program(program: Program, argv: Sequence[str], environment: Mapping[str,
             return 0
         _check_usage(command, parsed)
         with portable.block_signals(HELD_SIGNALS if command.holds_signals else ()):
-            return _run(Context(program, path, parsed, environment, list(argv)))
+            return _run(Context(program, path, parsed, environment))
     except FlagError as error:
         return _usage_error(program, error, usage_text(program, path) + "\n")
 

@@ -36,7 +36,6 @@ class Context:
         self, command: Command, global_flags: Parsed, command_flags: Parsed, environment: Mapping[str, str]
     ) -> None:
         self.arguments = command_flags.arguments
-        self.dash = command_flags.dash
         self.environment = environment
         self._global_values = _values(ETCDCTL_V2.flags, global_flags)
         self._command_values = _values(command.flags, command_flags)

@@ -68,10 +68,6 @@ class WatchBatch(msgspec.Struct, frozen=True):
     revision: int
     events: tuple[Event, ...]
 
-    @property
-    def progress(self) -> bool:
-        return not self.events
-
 
 class PutResult(msgspec.Struct, frozen=True):
     header: Header

@@ -71,7 +71,6 @@ _LOGGED_METHODS: Final = ("read", "readall", "readinto", "truncate", "close")
 #: The methods that use the file's contents or position.
 _IO_METHODS: Final = ("read", "readall", "readinto", "seek", "write", "truncate")
 _RealFileIO: Any = io.FileIO
-_real_open = open
 
 
 def is_importer(frame: FrameType) -> bool:

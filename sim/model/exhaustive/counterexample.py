@@ -63,7 +63,6 @@ class Replayed(msgspec.Struct, frozen=True):
     rule: str
     text: str
     trace: bytes
-    digests: tuple[bytes, ...]  # the last record of each move; identical for two replays of the same run
 
 
 class _Cluster:
@@ -168,7 +167,6 @@ def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Repl
         ValueError: A move is not enabled, e.g. because the run depends on a bug that is not planted.
     """
     cluster = _Cluster(scope, comment)
-    digests = []
     rule = text = ""
     for move in moves:
         try:
@@ -177,7 +175,5 @@ def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Repl
             rule = violation.rule
             text = violation.text
             cluster.note(node=0, kind="other", text=f"{rule}: {text}")
-        digests.append(cluster.chunks[-1])
-        if rule:
             break
-    return Replayed(rule, text, b"".join(cluster.chunks), tuple(digests))
+    return Replayed(rule, text, b"".join(cluster.chunks))

@@ -25,7 +25,6 @@ def test_percentiles_cover_merged_and_clamped_values() -> None:
     assert found.at(1) <= 0.001
     assert found.longest == pytest.approx(60, rel=0.001)  # capped at 60 s
     assert (Latencies().longest, Latencies().at(99), Latencies().deviation) == (0, 0, 0)
-    assert len(Latencies.decode(found.encode())) == 101
 
 
 def test_files_are_readable_by_hdrhistogram(tmp_path: Path) -> None:

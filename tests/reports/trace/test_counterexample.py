@@ -53,7 +53,6 @@ def history(replayed: Replayed) -> Trace:
 
 def test_run_violates_leader_completeness_only_with_bug(replayed: Replayed, history: Trace) -> None:
     assert replayed.rule == "leader completeness"
-    assert len(replayed.digests) == 14
     assert history.header.comment == COMMAND
     assert verify(history.records).verdict == "invalid"
     with BUG.apply():

@@ -72,19 +72,6 @@ def test_advance_fires_due_timers() -> None:
     in_world(body)
 
 
-def test_correcting_a_clock_restores_rate_and_wall_time() -> None:
-    async def body(sim: SimWorld) -> None:
-        chip = sim.host("a").clock
-        chip.set_rate(1_050_000)
-        chip.jump(9_000_000_000)
-        await sim.sleep(10)
-        chip.correct()
-        assert chip.rate_ppm == 1_000_000
-        assert sim.world_for("a").clock.wall() == pytest.approx(sim.world_for("b").clock.wall(), abs=1e-6)
-
-    in_world(body)
-
-
 def test_exited_timeout_leaves_no_timer() -> None:
     async def body(sim: SimWorld) -> None:
         with sim.world_for("a").clock.timeout(5):

@@ -139,9 +139,7 @@ def _read_operation(context: Context, line: bytes) -> rpc.RequestOp:
         unnamed_root = Command("", "")  # so that the usage line does not start with the program's name
         write_error(usage_text(context.program, (unnamed_root, command)) + "\n")
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}") from None
-    line_context = Context(
-        context.program, (context.program.root, command), parsed, environment={}, argv=argv
-    )
+    line_context = Context(context.program, (context.program.root, command), parsed, environment={})
     if command.name == "get":
         return rpc.RequestOp(request_range=get_request(line_context))
     if command.name == "put":

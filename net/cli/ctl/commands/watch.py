@@ -152,7 +152,7 @@ def _start_watch(
     except (FlagError, BadWatch) as error:
         raise Failure(BAD_ARGS, str(error)) from None
     line_context = Context(
-        context.program, context.path, Parsed(parsed.given, parsed.arguments), environment={}, argv=args
+        context.program, context.path, Parsed(parsed.given, parsed.arguments), environment={}
     )
     request = _request(watch_args, line_context)
     raw_watch = RawWatch(client, request)

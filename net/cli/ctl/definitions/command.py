@@ -87,16 +87,6 @@ class Program(NamedTuple):
             return self
         return self._replace(root=_renamed(self.root, self.etcd_name, self.tercet_name))
 
-    def path(self, names: tuple[str, ...]) -> tuple[Command, ...]:
-        """Return the commands from the root to the one that ``names`` names."""
-        commands = [self.root]
-        for word in names:
-            child = commands[-1].child(word)
-            if child is None:
-                break
-            commands.append(child)
-        return tuple(commands)
-
 
 def _renamed(command: Command, old: str, new: str) -> Command:
     """Return a command and its subcommands with the program's name replaced in their texts."""

@@ -166,7 +166,7 @@ def test_help_lists_the_commands_that_etcdctl_lacks() -> None:
 
 def test_commands_of_older_releases_are_found_but_not_shown() -> None:
     for words in (("snapshot", "restore"), ("snapshot", "status"), ("migrate",)):
-        path = ETCDCTL.path(words)
+        path, _ = find(ETCDCTL, words)
         assert path[-1].name == words[-1]
         assert f"  {words[-1]} " not in help_text(ETCDCTL, path[:-1])
 
@@ -251,7 +251,7 @@ def test_flag_conflicts_with_empty_variable(capfd: pytest.CaptureFixture[str]) -
 def settings_of(*words: str, env: Mapping[str, str] = {}) -> Settings:
     """Return the connection settings of a command line."""
     path, rest = find(ETCDCTL, words)
-    return Context(ETCDCTL, path, parse_flags(all_flags(ETCDCTL, path), rest), env, list(words)).settings()
+    return Context(ETCDCTL, path, parse_flags(all_flags(ETCDCTL, path), rest), env).settings()
 
 
 @pytest.mark.parametrize(

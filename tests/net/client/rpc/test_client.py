@@ -321,7 +321,7 @@ def test_requested_progress_arrives_as_an_empty_batch() -> None:
             await client.put(b"other", b"x")
             await watcher.request_progress()
             batch = await watcher.receive()
-            assert batch.progress and batch.revision == 2
+            assert not batch.events and batch.revision == 2
 
     with_client(test)
 
