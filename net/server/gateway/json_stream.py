@@ -19,6 +19,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
+from tercet.core.wire.varint import decode_varint
 from tercet.net.common.work_budget import WorkBudget
 
 from .json_codec import to_json
@@ -175,13 +176,7 @@ def _read_field(data: memoryview, offset: int) -> tuple[int, int, int]:
 
 def _varint(data: memoryview, offset: int) -> tuple[int, int]:
     """Return the varint at ``offset`` and its end offset."""
-    number = 0
-    shift = 0
-    while offset < len(data):
-        byte = data[offset]
-        offset += 1
-        number |= (byte & 127) << shift
-        if byte < 128:
-            return number, offset
-        shift += 7
-    raise DecodeError("truncated varint")
+    try:
+        return decode_varint(data, offset)
+    except ValueError as error:
+        raise DecodeError(str(error)) from None

@@ -10,7 +10,6 @@ the user's process has ended. It then kills the run in progress and removes its 
 
 from __future__ import annotations
 
-import ctypes
 import faulthandler
 import gc
 import os
@@ -30,7 +29,7 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
-from tercet.net.common.portable import require_unix
+from tercet.net.common.portable import adopt_orphans, require_unix
 
 from ...search.budget import OtherProcesses
 
@@ -42,7 +41,6 @@ STATUS_FILE: Final = "status"  # in the server's directory; its first line descr
 _POLL_SECONDS: Final = 0.2
 _OUTPUT_BYTES_MAX: Final = 1 << 20  # of each stream of a run; the end is kept
 _LOG_BYTES_MAX: Final = 8000  # of the server's own output
-_PR_SET_CHILD_SUBREAPER: Final = 36
 _STDOUT_DESCRIPTOR: Final = 1
 _STDERR_DESCRIPTOR: Final = 2
 #: With these variables, coverage.py would measure the server and write its data file.
@@ -230,7 +228,7 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
     """
     # Turn SIGTERM into KeyboardInterrupt, so that the child is killed and the fixtures are torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    _adopt_orphans()
+    adopt_orphans()  # so that the server can kill the processes that a run leaves behind
     _hide_objects_from_gc()
     # Each response reports the CPU time that has been used since the previous one.
     cpu_reported = _cpu_seconds_with_children()
@@ -248,14 +246,6 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
             if child.pickled_state:
                 inherit(pickle.loads(child.pickled_state))
                 _hide_objects_from_gc()  # also those that ``inherit`` has just created
-
-
-def _adopt_orphans() -> None:
-    """On Linux, make the processes that a run leaves behind children of the server, which can kill them."""
-    if sys.platform == "linux":
-        # The 1 turns the option on. ``prctl`` takes three more arguments, which this option does not use.
-        arguments = [ctypes.c_long(value) for value in (_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)]
-        ctypes.CDLL(None).prctl(*arguments)
 
 
 class _ChildFiles(NamedTuple):
@@ -409,7 +399,7 @@ def _kill_descendants(pid: int, older_child_pids: set[int]) -> None:
     # The child has already been reaped, unless the wait for it was interrupted.
     with suppress(ChildProcessError):
         os.waitpid(pid, 0)
-    # ``_adopt_orphans`` has made Linux turn every orphaned descendant into a child of the server. Killing one
+    # ``adopt_orphans`` has made Linux turn every orphaned descendant into a child of the server. Killing one
     # orphans its own children in turn, so repeat until none is left.
     while orphans := _child_pids() - older_child_pids:
         for orphan in orphans:
