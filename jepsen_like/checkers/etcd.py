@@ -53,17 +53,14 @@ class EtcdCheck(msgspec.Struct, frozen=True):
     watch_limit: str | None = None
 
 
-def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
+def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     """Check a history of put, get, delete, txn, revoke and expire.
+
+    Return the verdict, with the evidence and the order that the search found.
 
     Raises:
         ValueError: An operation is not an etcd operation, or completed without a revision.
     """
-    return examine(history, limits).verdict
-
-
-def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
-    """Like ``check_etcd``, but also return the evidence and the order that the search found."""
     limits = limits or Limits()
     budget = Budget(limits)
     evidence = collect(history)

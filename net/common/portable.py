@@ -577,15 +577,6 @@ def memory_usage(pid: int | str = "self") -> dict[str, int]:
     return sizes
 
 
-def cpu_seconds(pid: int) -> float:
-    """Return the user and system CPU time that a running process has used."""
-    activity = process_activity(pid)
-    if activity is None:
-        raise UnsupportedPlatform(f"cannot read the CPU time of process {pid}: benchmarks need Linux's /proc")
-    seconds, _ = activity
-    return seconds
-
-
 def process_activity(pid: int) -> tuple[float, bool] | None:
     """Return a process's CPU seconds, and whether its main thread is blocked. None without /proc."""
     # The fields after the program's name, which is in parentheses and may contain spaces; see proc(5).
@@ -604,21 +595,6 @@ def thread_cpu_clock() -> Callable[[], float]:
         return time.process_time
     clock = time.pthread_getcpuclockid(threading.get_ident())
     return lambda: time.clock_gettime(clock)
-
-
-def thread_cpu_seconds(pid: int) -> dict[int, float]:
-    """Return the CPU time of a process by thread ID, to within a scheduler tick. The main thread has ``pid``.
-
-    Raises:
-        OSError: The process has exited, or this is not Linux.
-    """
-    seconds_by_thread = {}
-    for thread in os.listdir(f"/proc/{pid}/task"):
-        schedstat = _read_proc_file(f"{pid}/task/{thread}/schedstat")
-        if schedstat:  # it is empty if the thread has just ended
-            cpu_nanoseconds = int(schedstat.split()[0])
-            seconds_by_thread[int(thread)] = cpu_nanoseconds / 1e9
-    return seconds_by_thread
 
 
 def network_bytes() -> tuple[int, int] | None:

@@ -17,7 +17,6 @@ with warnings.catch_warnings():
     warnings.filterwarnings("ignore", "Due to '_pack_'", DeprecationWarning)
     from hdrh.histogram import HdrHistogram
 
-PERCENTILES: Final = (50.0, 90.0, 99.0, 99.9, 99.99)
 _MAX_MICROSECONDS: Final = 60_000_000
 _MICROSECONDS: Final = 1e6
 

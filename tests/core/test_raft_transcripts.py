@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from tercet.core.raft import RULES
-from tercet.sim.model.transcript import run_file
+from tercet.sim.model.transcript import Transcript
 
 _HERE = Path(__file__).parent
 _FILES = sorted((_HERE / "transcripts").glob("raft_*.txt"))
@@ -61,6 +61,23 @@ UNREACHABLE_RULES: Final = (
     "snapshot/malformed",
     "conf/malformed",
 )
+
+
+def run_file(text: str) -> str:
+    """Run a transcript and return its text with each expected output replaced by the actual output."""
+    transcript = Transcript()
+    blocks = [_run_block(transcript, block) for block in text.strip().split("\n\n")]
+    return "\n\n".join(blocks) + "\n"
+
+
+def _run_block(transcript: Transcript, block: str) -> str:
+    """Run the commands of a block, and return the block with their output after the line ``----``."""
+    lines = block.split("\n")
+    input_lines = lines[: lines.index("----")] if "----" in lines else lines
+    commands = [line for line in input_lines if line and not line.startswith("#")]
+    if not commands:
+        return "\n".join(input_lines)
+    return "\n".join([*input_lines, "----", transcript.run(commands)])
 
 
 def test_transcripts_exist() -> None:

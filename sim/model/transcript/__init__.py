@@ -4,9 +4,9 @@ Tests, lessons and the player's "what if?" feature share this command language. 
 ``tests/core/transcripts/README.md``.
 """
 
-from .commands import Transcript, run_file
+from .commands import Transcript
 from .env import BadCommand, InteractionEnv
 from .fork import fork
 from .given_logs import ImpossibleLogs
 
-__all__ = ["BadCommand", "ImpossibleLogs", "InteractionEnv", "Transcript", "fork", "run_file"]
+__all__ = ["BadCommand", "ImpossibleLogs", "InteractionEnv", "Transcript", "fork"]

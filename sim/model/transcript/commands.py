@@ -638,20 +638,3 @@ def _parse_repetitions(word: str) -> int:
     if not 0 <= int(word) <= MAX_STEPS:
         raise BadCommand(f"need 0 to {MAX_STEPS} times, got {word}")
     return int(word)
-
-
-def run_file(text: str) -> str:
-    """Run a transcript and return its text with each expected output replaced by the actual output."""
-    transcript = Transcript()
-    blocks = [_run_block(transcript, block) for block in text.strip().split("\n\n")]
-    return "\n\n".join(blocks) + "\n"
-
-
-def _run_block(transcript: Transcript, block: str) -> str:
-    """Run the commands of a block, and return the block with their output after the line ``----``."""
-    lines = block.split("\n")
-    input_lines = lines[: lines.index("----")] if "----" in lines else lines
-    commands = [line for line in input_lines if line and not line.startswith("#")]
-    if not commands:
-        return "\n".join(input_lines)
-    return "\n".join([*input_lines, "----", transcript.run(commands)])

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.jepsen_like.checkers.etcd import check_etcd
-from tercet.jepsen_like.checkers.verdict import Limits
+from tercet.jepsen_like.checkers.etcd import examine
+from tercet.jepsen_like.checkers.verdict import Limits, Verdict
 from tercet.jepsen_like.history.format import (  # fmt: skip
     Comparison,
     Header,
@@ -25,6 +25,10 @@ from tercet.jepsen_like.history.format import (  # fmt: skip
 )
 
 from tests.tools.synthetic_history import ANOMALIES, etcd_history
+
+
+def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
+    return examine(history, limits).verdict
 
 
 class ReferenceStore:

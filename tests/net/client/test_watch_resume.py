@@ -12,11 +12,11 @@ import trio
 import tercet
 from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.jepsen_like.mutations.client_watches import IGNORES_RESTORE, NO_PROGRESS
 from tercet.net.client.rpc.watch import PROGRESS_SECONDS, orders_requested_progress
 from tercet.net.server.services import watch as watch_service
 
 from tests.support.net.client.interruptions import SAME_TOKEN, disconnect, restore_snapshot, save_snapshot
+from tests.support.net.client.watch_bugs import IGNORES_RESTORE, NO_PROGRESS
 from tests.support.net.client.world import ClusterEnv, with_cluster
 
 Item = TypeVar("Item")

@@ -15,13 +15,15 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
-from tercet.net.telemetry.latencies import PERCENTILES, Latencies, merged
+from tercet.net.telemetry.latencies import Latencies, merged
 
 from .h2load import Load, LoadFailed, Measurement, run_h2load
 from .payloads import OPERATIONS, V2_OPERATIONS, Operation
 from .targets import Target
+
+PERCENTILES: Final = (50.0, 90.0, 99.0, 99.9, 99.99)
 
 _REQUESTS_PER_STREAM_MIN = 4
 _REQUESTS_MAX = 2_000_000

@@ -18,7 +18,8 @@ import click
 import trio
 
 import tercet
-from tercet.net.common.portable import cpu_seconds
+
+from tests.tools.cpu_time import cpu_seconds
 
 _TIMEOUT_SECONDS = 600
 

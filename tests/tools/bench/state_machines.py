@@ -27,12 +27,12 @@ from typing import Final, NamedTuple
 
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.jepsen_like.real.port_reservation import held_ports
-from tercet.net.common.portable import cpu_seconds
 
 from .counter import COUNTER_FLAGS
 from .h2load import Load, LoadFailed, run_h2load
 from .payloads import OPERATIONS, grpc_frame
 from .targets import Target, TargetFailed
+from tests.tools.cpu_time import cpu_seconds
 
 _MEMBERS: Final = 3
 _CALLS_PER_SECOND: Final = 15_000.0  # estimated throughput, used to size the runs

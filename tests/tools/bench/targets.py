@@ -12,8 +12,9 @@ from typing import Any
 from urllib.request import urlopen
 
 from tercet.jepsen_like.real.processes import ProcessCluster
-from tercet.net.common.portable import cpu_seconds
 from tercet.net.real.launch import TERCET, wait_or_kill
+
+from tests.tools.cpu_time import cpu_seconds
 
 
 def command_of(name: str) -> Sequence[str]:

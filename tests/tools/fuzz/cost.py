@@ -27,11 +27,11 @@ import hypothesis
 
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.common.portable import thread_cpu_seconds
 from tercet.sim.progress_bar import ProgressBar
 
 from .cost_inputs import KEY_PREFIX, LEASE, PATTERNS, Pattern, grpc_session
 from tests.tools.bench.targets import Target, TargetFailed
+from tests.tools.cpu_time import thread_cpu_seconds
 
 #: Input sizes for the search, and for measuring stalls.
 SEARCH_BYTES: Final = 2_000
