@@ -1,25 +1,24 @@
-# A three-member cluster with client ports 2379, 22379 and 32379 on the host:
-#   podman compose -f packaging/compose.yaml up --build
-#   etcdctl --endpoints localhost:2379,localhost:22379,localhost:32379 put hello world
-# After the first start, add --initial-cluster-state=existing, so that missing volumes found no empty cluster.
+# A three-member cluster on one host, with client ports 2379, 22379 and 32379 on 127.0.0.1.
+# "Compose" in README.md has the commands, including those that let it survive a reboot.
 x-member: &member
-  build:
-    context: ..
-    dockerfile: packaging/Containerfile
   image: tercet
-  restart: on-failure
+  pull_policy: never  # build it from Containerfile
+  restart: always  # Podman 5.4 starts no container with another policy at boot
   stop_grace_period: 15s
+  environment:
+    ETCD_AUTO_COMPACTION_RETENTION: 1h
+    ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}  # "existing" in .env after the first start
   healthcheck:
     test: ["CMD", "etcdctl", "endpoint", "health"]
     interval: 5s
-    start_period: 20s
+    start_period: 2m  # "up --wait" fails if a member needs longer to join
 
 services:
   n1:
     <<: *member
     command: [--name=n1, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls]
     ports:
-      - "2379:2379"
+      - "127.0.0.1:2379:2379"
     volumes:
       - n1:/var/lib/tercet
 
@@ -27,7 +26,7 @@ services:
     <<: *member
     command: [--name=n2, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls]
     ports:
-      - "22379:2379"
+      - "127.0.0.1:22379:2379"
     volumes:
       - n2:/var/lib/tercet
 
@@ -35,7 +34,7 @@ services:
     <<: *member
     command: [--name=n3, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls]
     ports:
-      - "32379:2379"
+      - "127.0.0.1:32379:2379"
     volumes:
       - n3:/var/lib/tercet
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import configparser
-import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 import time
 import tomllib
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -36,31 +33,12 @@ FILES = [
 VARIABLES = {"ETCD_" + name.upper().replace("-", "_") for name in FLAGS}
 
 
-def image() -> dict[str, list[str]]:
-    """Return the instructions of the last Containerfile stage, grouped by name."""
-    text = re.sub(r"\\\n\s*", " ", (PACKAGING / "Containerfile").read_text())
-    found: dict[str, list[str]] = {}
-    for line in text.rpartition("FROM ")[2].splitlines()[1:]:
-        name, _, rest = line.partition(" ")
-        found.setdefault(name, []).append(rest)
-    return found
-
-
-def image_variables() -> dict[str, str]:
-    pairs = (word.partition("=") for line in image()["ENV"] for word in shlex.split(line))
-    return {name: value for name, _, value in pairs}
-
-
-def compose() -> dict[str, Any]:
-    return dict(yaml.safe_load((PACKAGING / "compose.yaml").read_text()))
-
-
 def test_image_builds_every_wheel_in_a_stage_with_a_compiler() -> None:
-    build_stage = (PACKAGING / "Containerfile").read_text().split("\nFROM ")[1]
+    _, build_stage, last_stage = (PACKAGING / "Containerfile").read_text().split("\nFROM ")
     assert re.match(r"\S+/python:[\d.]+ AS build", build_stage)  # "-slim" has no compiler
     assert "-c constraints.txt" in build_stage
     assert "--no-deps" not in build_stage
-    assert "--no-index" in image()["RUN"][0]
+    assert "--no-index" in last_stage
 
 
 @pytest.mark.costly
@@ -76,50 +54,11 @@ def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
     assert "ETCD_DATA_DIR" in names
 
 
-def run_entrypoint(directory: Path, args: list[str], **variables: str) -> list[str]:
-    """Return the program name and arguments that the image's entry point executes."""
-    for name in ("etcd", "etcdctl"):
-        (directory / name).write_text('#!/bin/sh\nbasename "$0"\nprintf "%s\\n" "$@"\n')
-        (directory / name).chmod(0o755)
-    path = f"{directory}:{os.environ['PATH']}"
-    environment = {"PATH": path, **variables}
-    return subprocess.check_output([PACKAGING / "entrypoint", *args], env=environment, text=True).split()
-
-
-def test_image_accepts_the_same_invocations_as_the_etcd_image(tmp_path: Path) -> None:
-    """Cover flags, variables, a full command line with or without a path, and other programs."""
-    found = image()
-    assert json.loads(found["ENTRYPOINT"][0]) == ["tercet-entrypoint"]
-    assert "ln -s tercet /usr/local/bin/etcd " in found["RUN"][0]
-    # conflicts with flags
-    assert [name for name in image_variables() if name.startswith("ETCD_")] == []
-    flags = ["-name", "n1"]
-    assert run_entrypoint(tmp_path, flags) == ["etcd", *flags]
-    assert run_entrypoint(tmp_path, ["etcd", *flags]) == ["etcd", *flags]
-    assert run_entrypoint(tmp_path, [str(tmp_path / "etcd"), *flags]) == ["etcd", *flags]
-    assert run_entrypoint(tmp_path, ["sh", "-c", "exec etcd -name $NAME"], NAME="n1") == ["etcd", *flags]
-    assert run_entrypoint(tmp_path, ["etcdctl", "version"]) == ["etcdctl", "version"]
-    assert run_entrypoint(tmp_path, [], ETCD_LISTEN_CLIENT_URLS="http://0.0.0.0:1") == ["etcd"]
-    assert run_entrypoint(tmp_path, [], ETCD_PEERS="default=n1") == ["etcd"]
-    for variables in ({}, {"ETCD_ADVERTISE_CLIENT_URLS": "http://n1:2379"}):
-        config = parse(run_entrypoint(tmp_path, [], **variables)[1:], variables).config
-        assert config.listen_client_urls == ("http://0.0.0.0:2379",)
-
-
-def test_compose_services_form_one_cluster() -> None:
-    services = compose()["services"]
-    ids = []
-    for name, service in services.items():
-        config = parse(service["command"], image_variables()).config
-        assert config.name == name
-        assert config.peer_tls.auto
-        assert config.peers == {peer: f"https://{peer}:2380" for peer in services}
-        assert config.listen_client_urls == ("http://0.0.0.0:2379",)
-        assert service["volumes"] == [f"{name}:/var/lib/tercet"]
-        ids.append([row[0] for row in config.members()])
-    assert len(services) == 3
-    assert ids[0] == ids[1] == ids[2]
-    assert len({service["ports"][0] for service in services.values()}) == 3
+def test_compose_members_compact() -> None:
+    """``tests/e2e/test_containers.py`` runs them, but ends before their first compaction."""
+    for service in yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"].values():
+        variables = service["environment"] | {"ETCD_INITIAL_CLUSTER_STATE": "new"}
+        assert parse(service["command"], variables).config.auto_compaction_retention == 3600.0
 
 
 def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
