@@ -2,32 +2,17 @@
 # When this file is used, flags and other variables are ignored.
 name: default
 data-dir: /var/lib/tercet/default.etcd
-snapshot-count: 10000
+# All members, such as n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3.
+peers: default=localhost
+# Give each cluster its own token.
+initial-cluster-token: etcd-cluster
+# Change this to "existing" after the first start, so that members without their data never found a cluster.
+initial-cluster-state: new
+# The directory with ca.crt, NAME.crt and NAME.key from `tercet certs`. Empty: no TLS.
+tls-dir:
+listen-metrics-urls: http://127.0.0.1:2381
 heartbeat-interval: 100
 election-timeout: 1000
 quota-backend-bytes: 0
-listen-peer-urls: http://localhost:2380
-listen-client-urls: http://localhost:2379
-listen-metrics-urls: http://127.0.0.1:2381
-initial-advertise-peer-urls: http://localhost:2380
-advertise-client-urls: http://localhost:2379
-initial-cluster: default=http://localhost:2380
-initial-cluster-token: etcd-cluster
-initial-cluster-state: new
-strict-reconfig-check: true
-auto-compaction-mode: periodic
-auto-compaction-retention: "1"
-client-transport-security:
-  cert-file:
-  key-file:
-  client-cert-auth: false
-  trusted-ca-file:
-  auto-tls: false
-peer-transport-security:
-  cert-file:
-  key-file:
-  client-cert-auth: false
-  trusted-ca-file:
-  auto-tls: false
+auto-compaction-retention: 1h
 log-level: info
-log-outputs: [stderr]

@@ -61,6 +61,15 @@ def test_compose_members_compact() -> None:
         assert parse(service["command"], variables).config.auto_compaction_retention == 3600.0
 
 
+def test_systemd_never_gives_up_on_a_member_and_boots_without_it() -> None:
+    """``tests/e2e/test_systemd.py`` shows the effect of each setting, but only nightly."""
+    settings = dict(settings_of(PACKAGING / "tercet.service"))
+    assert (settings["Restart"], settings["RestartPreventExitStatus"]) == ("always", "0")
+    assert (settings["StartLimitIntervalSec"], settings["TimeoutStartSec"]) == ("0", "infinity")
+    assert settings["DefaultDependencies"] == "no"
+    assert settings["JobRunningTimeoutSec"] == "90s"
+
+
 def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
     """The tool ``statefulset`` runs the pods; this checks that manifest, guide and flags agree."""
     service, clients, budget, stateful_set = yaml.safe_load_all((PACKAGING / "statefulset.yaml").read_text())
@@ -85,9 +94,8 @@ def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
 
 def test_sample_config_has_only_known_keys_and_parses() -> None:
     path = PACKAGING / "tercet.conf.yml"
-    sections = ("client-transport-security", "peer-transport-security")
     keys = yaml.safe_load(path.read_text())
-    assert [key for key in keys if key not in FLAGS and key not in sections] == []
+    assert [key for key in keys if key not in FLAGS] == []
     startup = parse(["--config-file", str(path)], {})
     assert startup.warnings == ()
     assert startup.config.auto_compaction_retention == 3600.0
