@@ -1,40 +1,88 @@
-"""Run the commands of docs/deploy.md on three hosts that are made of namespaces."""
+"""Check the settings of docs/deploy.md, and run it and the runbooks on hosts with systemd and sshd."""
 
 from __future__ import annotations
 
-import shlex
-import shutil
-import subprocess
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.support.docs.shell import UNSHARE, Shell, run_commands, sections
-from tests.support.paths import DOCS, SUPPORT
+from tercet.net.config.command_line import parse
 
-pytestmark = pytest.mark.costly
+from tests.support.docs.shell import Command, read_runbooks, sections
+from tests.support.docs.workstation import Workstation, open_workstation
+from tests.support.e2e.background_writer import BackgroundWriter
+from tests.support.paths import DOCS, ROOT
+
+GUIDE = (DOCS / "deploy.md").read_text()
+NEW_VERSION = "999.0"
+#: The parts of the practice setup that the exercises need. The first runbook restarts the members.
+FOR_EXERCISES = """
+lose() {
+  for n; do
+    ssh root@${hosts[$n]} 'systemctl kill --signal KILL tercet; systemctl stop tercet'
+    on $n rm -r default.etcd
+  done
+}
+for n in n1 n2 n3; do configure $n ETCD_QUOTA_BACKEND_BYTES=16777216; done
+"""
+BEFORE_THE_CLUSTER_RUNS = ("", "Install Tercet", "Create the certificates", "Configure and start the members")
+#: Writes during these runbooks may be lost, but earlier ones must remain.
+MAY_LOSE_NEW_WRITES = ("Recover from a lost quorum", "Schedule backups", "Restore after a disaster")
+BEGIN_WITH_A_NEW_CLUSTER = ("Enable TLS", "Migrate from and to etcd")
 
 
-@pytest.mark.needs("ip", "curl")
-def test_guide_leads_from_empty_hosts_to_a_tls_cluster(tmp_path: Path) -> None:
-    if not (shutil.which("unshare") and shutil.which("nsenter")):
-        pytest.skip("not installed: unshare, nsenter")
-    probe = "ip link add type bridge && ip link add type veth && unshare --mount mount -n --rbind /etc /etc"
-    if subprocess.run([*UNSHARE, "sh", "-c", probe], capture_output=True).returncode:
-        pytest.skip("this host does not allow user, network and mount namespaces")
-    for directory in ("packaging", "examples"):
-        (tmp_path / directory).symlink_to(DOCS.parent / directory)
-    shell = Shell(tmp_path)
-    try:
-        status, output = shell.run(f". {shlex.quote(str(SUPPORT / 'docs' / 'three_hosts.sh'))}")
-        assert status == 0, output
-        # The status of a loop is that of its last command, so report the failures of the others.
-        shell.run("set -E; trap 'echo \"$BASH_COMMAND\" >> failed' ERR")
-        for commands in sections((DOCS / "deploy.md").read_text()).values():
-            run_commands(commands, shell)
-    finally:
-        shell.kill()
-        shell.process.communicate()
-    assert not (tmp_path / "failed").exists(), (tmp_path / "failed").read_text()
-    assert list(tmp_path.glob("host*/etc/tercet/ca.key")) == []
-    assert (tmp_path / "host1/var/cache/tercet-backup/backup.prom").exists()
+def test_settings_require_certificates_and_forbid_a_second_founding() -> None:
+    text = GUIDE.replace("$name", "n1").replace("$peers", "n1=10.0.0.1,n3=10.0.0.3")
+    startup = parse([], dict(re.findall(r"(ETCD_\w+)=([^\s;]+)", text)))
+    config = startup.config
+    assert startup.warnings == ()
+    assert config.peers and config.initial_cluster_state == "existing"
+    assert config.client_tls.client_cert_auth and config.peer_tls.client_cert_auth
+    assert config.peer_tls.trusted_ca_file != config.client_tls.trusted_ca_file
+
+
+def follow_under_writes(workstation: Workstation, commands: list[Command]) -> BackgroundWriter:
+    with BackgroundWriter(workstation.connect) as writer:
+        writer.wait_for_write()
+        workstation.follow(commands)
+        writer.wait_for_write()
+    return writer
+
+
+def check_hosts(workstation: Workstation) -> None:
+    """Check the hosts of the members, after authentication was enabled and Tercet was upgraded."""
+    pins = set((ROOT / "constraints.txt").read_text().splitlines())
+    first, second, _replaced, third = workstation.hosts
+    for host in (first, second, third):
+        assert NEW_VERSION in host.run("journalctl --unit tercet | grep 'starting tercet' | tail -n 1")
+        assert set(host.run("/opt/tercet/bin/pip freeze --exclude tercet").split()) <= pins
+        host.run("systemctl start tercet-backup; test -s /var/cache/tercet-backup/backup.prom")
+        assert host.run("find /var/lib/tercet ! -user tercet; find /etc/tercet -name ca.key") == ""
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(3600)  # it takes about 8 CPU minutes
+@pytest.mark.needs("ip", "curl", "jq", "etcd", "etcdctl")
+def test_guide_and_runbooks_work_under_systemd_and_keep_acknowledged_writes(tmp_path: Path) -> None:
+    guide = sections(GUIDE)
+    runbooks = sections(read_runbooks()) | {"Set up for practice": [Command(FOR_EXERCISES)]}
+    with open_workstation(tmp_path, host_count=4) as workstation:
+        for heading in BEFORE_THE_CLUSTER_RUNS:
+            workstation.follow(guide.pop(heading))
+        writers = [follow_under_writes(workstation, commands) for commands in guide.values()]
+        workstation.run(f"export SETUPTOOLS_SCM_PRETEND_VERSION_FOR_TERCET={NEW_VERSION}")
+        for heading, commands in runbooks.items():
+            print(heading)
+            if heading in (*MAY_LOSE_NEW_WRITES, *BEGIN_WITH_A_NEW_CLUSTER):
+                workstation.follow(commands)
+            else:
+                writers.append(follow_under_writes(workstation, commands))
+            if heading in BEGIN_WITH_A_NEW_CLUSTER:
+                writers.clear()
+                continue
+            with workstation.connect() as client:
+                for writer in writers:
+                    writer.check(client)
+            if heading == "Upgrade":
+                check_hosts(workstation)

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docs.shell import Shell, run_commands, run_page, sections
+from tests.support.docs.shell import Shell, read_runbooks, run_commands, run_page, sections
 from tests.support.paths import DOCS, ROOT
 
 pytestmark = pytest.mark.costly
 
-#: Each page continues with the shell and the cluster of the previous one.
-PAGES = ("runbooks.md", "runbooks-disk.md", "runbooks-security.md")
-RUNBOOKS = "".join((DOCS / page).read_text() for page in PAGES)
+RUNBOOKS = read_runbooks()
+#: test_deploy_guide.py runs the same runbooks with the other setup.
+PRACTICE = [heading for heading in sections(RUNBOOKS) if heading != "Set up for production"]
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
 
 
 def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
-    runbooks = re.split(r"^## ", RUNBOOKS, flags=re.MULTILINE)[1:]
+    runbooks = re.split(r"^## (?!Set up )", RUNBOOKS, flags=re.MULTILINE)[1:]
     assert len(runbooks) >= 10
     for runbook in runbooks:
         labels = ("**Situation.**", "**Procedure.**", "**Result.**", "**Troubleshooting.**")
@@ -63,6 +63,6 @@ def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("etcd", "etcdctl", "curl", "jq")
-@pytest.mark.parametrize("heading", sections(RUNBOOKS))
+@pytest.mark.parametrize("heading", PRACTICE)
 def test_runbook_commands_produce_the_shown_output(heading: str, shell: Shell) -> None:
     run_commands(sections(RUNBOOKS)[heading], shell)

@@ -26,7 +26,7 @@ NEWEST_HYPOTHESIS := 6.179.0
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 
-.PHONY: software bytecode debian-basic debian debootstrap tools etcd-tools
+.PHONY: software bytecode debian-basic debian debootstrap ssh tools etcd-tools
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:
@@ -69,6 +69,9 @@ debian: debian-basic
 
 debootstrap:
 	@$(call apt-install,debootstrap ip pgrep,debootstrap iproute2 procps)
+
+ssh:
+	@$(call apt-install,ssh,openssh-client)
 
 # If one of the programs or files $(1) is missing, install the packages $(2) as root, or else print the command.
 define apt-install

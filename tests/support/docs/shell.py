@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV
+from tests.support.paths import DOCS
 
 END_MARKER = "\x01end of a command\x01"
 #: Timeout per command, in seconds. A command that waits for a dead member would otherwise hang.
@@ -49,13 +50,20 @@ def sections(page: str) -> dict[str, list[Command]]:
     return found
 
 
+def read_runbooks() -> str:
+    """Return the pages of the runbooks. Each continues with the shell and the cluster of the previous one."""
+    pages = ("runbooks.md", "runbooks-disk.md", "runbooks-security.md")
+    return "".join((DOCS / page).read_text() for page in pages)
+
+
 class Shell:
     """One bash process that runs all commands. Its children are killed with it."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, own_network: bool = True) -> None:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD")}
-        unshare = UNSHARE if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode == 0 else ()
+        can_unshare = subprocess.run([*UNSHARE, "true"], capture_output=True).returncode == 0
+        unshare = UNSHARE if own_network and can_unshare else ()
         self.process = subprocess.Popen(
             [*unshare, "bash"], cwd=directory, env={**clean, **CTL_TIMEOUT_ENV, "PATH": path}, text=True,
             start_new_session=True,
@@ -65,7 +73,8 @@ class Shell:
     def run(self, text: str) -> tuple[int, list[str]]:
         """Run a command; return its exit status and output lines."""
         assert self.process.stdin is not None and self.process.stdout is not None
-        self.process.stdin.write(f"{text}\nprintf '\\n%s %s\\n' '{END_MARKER}' $?\n")
+        # Without the redirection, a command such as ssh would consume the shell's next line.
+        self.process.stdin.write(f"{{ {text}\n}} < /dev/null\nprintf '\\n%s %s\\n' '{END_MARKER}' $?\n")
         self.process.stdin.flush()
         lines: list[str] = []
         watchdog = threading.Timer(COMMAND_TIMEOUT, self.kill)
