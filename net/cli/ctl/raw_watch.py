@@ -28,11 +28,13 @@ class RawWatch:
     def __init__(self, client: RpcClient, create: rpc.WatchCreateRequest) -> None:
         self._client = client
         self._create = create
+        self._create.fragment = True  # otherwise Tercet cancels the watch at a very large revision
+        self._fragments: list[rpc.WatchResponse] = []  # of an incomplete response
         self._call: Call | None = None
         self._unsent_progress_requests = 0  # requested before the stream existed
 
     async def receive(self) -> rpc.WatchResponse:
-        """Wait for the next response, skipping successful creation responses.
+        """Wait for the next complete response, skipping successful creation responses.
 
         Open the stream if there is none. If it ends or its connection is lost, resume on the next endpoint.
 
@@ -45,6 +47,13 @@ class RawWatch:
                 await self._reconnect()
                 continue
             response = rpc.WatchResponse.FromString(message)
+            if response.fragment:
+                self._fragments.append(response)
+                continue
+            if self._fragments and not response.canceled:
+                events = [event for part in (*self._fragments, response) for event in part.events]
+                response = rpc.WatchResponse(header=response.header, events=events)
+            self._fragments.clear()
             self._advance_start_revision(response)
             only_confirms_creation = response.created and not response.canceled
             if not only_confirms_creation:
@@ -83,6 +92,7 @@ class RawWatch:
 
     def close(self) -> None:
         """Cancel the stream."""
+        self._fragments.clear()
         if self._call is not None:
             self._call.cancel()
             self._call = None

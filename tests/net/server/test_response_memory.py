@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
+from contextlib import closing
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.http2.frames import window_frame
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.ctl.raw_watch import RawWatch
 from tercet.net.client.rpc import Get, Put, open_client
 from tercet.net.common import response_memory
 from tercet.net.common.response_memory import Account, ResponseMemory
@@ -280,6 +282,9 @@ def test_client_receives_a_revision_that_fits_in_no_response(
             await client.delete(b"k/", range_end=b"k0")
             assert len((await small.receive()).events) == KEYS
             assert len((await large.receive()).events) == KEYS
+        create = rpc.WatchCreateRequest(key=b"k/", range_end=b"k0", start_revision=revision, prev_kv=True)
+        with closing(RawWatch(client, create)) as watch_of_tercetctl:
+            assert len((await watch_of_tercetctl.receive()).events) == KEYS
 
     on_member(test)
 
