@@ -58,6 +58,7 @@ def _load_or_create_authority(directory: Path) -> Authority:
         raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
     authority = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
     _write_pair(directory, "ca", authority.pair)
+    click.echo(f"{certificate}  a new CA, which no existing cluster trusts")
     return authority
 
 

@@ -120,6 +120,6 @@ def _remedy(directory: str, name: str, *request: str) -> Iterator[None]:
         reason = getattr(problem, "verify_message", None) or getattr(problem, "strerror", None) or problem
         command = shlex.join(["tercet", "certs", "--out", directory, *request, "--renew"])
         raise TlsError(
-            f"cannot use {directory}/{name}.crt: {reason}. Run `{command}` where the cluster's ca.key is, if"
-            f" it has one yet, and copy ca.crt, {name}.crt and {name}.key to this host"
+            f"cannot use {directory}/{name}.crt: {reason}. Run `{command}`. If the cluster has a CA already,"
+            f" set --out to the directory of its ca.key, and copy ca.crt, {name}.crt and {name}.key here"
         ) from None
