@@ -49,8 +49,8 @@ def check_format(
     remedy = f"start the member with {writer}"
     if OLDEST_BACKUP_FORMAT <= int(digits) < DATA_FORMAT:
         remedy += (
-            ", and run `tercetctl snapshot save`. Then stop all members, and create their new data "
-            "directories with this build's `tercetutl snapshot restore`"
+            ", and run `tercetctl snapshot save`. Then stop all members, move their data aside, and run "
+            "this build's `tercetutl snapshot restore`: with --peers for one member, and otherwise for each"
         )
     raise UnsupportedFormat(
         f"{source} has format version {digits}, but {reader} supports only {DATA_FORMAT}: {remedy}"

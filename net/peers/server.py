@@ -450,7 +450,7 @@ async def _reject_other_version(world: World, connection: Connection, first: Fra
     reason = (
         f"unsupported build: Tercet {world.build} has peer protocol version {FORMAT_VERSION}, and cannot "
         f"share a cluster with a build that has version {first.format_version}. Run the cluster's build on "
-        "all members, or restore a snapshot on all of them with the newer build"
+        "all members, or restore the cluster from a snapshot with the newer build"
     )
     world.probe.log("warn", "rejected a peer connection", remote=connection.remote, error=reason)
     await connection.send_all(encode(HelloReject(reason)))
