@@ -61,6 +61,13 @@ def can_evict(pod: str) -> bool:
     return done.returncode == 0
 
 
+def wait_for_dns(pod: str) -> None:
+    """Wait until a pod's name has its current address. CoreDNS caches that of a replaced pod for 30 s."""
+    address = field_of(f"pod/{pod}", ".status.podIP")
+    command = f"getent hosts {pod}.members.tercet.svc.cluster.local"
+    wait_until(f"{pod} resolves to {address}", lambda: address in subprocess.getoutput(command).split())
+
+
 class GuideRun:
     """The steps after the installation, with their faults and checks."""
 
@@ -93,6 +100,7 @@ class GuideRun:
     def _check_members(self, voters: int) -> None:
         names = [f"tercet-{number}" for number in range(voters)]
         for name in names:
+            wait_for_dns(name)
             with connect(f"{name}.members") as client:
                 self._writer.check(client)
                 members = sorted((member.name, member.is_learner) for member in client.members())
