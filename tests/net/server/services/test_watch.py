@@ -497,6 +497,20 @@ def test_fragments_of_a_revision_above_the_limit_are_complete_and_consecutive(in
 
 
 @pytest.mark.usefixtures("small_responses")
+def test_watch_continues_with_the_next_revision_after_its_fragments() -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        delete_large_values(harness)
+        harness.put(b"k")
+        harness.put(b"k")
+        stream = harness.open(nursery, "Watch/Watch")
+        await started(stream, create(range_end=b"l", start_revision=3, prev_kv=True, fragment=True))
+        await fragments_of(stream)
+        assert events_of(await stream.response()) == [(b"k", 4, True), (b"k", 5, True)]
+
+    with_harness(test)
+
+
+@pytest.mark.usefixtures("small_responses")
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_watch_can_end_between_two_fragments(is_compacted: bool) -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
