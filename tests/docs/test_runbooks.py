@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docs.shell import Shell, read_runbooks, run_commands, run_page, sections
+from tests.support.docs.shell import Command, Shell, read_runbooks, run_commands, run_page, sections
 from tests.support.paths import DOCS, ROOT
 
 pytestmark = pytest.mark.costly
@@ -28,6 +28,25 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
     yield made
     made.kill()
     made.process.communicate()
+
+
+@pytest.fixture
+def practice_shell(tmp_path: Path) -> Iterator[Shell]:
+    """A shell with a new practice cluster, for a test that departs from the runbooks' examples."""
+    made = Shell(tmp_path)
+    try:
+        for heading in ("Set up for practice", "Set up the clients"):
+            run_commands(sections(RUNBOOKS)[heading], made)
+        yield made
+    finally:
+        made.kill()
+        made.process.communicate()
+
+
+def procedure(heading: str) -> list[Command]:
+    """Return a runbook's commands, without those that simulate its situation."""
+    runbooks = re.sub(r"\*\*Situation\.\*\*.*?\*\*Procedure\.\*\*", "", RUNBOOKS, flags=re.DOTALL)
+    return sections(runbooks)[heading]
 
 
 def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
@@ -53,13 +72,36 @@ def test_operations_guide_produces_the_shown_output(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.needs("dig", "haproxy", "curl")
 def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
-    own_shell = Shell(tmp_path)
-    try:
-        for commands in sections((DOCS / "discovery-tutorial.md").read_text()).values():
-            run_commands(commands, own_shell)
-    finally:
-        own_shell.kill()
-        own_shell.process.communicate()
+    run_page((DOCS / "discovery-tutorial.md").read_text(), tmp_path)
+
+
+def test_quorum_is_recovered_from_another_survivor_than_in_the_example(practice_shell: Shell) -> None:
+    situation = [
+        # A linearizable read ensures that the survivor has the key.
+        Command("ETCDCTL_ENDPOINTS=https://$(client n3) tercetctl get greeting", ["hello"]),
+        Command("lose n1 n2"),
+        Command('until tercet top --once | grep "Quorum lost: 1 of 3"; do sleep 0.2; done'),
+    ]
+    run_commands(situation, practice_shell)
+
+    for command in procedure("Recover from a lost quorum"):
+        run_commands([Command(command.text.replace("survivor=n1", "survivor=n3"))], practice_shell)
+
+    run_commands([Command("tercetctl get greeting", ["hello"])], practice_shell)
+
+
+def test_restoring_a_truncated_backup_leaves_the_cluster_running(
+    practice_shell: Shell, tmp_path: Path
+) -> None:
+    run_commands(procedure("Schedule backups"), practice_shell)
+    backup = tmp_path / "backups/now.db"
+    backup.write_bytes(backup.read_bytes()[:-100])
+
+    with pytest.raises(AssertionError, match=r"(?s)tercetutl snapshot restore.*exited with status"):
+        run_commands(procedure("Restore after a disaster"), practice_shell)
+
+    assert not list(tmp_path.glob("n*/aside-*"))
+    run_commands([Command("tercetctl get greeting", ["hello"])], practice_shell)
 
 
 @pytest.mark.needs("etcd", "etcdctl", "curl", "jq")
