@@ -66,6 +66,11 @@ def test_certificate_from_other_ca_is_rejected(tmp_path: Path) -> None:
         handshake((tmp_path / "ours", "n1"), (tmp_path / "theirs", "alice"), "10.0.0.1")
 
 
+def test_new_ca_is_announced_only_when_it_is_created(tmp_path: Path) -> None:
+    assert "a new CA" in run(tmp_path, "--member", "n1=10.0.0.1", "--renew")
+    assert "a new CA" not in run(tmp_path, "--member", "n1=10.0.0.1", "--renew")
+
+
 def test_existing_certificates_are_kept_without_renew(tmp_path: Path) -> None:
     def serial(name: str) -> int:
         return x509.load_pem_x509_certificate((tmp_path / f"{name}.crt").read_bytes()).serial_number
