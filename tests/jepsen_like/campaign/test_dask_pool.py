@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 import json
 import os
 import shutil
@@ -43,6 +44,16 @@ async def check(db):
     raise AssertionError("balance too low")
 """
 Start: TypeAlias = Callable[..., "subprocess.Popen[bytes]"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def restore_pickling_of_exceptions() -> Iterator[None]:
+    """Remove tblib's reducers, which Dask registers for all exceptions. They fail on frozen dataclasses."""
+    before = set(copyreg.dispatch_table)
+    yield
+    for cls in set(copyreg.dispatch_table) - before:
+        if issubclass(cls, BaseException):
+            del copyreg.dispatch_table[cls]
 
 
 @pytest.fixture
