@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -24,23 +25,17 @@ PRACTICE = [heading for heading in sections(RUNBOOKS) if heading != "Set up for 
 
 @pytest.fixture(scope="module")
 def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
-    made = Shell(tmp_path_factory.mktemp("recipes"))
-    yield made
-    made.kill()
-    made.process.communicate()
+    with closing(Shell(tmp_path_factory.mktemp("recipes"))) as made:
+        yield made
 
 
 @pytest.fixture
 def practice_shell(tmp_path: Path) -> Iterator[Shell]:
     """A shell with a new practice cluster, for a test that departs from the runbooks' examples."""
-    made = Shell(tmp_path)
-    try:
+    with closing(Shell(tmp_path)) as made:
         for heading in ("Set up for practice", "Set up the clients"):
             run_commands(sections(RUNBOOKS)[heading], made)
         yield made
-    finally:
-        made.kill()
-        made.process.communicate()
 
 
 def procedure(heading: str) -> list[Command]:

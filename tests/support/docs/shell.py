@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -92,6 +93,11 @@ class Shell:
         """Kill the shell and its process group."""
         os.killpg(self.process.pid, signal.SIGKILL)
 
+    def close(self) -> None:
+        """Kill the process group, wait for the shell, and close its pipes."""
+        self.kill()
+        self.process.communicate()
+
 
 def output_pattern(line: str) -> str:
     """Convert a line of expected output to a regular expression."""
@@ -111,10 +117,6 @@ def run_commands(commands: list[Command], shell: Shell) -> None:
 
 def run_page(page: str, directory: Path) -> None:
     """Run all commands of a page in one shell, and then kill what they have left running."""
-    shell = Shell(directory)
-    try:
+    with closing(Shell(directory)) as shell:
         for commands in sections(page).values():
             run_commands(commands, shell)
-    finally:
-        shell.kill()
-        shell.process.communicate()
