@@ -64,6 +64,7 @@ class LocalClient(RpcClient):
 
     async def connection(self) -> GrpcChannel:
         """Return the in-process channel. Never blocks."""
+        await trio.lowlevel.checkpoint_if_cancelled()
         if self._current is None or not self._current.usable:
             assert self._tasks is not None, "the client must be entered first"
             self._current = LocalChannel(self.world, self._methods, self._tasks, self._has_leader)
