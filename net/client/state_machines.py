@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
@@ -305,18 +306,15 @@ class Subscription(Generic[E]):
         """Long-poll for the events after ``_after``, and queue those of the subscribed classes.
 
         If the start is not fixed yet, fix it at the newest event. Raise ``EventsLost`` if there would be a
-        gap.
+        gap. The client's subscribers at one position share a request.
         """
         after = self._after
-        # Wait for half of the timeout, but at most 10 s.
-        # Fixed: the server's limit of a long poll, which the caller repeats.
-        wait_ms = min(int(self._client.request_timeout * 500), 10_000)
-        request = rpc.EventsRequest(
-            machine=self._machine, after=after or 0, only_last=after is None, wait_ms=wait_ms
-        )
-        response = await self._client.call(EVENTS, request, rpc.EventsResponse.FromString, idempotent=True)
         if after is None:
+            # A request in flight may precede a command that has returned, so the start is not shared.
+            response = await self._poll(None)
             after = response.last
+        else:
+            response = await self._client.share((EVENTS, self._machine, after), partial(self._poll, after))
         # The next event must be retained, or be the next one to be emitted.
         next_number = after + 1
         if not response.first <= next_number <= response.last + 1:
@@ -325,6 +323,15 @@ class Subscription(Generic[E]):
             if event.type in self._decoders:
                 self._fetched.append((number, event))
         self._after = after + len(response.events)
+
+    async def _poll(self, after: int | None) -> rpc.EventsResponse:
+        # Wait for half of the timeout, but at most 10 s.
+        # Fixed: the server's limit of a long poll, which the caller repeats.
+        wait_ms = min(int(self._client.request_timeout * 500), 10_000)
+        request = rpc.EventsRequest(
+            machine=self._machine, after=after or 0, only_last=after is None, wait_ms=wait_ms
+        )
+        return await self._client.call(EVENTS, request, rpc.EventsResponse.FromString, idempotent=True)
 
 
 class NamedSubscription(Subscription[E]):

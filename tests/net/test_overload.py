@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -25,12 +26,18 @@ from tests.support.net.membership import LOGIN, enable_auth
 CALL_SECONDS = 0.1
 
 
+@dataclass
+class Placed:
+    order: int
+
+
 class Orders(tercet.StateMachine):
     placed: list[int]
 
     @tercet.command
     def place(self, order: int) -> None:
         self.placed.append(order)
+        self.emit(Placed(order))
 
     @tercet.query
     def all(self) -> list[int]:
@@ -258,6 +265,25 @@ def test_retries_of_commands_share_batches(requests: Counter[str]) -> None:
         assert requests["Call"] + requests["CallMany"] < 15
 
     with_orders(test)
+
+
+def test_subscribers_at_one_position_share_a_poll(requests: Counter[str]) -> None:
+    async def follow(db: tercet.Client, count: int) -> None:
+        events = db.subscribe(Orders, Placed, since=1)
+        for order in range(count):
+            assert await anext(events) == (order + 2, Placed(order))
+
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db, trio.open_nursery() as nursery:
+            await db.call(Orders.place, -1)
+            for _ in range(50):
+                nursery.start_soon(follow, db, 5)
+            with trio.move_on_after(1):  # the subscriber that has started the poll leaves it
+                await follow(db, 1)
+            assert not any(await offer(lambda order: db.call(Orders.place, order), 5, rate=10))
+        assert requests["Events"] == 5
+
+    with_orders(test, members=1)
 
 
 def test_concurrent_calls_share_a_login(requests: Counter[str]) -> None:

@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Hashable
 from copy import copy
 from dataclasses import dataclass, field
+from typing import TypeVar, cast
 
 import trio
 
 from tercet.net.common.tasks import ShieldedTasks
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -22,6 +25,7 @@ class _Flight:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     ended: trio.Event = field(default_factory=trio.Event)
     caller_count: int = 0
+    result: object = None
     error: Exception | None = None
 
 
@@ -33,8 +37,8 @@ class SingleFlight:
         self._flights: dict[Hashable, _Flight] = {}
 
     @trio.lowlevel.enable_ki_protection
-    async def run(self, key: Hashable, operation: Callable[[], Awaitable[None]]) -> None:
-        """Start ``operation`` unless one with this ``key`` is running, and wait for its end.
+    async def run(self, key: Hashable, operation: Callable[[], Awaitable[T]]) -> T:
+        """Start ``operation`` unless one with this ``key`` is running, and return its result.
 
         Each caller raises a copy of the operation's exception. The last caller that leaves cancels it.
         """
@@ -54,12 +58,13 @@ class SingleFlight:
                 flight.scope.cancel()
         if flight.error is not None:
             raise copy(flight.error) from flight.error.__cause__
+        return cast("T", flight.result)
 
 
-async def _run_flight(flight: _Flight, operation: Callable[[], Awaitable[None]]) -> None:
+async def _run_flight(flight: _Flight, operation: Callable[[], Awaitable[object]]) -> None:
     try:
         with flight.scope:
-            await operation()
+            flight.result = await operation()
     except Exception as error:
         flight.error = error
     except BaseException:
