@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 
-def install_build(commit: str, directory: Path) -> Path:
+def install_build(commit: str, directory: Path, requirement: str = ".") -> Path:
     """Install a commit with its own pinned dependencies below ``directory``, and return its interpreter."""
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
     assert archive.returncode == 0, f"this needs a full clone that has {commit}: {archive.stderr.decode()}"
@@ -19,5 +19,7 @@ def install_build(commit: str, directory: Path) -> Path:
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "venv"], check=True)
     python = directory / "venv/bin/python"
     pip = [sys.executable, "-m", "pip", "--python", str(python), "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "install", "--no-compile", "-c", "constraints.txt", "."], cwd=source, check=True)
+    subprocess.run(
+        [*pip, "install", "--no-compile", "-c", "constraints.txt", requirement], cwd=source, check=True
+    )
     return python
