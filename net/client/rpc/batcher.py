@@ -34,6 +34,7 @@ from .retry import PROBED_BYTES_MAX, timeout_error
 
 CALL: Final = "/tercetpb.Machines/Call"
 CALL_MANY: Final = "/tercetpb.Machines/CallMany"
+OPEN_SESSION: Final = "/tercetpb.Machines/OpenSession"
 
 #: Limits of a batch: calls, and bytes of arguments plus expected results. A larger call is not batched.
 BATCH_CALLS_MAX: Final = 256
@@ -69,7 +70,7 @@ class _Connection(Protocol):
     """The subset of ``connection.GrpcConnection`` that this module uses."""
 
     def start(self, path: str, metadata: Metadata = ()) -> _Call: ...
-    def probe_during(self, call: Any, path: str) -> None: ...
+    def probe_during(self, call: Any, path: str, message: bytes, metadata: Metadata) -> None: ...
 
 
 class ClientSession:
@@ -154,7 +155,7 @@ class _Batch:
         request.on_end = partial(self._on_response, request, sequences_by_command)
         data = message.SerializeToString()
         request.is_retryable = self.session_id != 0 and len(data) <= PROBED_BYTES_MAX
-        connection.probe_during(request, CALL)
+        connection.probe_during(request, path, data, metadata)
         request.send(data, end=True)
 
     def _call_request(self) -> rpc.CallRequest:

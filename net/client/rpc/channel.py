@@ -15,7 +15,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import Status
 from tercet.net.world import Clock
 
-from .batcher import CallBatcher
+from .batcher import CallBatcher, Metadata
 from .errors import message_too_large, rpc_error
 from .response import Reply, framed
 from .retry import PROBED_BYTES_MAX
@@ -25,8 +25,8 @@ class Call(Reply):
     """One in-flight RPC. Messages arrive in order; ``error`` is set if the call ended with a failure."""
 
     __slots__ = (
-        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "is_retryable", "on_end", "outgoing",
-        "stream_id",
+        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "has_data", "is_retryable", "on_end",
+        "outgoing", "stream_id",
     )  # fmt: skip
 
     def __init__(self, channel: GrpcChannel, stream_id: int) -> None:
@@ -38,6 +38,7 @@ class Call(Reply):
         self.stream_id = stream_id
         self.outgoing: deque[tuple[bytes, bool]] = deque()  # (data, ends the stream), blocked by flow control
         self.ended = False
+        self.has_data = False  # a part of the response has arrived over the network
         self.error: TercetError | None = None
         self.on_end: Callable[[], None] | None = None  # called once, when the call ends
         #: The call has no reader, so the next message cancels it. Safe to set from a finalizer.
@@ -180,8 +181,11 @@ class GrpcChannel(ABC):
     def cancel(self, call: Call) -> None:
         """Cancel a call."""
 
-    def probe_during(self, call: Call, path: str) -> None:  # noqa: B027 - an embedded member needs no probe
-        """Detect a silent server during a call of the method ``path``; see ``KeepaliveParams.probe``."""
+    def probe_during(self, call: Call, path: str, message: bytes, metadata: Metadata) -> None:  # noqa: B027
+        """Detect a silent server during this request; see ``KeepaliveParams.probe``.
+
+        An embedded member needs no probe.
+        """
 
     async def unary(
         self,
@@ -192,12 +196,12 @@ class GrpcChannel(ABC):
     ) -> bytes:
         """Make a unary call. Raises ``RpcError``, ``ConnectionLost`` or ``NotProcessed``.
 
-        A retryable call raises ``RequestTimedOut`` if a probe finds the server silent.
+        A retryable call is hedged if a probe finds the server silent.
         """
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
         if not is_retryable or len(message) <= PROBED_BYTES_MAX:
-            self.probe_during(call, path)
+            self.probe_during(call, path, message, metadata)
         response: bytes | None = None
         is_kept = False
         try:
@@ -230,7 +234,7 @@ class GrpcChannel(ABC):
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
         if is_retryable:
-            self.probe_during(call, path)
+            self.probe_during(call, path, message, metadata)
         parts: list[bytes] = []
         try:
             call.send(message, end=True)

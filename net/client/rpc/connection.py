@@ -5,7 +5,8 @@ When the connection ends, each call learns whether the server may have seen it: 
 GOAWAY's last stream ID, was never processed; any other request that was sent may have been.
 
 The client retires a connection when a call fails or times out on it. Its open calls continue as long as the
-server responds to a PING. Otherwise the retryable ones, such as watches, end and move to the next endpoint.
+server responds to a PING. Otherwise the retryable ones move to the next endpoint: a stream, such as a watch,
+ends, and a request is hedged (``hedge``).
 A request does not wait for its timeout to find a silent server: see ``KeepaliveParams.probe``.
 
 The client knows nothing of the distance to its member, so it measures the round trip of each connection. A
@@ -14,25 +15,27 @@ server gets at least two such round trips to respond to a PING.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 import trio
 
-from tercet.core.errors import TercetError
+from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import NO_LEADER
 from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
+from tercet.core.wire.proto.rpc_pb2 import MemberListRequest
 from tercet.net.connections.channel import Channel
 from tercet.net.world import Connection, World
 
+from .batcher import Metadata
 from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
+from .hedge import COMMAND_PATHS, Hedge, SentRequest
 from .identity import STATUS_PATH, cluster_id_of
-from .retry import timeout_error
 
 PENDING_BYTES_MAX: Final = 64 << 20
 #: Seconds of silence after a PING, after which the retryable calls leave a retired connection.
@@ -41,6 +44,8 @@ RETIRED_PING_TIMEOUT: Final = 1.0  # Fixed: a lower bound for two measured round
 RETIRED_PING_PAUSE: Final = 5.0
 #: ``KeepaliveParams.probe`` as a fraction of the request timeout. It leaves half of the timeout for a retry.
 PROBE_FRACTION: Final = 0.25
+_MEMBER_LIST: Final = "/etcdserverpb.Cluster/MemberList"
+_INCONCLUSIVE: Final = "the request was sent twice, and one copy was rejected"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +63,7 @@ class KeepaliveParams:
     #: rejected client certificate (TLS 1.3) or a wrong protocol a dial error instead of an unknown outcome.
     wait_for_settings: bool = False
     #: Silence during a request before a PING. After as much silence again, new calls go to the next endpoint,
-    #: and the retryable ones fail so that they can follow. None: a request waits until its timeout.
+    #: and the retryable ones are hedged there. None: a request waits until its timeout.
     probe: float | None = None
 
     def __post_init__(self) -> None:
@@ -68,13 +73,6 @@ class KeepaliveParams:
 
 
 DEFAULT_KEEPALIVE: Final = KeepaliveParams()
-
-
-class _Request(NamedTuple):
-    """The gRPC method of a call, and the monotonic time of its start."""
-
-    path: str
-    started_at: float
 
 
 class GrpcConnection(GrpcChannel):
@@ -95,7 +93,13 @@ class GrpcConnection(GrpcChannel):
         self._channel = Channel(connection, PENDING_BYTES_MAX)
         self._framing = framing(authority)
         self._calls: dict[int, Call] = {}
-        self._probed: dict[Call, _Request] = {}  # the open calls of ``probe_during``, oldest first
+        self._probed: dict[Call, SentRequest] = {}  # the open calls of ``probe_during``, oldest first
+        self._hedges: dict[Call, Hedge] = {}
+        self._commands: dict[Call, SentRequest] = {}  # those that may still become overdue, oldest first
+        self._is_probing_commands = False  # ``_probe_commands`` is running
+        self.command_probe_seconds = inf
+        #: Returns another connection's response to a hedge, or raises its rejection. None: nothing is hedged.
+        self.send_hedge: Callable[[Hedge], Awaitable[bytes]] | None = None
         self._is_probing = False  # ``_probe`` is running
         self._keepalive = keepalive
         self._received_at = world.clock.monotonic()
@@ -175,17 +179,22 @@ class GrpcConnection(GrpcChannel):
         """Reset a call's stream."""
         self._reset_call(call, ConnectionLost("the call was cancelled"))
 
-    def probe_during(self, call: Call, path: str) -> None:
+    def probe_during(self, call: Call, path: str, message: bytes, metadata: Metadata) -> None:
         """See ``GrpcChannel``. One task serves all calls, because a timer for each would be expensive."""
-        if self._keepalive.probe is None or self._nursery is None:
+        if self._nursery is None:
             return
-        self._probed[call] = _Request(path, self._world.clock.monotonic())
-        if not self._is_probing:
+        request = self._probed[call] = SentRequest(path, message, metadata, self._world.clock.monotonic())
+        if path in COMMAND_PATHS and self.command_probe_seconds < inf:
+            self._commands[call] = request
+            if not self._is_probing_commands:
+                self._is_probing_commands = True
+                self._nursery.start_soon(self._probe_commands)
+        if not self._is_probing and self._keepalive.probe is not None:
             self._is_probing = True
             self._nursery.start_soon(self._probe, self._keepalive.probe)
 
-    def _reset_call(self, call: Call, error: TercetError) -> None:
-        """Send RST_STREAM and fail the call with ``error``, unless it has ended."""
+    def _reset_call(self, call: Call, error: TercetError | None) -> None:
+        """Send RST_STREAM and end the call with ``error`` or a success, unless it has ended."""
         if call.ended:
             return
         self._framing.reset(call.stream_id, ErrorCode.CANCEL)
@@ -248,6 +257,10 @@ class GrpcConnection(GrpcChannel):
         self._handshake_ended.set()
         self._connection.close()
         self._probed.clear()
+        self._commands.clear()
+        for hedge in self._hedges.values():
+            hedge.scope.cancel()
+        self._hedges.clear()
         self._paths_for_cluster_id.clear()
         self.on_late_response = lambda: False  # break the reference cycle
         calls = self._calls
@@ -272,10 +285,13 @@ class GrpcConnection(GrpcChannel):
         if call is None:
             return
         if kind == "data":
+            call.has_data = True
             call.feed(cast("bytes", value))
             self._framing.replenish_window(stream_id, call.unread)
             if self._paths_for_cluster_id and call.messages:
                 self._report_cluster_id(call)
+            if call in self._hedges:
+                self._handle_late_data(call)
             if call.abandoned:
                 self.cancel(call)
         elif kind == "headers":
@@ -286,6 +302,14 @@ class GrpcConnection(GrpcChannel):
             self._handle_reset(call, cast("int", value))
         else:  # "window"
             self.pump(call)
+
+    def _handle_late_data(self, call: Call) -> None:
+        """Continue a hedged call with its first attempt, and return to this member if it was only slow."""
+        hedge = self._hedges[call]
+        hedge.scope.cancel()
+        self.usable = self.usable or self.on_late_response()
+        if len(call.messages) == 1:
+            call.put(hedge.reconcile(call.take()))
 
     def _report_cluster_id(self, call: Call) -> None:
         """Call ``on_cluster_id`` if the call's newest message has a cluster ID."""
@@ -304,6 +328,7 @@ class GrpcConnection(GrpcChannel):
 
     def _handle_goaway(self, last_stream_id: int) -> None:
         """Fail the calls that the server will not process. The others continue."""
+        self.on_late_response = lambda: False
         self._stop_accepting_calls()
         for call in list(self._calls.values()):
             if call.stream_id > last_stream_id:
@@ -319,6 +344,11 @@ class GrpcConnection(GrpcChannel):
             self._lacks_leader = False
             # A member that is starting delays its SETTINGS, so a response may give a better estimate.
             self._round_trip_seconds = min(self._round_trip_seconds, self._received_at - request.started_at)
+        self._commands.pop(call, None)
+        if hedge := self._hedges.pop(call, None):
+            hedge.scope.cancel()
+            if hedge.has_sent_write and isinstance(error, Rejected):
+                error = ConnectionLost(f"{_INCONCLUSIVE}: {error}")
         call.finish(error)
         if not self.usable and not self._calls:
             self._connection.close()
@@ -373,15 +403,14 @@ class GrpcConnection(GrpcChannel):
             if oldest.ended or self._received_at > silent_since:
                 continue
             if await self._is_silent_after_ping(seconds):
-                for call, request in list(self._probed.items()):
-                    # Any other call waits until its timeout, because the server may only be paused.
-                    if call.is_retryable:
-                        self._reset_call(call, timeout_error(request.path))
-                self._probed.clear()
+                # Any other call waits until its timeout, because the server may only be paused.
+                for call in [call for call in self._probed if call.is_retryable]:
+                    self._move(call)
                 was_usable = self.usable
                 self.on_unresponsive(self)
                 if was_usable and not self.usable:
                     self._silent_since = silent_since
+                break
             else:
                 if not oldest.ended:
                     self._query_leader()
@@ -389,6 +418,63 @@ class GrpcConnection(GrpcChannel):
                 # connection at the fourth early PING without a response in between.
                 await clock.sleep(seconds)
         self._is_probing = False
+
+    async def _probe_commands(self) -> None:
+        """Leave the member and hedge its commands if it is cut off; see ``COMMAND_PROBE_FRACTION``."""
+        clock = self._world.clock
+        while self._commands:
+            oldest, request = next(iter(self._commands.items()))
+            await clock.sleep(max(0.0, request.started_at + self.command_probe_seconds - clock.monotonic()))
+            if oldest.ended or not request.is_of_session:
+                self._commands.pop(oldest, None)
+                continue
+            # If the leader has a backlog, a copy would only add to it.
+            if await self._serves_linearizable_read(request.metadata) or oldest.ended:
+                continue
+            for call, request in self._commands.items():
+                if request.is_of_session and not call.has_data:
+                    self._move(call)
+            self._commands.clear()
+            self.on_unresponsive(self)
+        self._is_probing_commands = False
+
+    async def _serves_linearizable_read(self, metadata: Metadata) -> bool:
+        """Start a read, wait for ``command_probe_seconds``, and return whether it has succeeded."""
+        try:
+            call = self.start(_MEMBER_LIST, metadata)
+        except NotProcessed:  # the client has left this member already
+            return False
+        call.send(MemberListRequest(linearizable=True).SerializeToString(), end=True)
+        await self._world.clock.sleep(self.command_probe_seconds)
+        call.cancel()
+        return call.error is None
+
+    def _move(self, call: Call) -> None:
+        """Hedge a request. End a stream or a partial response instead, which its caller then repeats."""
+        if call not in self._probed or call.has_data or self.send_hedge is None:
+            self._reset_call(call, ConnectionLost("the member does not respond"))
+        elif call not in self._hedges and self._nursery is not None:
+            hedge = self._hedges[call] = Hedge(self._probed[call])
+            self._nursery.start_soon(self._run_hedge, call, hedge)
+
+    async def _run_hedge(self, call: Call, hedge: Hedge) -> None:
+        """End ``call`` with the outcome of its copy, unless the first attempt has had a response."""
+        assert self.send_hedge is not None
+        error: TercetError | None
+        with hedge.scope:
+            try:
+                response = await self.send_hedge(hedge)
+                error = None
+            except Rejected as rejection:
+                # Only the rejection of a read holds for the first attempt too.
+                error = (
+                    ConnectionLost(f"{_INCONCLUSIVE}: {rejection}") if hedge.request.is_write else rejection
+                )
+            await trio.lowlevel.checkpoint_if_cancelled()  # both responses may arrive together
+            del self._probed[call]  # this response says nothing about the connection's round trip
+            if error is None:
+                call.put(hedge.reconcile(response))
+            self._reset_call(call, error)
 
     def _query_leader(self) -> None:
         """Query whether the member has a leader. Like etcd, it checks ``hasleader`` before any login."""
@@ -408,7 +494,7 @@ class GrpcConnection(GrpcChannel):
         call.send(b"", end=True)
 
     async def _monitor_retired(self) -> None:
-        """End the retryable calls of a retired connection once its server is silent.
+        """Move the retryable calls of a retired connection once its server is silent.
 
         No new call can detect that silence. The other calls keep waiting until their own timeouts: the server
         may only be paused, and ending a write would make its outcome unknown.
@@ -417,6 +503,6 @@ class GrpcConnection(GrpcChannel):
         while not self.usable and self._retryable_calls():
             if await self._is_silent_after_ping(RETIRED_PING_TIMEOUT):
                 for call in self._retryable_calls():
-                    self._reset_call(call, ConnectionLost("the member does not respond"))
+                    self._move(call)
                 return
             await clock.sleep(RETIRED_PING_PAUSE)

@@ -26,7 +26,7 @@ from .errors import NotProcessed, RequestTimedOut
 RETRY_SECONDS: Final = 0.05
 #: The limit of that delay where it grows. A call must notice the end of an outage well within its timeout.
 RETRY_SECONDS_MAX: Final = 0.5
-#: The largest request that a probe may end. On a slow link, a PING would wait behind a larger one.
+#: The largest request that a probe may hedge. On a slow link, a PING would wait behind a larger one.
 PROBED_BYTES_MAX: Final = 16 << 10
 INVALID_TOKEN: Final = "etcdserver: invalid auth token"
 EMPTY_USER: Final = "etcdserver: user name is empty"
@@ -37,7 +37,7 @@ STALE_AUTH_RETRIES_MAX: Final = 100
 LEARNERS_MAX: Final = 3  # rejections by learners before the client gives up
 _UNAVAILABLE_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 #: The methods that change the state, and that a caller can mark as idempotent.
-_WRITES: Final = ("/Put", "/DeleteRange", "/Txn", "/LeaseGrant")
+WRITES: Final = ("/Put", "/DeleteRange", "/Txn", "/LeaseGrant")
 
 
 def timeout_advice(lacks_leader: bool) -> str:
@@ -124,7 +124,7 @@ class RetryState:
             has_login: The client has credentials.
         """
         self._is_in_flight = False
-        if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
+        if isinstance(error, OutcomeUnknown) and self.path.endswith(WRITES):
             self._unknown_write = error  # for ``check_definite``
         if isinstance(error, NotProcessed) or error == PAUSED:
             # An earlier unknown outcome must not become definite.

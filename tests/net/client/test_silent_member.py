@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
 
 import tercet
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.net.client.recipes.registry import Registration
+from tercet.net.server.machines.leader import Done
+from tercet.net.server.machines.router import Router
 from tercet.net.statemachine.definition import definition_of
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -165,6 +169,67 @@ def test_read_leaves_a_silent_member_after_half_of_its_timeout(prefix: bool) -> 
         rows = await (db.range(prefix="a") if prefix else db.range("a"))
         assert rows.as_dict() == {"a": "0"}
         assert clients.env.sim.now - silent_since == pytest.approx(2.5, abs=0.2)
+
+    with_clients(test, timeout=5)
+
+
+REPEATABLE_CALLS: dict[str, Callable[[tercet.Client], Awaitable[object]]] = {
+    "get": lambda db: db.get("a"),
+    "range": lambda db: db.range(prefix="a"),
+    "command": lambda db: db.call(Bell.ring),
+    "command by name": lambda db: db.call("bell.ring"),
+}
+
+
+@pytest.mark.parametrize("call", REPEATABLE_CALLS)
+@pytest.mark.parametrize(("timeout", "delay"), [(1, 0.43), (1, 0.55), (1, 0.95), (5, 4.5)])
+def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timeout: float, delay: float) -> None:
+    async def test(clients: Clients) -> None:
+        await clients.db.call(Bell.ring)
+        clients.delay_responses(delay)
+        for _ in range(3):
+            await REPEATABLE_CALLS[call](clients.db)
+
+    with_clients(test, timeout=timeout)
+
+
+@pytest.mark.parametrize("call", ["command", "command by name"])
+def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call: str) -> None:
+    async def test(clients: Clients) -> None:
+        sim = clients.env.sim
+        await clients.db.call(Bell.ring)
+        links = sim.network.links([clients.first], clients.env.cluster.names)
+        for link in links:
+            link.cut += 1
+        with trio.fail_after(2.2):
+            async with trio.open_nursery() as nursery:
+                for _ in range(5):
+                    nursery.start_soon(REPEATABLE_CALLS[call], clients.db)
+        for link in links:
+            link.cut -= 1
+        await sim.sleep(3)
+        async with clients.db.subscribe(Bell, Rang) as rings:
+            assert rings.position == 6
+
+    with_clients(test, timeout=5)
+
+
+def test_rejection_of_a_first_attempt_is_indefinite_once_its_copy_is_sent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(clients: Clients) -> None:
+        await clients.db.call(Bell.ring)
+        submit = Router.submit
+        first_attempts: list[Done] = []
+
+        def reject_first_when_copy_is_applied(router: Router, call: Any, request: Any, done: Done) -> None:
+            if first_attempts:
+                submit(router, call, request, lambda _: first_attempts[0](TOO_MANY_REQUESTS))
+            first_attempts.append(done)
+
+        monkeypatch.setattr(Router, "submit", reject_first_when_copy_is_applied)
+        with pytest.raises(tercet.OutcomeUnknown):
+            await clients.db.call(Bell.ring)
 
     with_clients(test, timeout=5)
 

@@ -26,7 +26,7 @@ class MalformedConnection:
     def start(self, path: str, metadata: Any = ()) -> Call:
         return Call(self, 1)  # type: ignore[arg-type]  # what a call needs of a connection
 
-    def probe_during(self, call: Call, path: str) -> None:
+    def probe_during(self, call: Call, *request: object) -> None:
         pass
 
     def pump(self, call: Call) -> None:
@@ -50,7 +50,7 @@ class SilentConnection:
         self.calls.append(Call(self, 1))  # type: ignore[arg-type]
         return self.calls[-1]
 
-    def probe_during(self, call: Call, path: str) -> None:
+    def probe_during(self, call: Call, *request: object) -> None:
         pass
 
     def pump(self, call: Call) -> None:

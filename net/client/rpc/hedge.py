@@ -1,0 +1,97 @@
+"""Hedged requests (Dean and Barroso, "The Tail at Scale", 2013): an early retry keeps the first attempt open.
+
+A client cannot tell a failed member from a slow one. So it sends a copy of an overdue request to the next
+member, and the call gets the response that arrives first. Only requests that are safe to repeat are hedged.
+
+Once two copies of a write exist, the rejection of one says nothing about the other. The call then ends with
+an unknown outcome.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, NamedTuple
+
+import trio
+from google.protobuf.message import DecodeError
+
+from tercet.core.rpc_errors import TIMEOUT, Status
+from tercet.core.wire.grpc import parse_timeout
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.common.deadlines import TIMEOUT_HEADER
+
+from .batcher import CALL, CALL_MANY, OPEN_SESSION, Metadata
+from .retry import WRITES
+
+#: The share of the client's timeout after which a command makes the client test its member with a
+#: linearizable read. If that takes as long again, the member may be cut off from the leader.
+COMMAND_PROBE_FRACTION: Final = 0.2
+COMMAND_PATHS: Final = frozenset({CALL, CALL_MANY, OPEN_SESSION})
+
+
+class SentRequest(NamedTuple):
+    """A request as it was sent. Times are in monotonic seconds."""
+
+    path: str
+    message: bytes
+    metadata: Metadata
+    started_at: float
+
+    @property
+    def deadline(self) -> float:
+        """The deadline that the request has announced; infinity if it has none."""
+        timeout = dict(self.metadata).get(TIMEOUT_HEADER)
+        return inf if timeout is None else self.started_at + parse_timeout(timeout)
+
+    @property
+    def is_command(self) -> bool:
+        """Whether it has commands of a session, which the cluster applies at most once."""
+        if self.path == CALL:
+            return rpc.CallRequest.FromString(self.message).HasField("session")
+        if self.path == CALL_MANY:
+            return any(
+                group.HasField("session") for group in rpc.CallManyRequest.FromString(self.message).calls
+            )
+        return False
+
+    @property
+    def is_of_session(self) -> bool:
+        """Whether it opens a session, or has commands of one."""
+        return self.path == OPEN_SESSION or self.is_command
+
+    @property
+    def is_write(self) -> bool:
+        """Whether it can change the state."""
+        return self.path.endswith(WRITES) or self.is_command
+
+
+@dataclass(slots=True)
+class Hedge:
+    """The second copy of a request."""
+
+    request: SentRequest
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)  # of the task that sends it
+    has_sent_write: bool = False  # so either copy may take effect
+
+    def reconcile(self, response: bytes) -> bytes:
+        """Return a response that holds for both copies: one may run a command that the other has skipped."""
+        if not self.has_sent_write or self.request.path not in COMMAND_PATHS:
+            return response
+        message: rpc.CallResponse | rpc.CallManyResponse
+        try:
+            if self.request.path == CALL:
+                message = rpc.CallResponse.FromString(response)
+                failures = [message.failure]
+            else:
+                message = rpc.CallManyResponse.FromString(response)
+                failures = [failure for group in message.groups for failure in group.failures]
+        except DecodeError:
+            return response  # the caller reports it
+        for failure in failures:
+            if failure.cause == rpc.CallFailure.SESSION_EXPIRED:
+                failure.cause = rpc.CallFailure.RESULT_DROPPED
+            elif failure.code == Status.RESOURCE_EXHAUSTED:
+                failure.code = TIMEOUT.code
+                failure.message = TIMEOUT.message
+        return message.SerializeToString()
