@@ -51,6 +51,9 @@ class Clock(Protocol):
         A negative value cancels immediately.
         """
 
+    def seconds_until_cancelled(self) -> float:
+        """Return the seconds >= 0 until the task's effective deadline, or infinity if it has none."""
+
 
 class Receiver(Protocol):
     """The part of ``Connection`` that ``ReceiveLoop`` requires."""

@@ -73,6 +73,9 @@ class RealClock:
     def timeout(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
         return trio.move_on_after(max(0.0, seconds))
 
+    def seconds_until_cancelled(self) -> float:
+        return max(0.0, trio.current_effective_deadline() - trio.current_time())
+
 
 class RealConnection:
     """A TCP connection on a non-blocking socket; see ``net.world.Connection``."""

@@ -46,6 +46,8 @@ class HostClock:
         self._rate_ppm = _MILLION
         self._offset = epoch_ns - self._anchor_local_ns
         self._timers: dict[_Timer, None] = {}
+        #: The deadlines of the open ``timeout`` scopes in local ns, which Trio does not know.
+        self.scope_deadlines: dict[trio.CancelScope, int] = {}
 
     @property
     def rate_ppm(self) -> int:
@@ -145,6 +147,7 @@ class _TimeoutContext:
             self._scope.cancel()
         elif self._seconds != float("inf"):
             self._timer = self._clock.start_timer(seconds_to_ns(self._seconds), self)
+            self._clock.scope_deadlines[self._scope] = self._timer.deadline
         return self._scope.__enter__()
 
     def __exit__(
@@ -152,6 +155,7 @@ class _TimeoutContext:
     ) -> bool | None:
         if self._timer is not None:
             self._clock.stop_timer(self._timer)
+            del self._clock.scope_deadlines[self._scope]
             self._timer = None
         return self._scope.__exit__(kind, error, traceback)
 
@@ -194,3 +198,14 @@ class SimClock:
 
     def timeout(self, seconds: float) -> _TimeoutContext:
         return _TimeoutContext(self._process, self._clock, seconds)
+
+    def seconds_until_cancelled(self) -> float:
+        """See ``Clock``. This covers Trio's own deadlines and those of ``timeout``."""
+        seconds = trio.current_effective_deadline() - trio.current_time()
+        # Trio has no public way to list the scopes of a task.
+        status = getattr(trio.lowlevel.current_task(), "_cancel_status", None)
+        while status is not None:
+            if deadline := self._clock.scope_deadlines.get(status._scope):
+                seconds = min(seconds, (deadline - self._clock.monotonic_ns()) / 1e9)
+            status = None if status._scope.shield else status.parent
+        return max(0.0, seconds)

@@ -46,6 +46,21 @@ def test_negative_sleep_raises_value_error(machine: Machine) -> None:
     machine.run(body)
 
 
+def test_effective_deadline_covers_timeouts_and_cancel_scopes_up_to_a_shield(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        clock = world.clock
+        with clock.timeout(9000), trio.CancelScope(shield=True):
+            assert clock.seconds_until_cancelled() == float("inf")
+            with trio.move_on_after(3000), clock.timeout(4000):
+                assert 2000 < clock.seconds_until_cancelled() < 3001
+                with clock.timeout(2000) as scope:
+                    assert 1000 < clock.seconds_until_cancelled() < 2001
+                    scope.cancel()
+                    assert clock.seconds_until_cancelled() == 0
+
+    machine.run(body)
+
+
 def test_timeout_cancels_only_its_body(machine: Machine) -> None:
     async def body(world: World) -> None:
         with world.clock.timeout(0.01) as scope:

@@ -211,6 +211,59 @@ def test_constant_latency_within_the_timeout_fails_no_put(is_client_link: bool) 
     with_orders(test)
 
 
+@pytest.mark.usefixtures("slow_calls")
+@pytest.mark.parametrize("method", ["query", "command", "command by name"])
+def test_callers_with_cancel_scopes_keep_the_goodput_and_get_no_error(method: str) -> None:
+    async def test(env: ClusterEnv) -> None:
+        succeeded = []
+        async with env.connect() as db:
+            await db.call(Orders.place, -1)
+            place: Any = Orders.place if method == "command" else "orders.place"
+
+            async def call(order: int) -> None:
+                with trio.move_on_after(2):
+                    await (db.call(Orders.all) if method == "query" else db.call(place, order))
+                    succeeded.append(order)
+
+            assert not any(await offer(call, 240, rate=3 / CALL_SECONDS))
+        assert sum(order in range(120, 180) for order in succeeded) >= 16
+
+    with_orders(test, members=1)
+
+
+@pytest.mark.usefixtures("slow_calls")
+def test_command_succeeds_after_its_caller_postpones_the_deadline() -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            await db.call(Orders.place, -1)
+            with trio.fail_after(0.5) as scope:
+                async with trio.open_nursery() as nursery:
+                    for order in range(10):
+                        nursery.start_soon(db.call, Orders.place, order)
+                    await trio.sleep(0.2)
+                    scope.deadline += 3
+            assert sorted(await db.call(Orders.all)) == list(range(-1, 10))
+
+    with_orders(test, members=1)
+
+
+@pytest.mark.parametrize("fault", ["silent", "isolated"])
+def test_callers_with_short_deadlines_leave_a_failed_member(fault: str) -> None:
+    async def test(env: ClusterEnv) -> None:
+        names = followers_first(env)
+        async with connect(env, names) as db:
+            await db.put("key", "")
+            others = ["app"] if fault == "silent" else names[1:]
+            for link in env.sim.network.links(names[:1], others) + env.sim.network.links(others, names[:1]):
+                link.cut += 1
+            for _ in range(10):
+                with trio.move_on_after(0.5) as scope:
+                    await db.put("key", "value")
+            assert not scope.cancelled_caught
+
+    with_orders(test)
+
+
 def test_puts_leave_a_frozen_member_after_half_of_the_timeout() -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)

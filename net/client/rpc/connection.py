@@ -399,8 +399,11 @@ class GrpcConnection(GrpcChannel):
             oldest = next(iter(self._probed))
             silent_since = max(self._probed[oldest].started_at, self._received_at)
             await clock.sleep(max(0.0, silent_since + seconds - clock.monotonic()))
-            # If the call has ended or the server has sent anything meanwhile, no PING is needed yet.
-            if oldest.ended or self._received_at > silent_since:
+            # If the server has sent anything meanwhile, no PING is needed yet. A cancelled call still counts,
+            # or callers with short deadlines would never leave a silent server.
+            if oldest.has_status or self._received_at > silent_since:
+                if oldest.ended and not oldest.has_status:  # an isolated member responds, but with timeouts
+                    self._query_leader()
                 continue
             if await self._is_silent_after_ping(seconds):
                 # Any other call waits until its timeout, because the server may only be paused.
@@ -412,7 +415,7 @@ class GrpcConnection(GrpcChannel):
                     self._silent_since = silent_since
                 break
             else:
-                if not oldest.ended:
+                if not oldest.has_status:
                     self._query_leader()
                 # The server is only slow. Pause before the next PING, because a Go server closes the
                 # connection at the fourth early PING without a response in between.

@@ -54,6 +54,11 @@ class Reply:
         """The number of buffered bytes, but 0 until a message is complete, so that its rest can arrive."""
         return self._message_bytes + len(self.buffer) if self.messages else 0
 
+    @property
+    def has_status(self) -> bool:
+        """Whether the server has sent its status."""
+        return self.code >= 0
+
     def take(self) -> bytes:
         """Remove and return the oldest unread message, which must exist."""
         message = self.messages.popleft()
@@ -75,6 +80,6 @@ class Reply:
         """Return the error of a call that the server has ended, or None if it succeeded."""
         if self.code == 0:
             return None
-        if self.code < 0:
+        if not self.has_status:
             return ConnectionLost("the response ended without a status")
         return rpc_error(self.code, self.text)

@@ -83,10 +83,12 @@ class RetryState:
         "_token_renewals",
         "_unknown_write",
         "attempt_seconds",
+        "caller_timeout",
         "idempotent",
         "message",
         "metadata",
         "path",
+        "sent_at",
     )
 
     def __init__(self, path: str, message: bytes, idempotent: bool) -> None:
@@ -95,6 +97,8 @@ class RetryState:
         self.metadata: tuple[tuple[str, str], ...] = ()  # of this call, besides the token
         self.idempotent = idempotent
         self.attempt_seconds = 0.0  # the time that was left for the latest attempt
+        self.caller_timeout: float | None = None  # the shorter time that it has announced, if any
+        self.sent_at = 0.0  # its monotonic time, if it has a ``caller_timeout``
         self._is_in_flight = False  # the latest attempt has no outcome yet
         self._last_error: TercetError | None = None
         self._unknown_write: OutcomeUnknown | None = None  # the error of an attempt that may have applied
