@@ -53,6 +53,7 @@ def test_effective_deadline_covers_timeouts_and_cancel_scopes_up_to_a_shield(mac
             assert clock.seconds_until_cancelled() == float("inf")
             with trio.move_on_after(3000), clock.timeout(4000):
                 assert 2000 < clock.seconds_until_cancelled() < 3001
+                await clock.sleep(0)
                 with clock.timeout(2000) as scope:
                     assert 1000 < clock.seconds_until_cancelled() < 2001
                     scope.cancel()
