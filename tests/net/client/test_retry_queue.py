@@ -40,8 +40,24 @@ def test_transaction_in_a_backlog_takes_few_attempts(clients: int, has_own_keys:
                     increment = partial(counter.increment, other_key=f"a/{number}" if has_own_keys else "")
                     nursery.start_soon(dbs[number % clients].transaction, increment)
             assert await dbs[0].get("hot") == "60"
-            assert counter.attempts <= 3 * 60
+            assert counter.attempts <= (2 + clients) * 60  # each client has one retry in flight
             assert not any(db._retry_queues._queues for db in dbs)
+
+    with_cluster(test)
+
+
+def test_conflicts_of_one_transaction_do_not_delay_the_others() -> None:
+    async def test(env: ClusterEnv) -> None:
+        async def conflict_five_times(counter: Counter, txn: tercet.Transaction) -> None:
+            await counter.increment(txn)
+            if counter.attempts <= 5:
+                await db.put("hot", "0")
+
+        async with env.connect() as db:
+            with trio.fail_after(1):
+                async with trio.open_nursery() as nursery:
+                    for _ in range(4):
+                        nursery.start_soon(db.transaction, partial(conflict_five_times, Counter()))
 
     with_cluster(test)
 
