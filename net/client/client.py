@@ -22,11 +22,14 @@ from .lease import Lease, open_lease, unrenewed_lease
 from .observe import Observer
 from .operations import read_health, transfer_leadership
 from .pages import Pages, read_range
+from .recipes.backlog import Contention
 from .recipes.barrier import open_barrier
 from .recipes.election import Election
+from .recipes.mirror import Mirrors
 from .recipes.mutex import LockHandle, WaitQueue, recipe_label
 from .recipes.queue import Queue
 from .recipes.registry import Registry
+from .recipes.semaphore import SemaphoreQueue
 from .recipes.spread.participant import Participant
 from .recipes.spread.runner import Runner
 from .recipes.spread.table import TableTasks
@@ -79,6 +82,8 @@ class Client:
         self._rpc = client
         self._auto_sync_interval = auto_sync_interval  # see ``connect``
         self._retry_queues = RetryQueues(client)
+        self._mirrors = Mirrors(client)
+        self._queue_contention = Contention(client)
         self._entered: ForkGuard | None = None
         self._leadership: LeadershipSource | None = None  # set by ``tercet.member``
         self._member_name = ""  # likewise
@@ -426,7 +431,8 @@ class Client:
             LeaseLost: The slot was lost; see ``lock``.
             NotAcquired: No slot became free within ``wait`` seconds. The body did not run.
         """
-        return WaitQueue(self._client, name, size).hold(recipe_label("semaphore", size), ttl, wait)
+        semaphore = SemaphoreQueue(self._client, self._mirrors, name, size)
+        return semaphore.hold(recipe_label("semaphore", size), ttl, wait)
 
     def barrier(self, name: str | bytes, parties: int, *, ttl: int = 5) -> AbstractAsyncContextManager[int]:
         """Enter and leave an ``async with`` block together with other clients (a double barrier).
@@ -508,7 +514,7 @@ class Client:
 
     def queue(self, name: AnyStr) -> Queue[AnyStr]:
         """Return the job queue called ``name``."""
-        return Queue(self._client, name)
+        return Queue(self._client, self._mirrors, self._queue_contention, name)
 
     def registry(self, service: AnyStr) -> Registry[AnyStr]:
         """Return the registry of the instances of ``service``."""

@@ -136,21 +136,20 @@ async def enqueue_contender(client: RpcClient, prefix: bytes, lease: Lease, valu
     return LockHandle(key, revision, lease)
 
 
-class _Predecessors(NamedTuple):
-    """The ``size`` contenders directly ahead of a waiter, which cannot acquire until one of them leaves."""
+class Predecessors(NamedTuple):
+    """The contenders that keep a waiter from acquiring."""
 
-    keys: list[bytes]
+    newest_key: bytes
     read_revision: int  # at which they were still in the queue
 
 
 class WaitQueue:
-    """The queue of contenders under ``name``. The first ``size`` of them are the holders."""
+    """The queue of contenders under ``name``. The oldest one is the holder."""
 
-    def __init__(self, client: RpcClient, name: str | bytes, size: int = 1) -> None:
-        if size < 1:
-            raise ValueError(f"size must be at least 1, got {size}")
+    _size = 1  # the number of holders; see ``SemaphoreQueue``
+
+    def __init__(self, client: RpcClient, name: str | bytes) -> None:
         self._client = client
-        self._size = size
         self.prefix = encode(name) + b"/"
 
     @asynccontextmanager
@@ -197,30 +196,24 @@ class WaitQueue:
                 if predecessors is None:
                     return
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
-                    await self._wait_for_release(predecessors)
+                    await self._wait_for_release(held, predecessors)
                 backoff.reset()
             except LeaseLost:
                 raise  # it is final, although it is an ``OutcomeUnknown``
             except (Compacted, OutcomeUnknown, Unavailable):
                 await backoff.sleep()
 
-    async def _wait_for_release(self, predecessors: _Predecessors) -> None:
-        """Wait until one of ``predecessors`` may have left since they were read.
-
-        A lock's waiter watches only its predecessor. A semaphore's waiter needs the whole prefix for one
-        watch, but ignores the other keys, so a release makes at most ``size`` waiters read the queue.
-        """
-        key, end = (predecessors.keys[0], b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
+    async def _wait_for_release(self, held: LockHandle, predecessors: Predecessors) -> None:
+        """Wait until ``held`` may have acquired. With one slot, its direct predecessor must leave first."""
         start_revision = predecessors.read_revision + 1
-        async with self._client.watch(key, range_end=end, start_revision=start_revision) as watch:
+        async with self._client.watch(predecessors.newest_key, start_revision=start_revision) as watch:
             async for batch in watch:
                 for event in batch.events:
                     # A key that is overwritten without its lease leaves the queue too.
-                    has_left = event.kind == "delete" or not is_contender(self.prefix, event.kv)
-                    if has_left and event.kv.key in predecessors.keys:
+                    if event.kind == "delete" or not is_contender(self.prefix, event.kv):
                         return
 
-    async def _predecessors(self, held: LockHandle) -> _Predecessors | None:
+    async def _predecessors(self, held: LockHandle) -> Predecessors | None:
         """Return the contenders ahead of ``held``, or None if ``held`` has acquired. Raises ``LeaseLost``.
 
         It has acquired if fewer than ``size`` contenders are older than it.
@@ -232,7 +225,7 @@ class WaitQueue:
             contenders = [row for row in older_keys if is_contender(self.prefix, row)]
         if len(contenders) < self._size:
             return None
-        return _Predecessors([row.key for row in contenders[: self._size]], revision)
+        return Predecessors(contenders[0].key, revision)
 
     async def _older_keys(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue[bytes], ...], int]:
         """Return up to ``limit`` keys created before ``held``, newest first, and the revision of the read.

@@ -2,13 +2,14 @@
 
 A job is a key under ``name/jobs/``. It is named after a revision allocated for it, so the keys sort in
 arrival order. A worker claims a job with a leased key under ``name/claims/``, and deletes both keys in one
-transaction when it finishes. ``queue_workers`` decides which job a worker claims.
+transaction when it finishes. ``backlog`` decides which job a worker claims.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import AnyStr, Generic
 
 from ..conflict import write_if
@@ -16,9 +17,10 @@ from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import Lease, hold_by_lease
 from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
+from .backlog import Backlog, Contention, Offer, QueueKeys
+from .mirror import Mirrors
 from .mutex import LockHandle, owned_key
 from .ownership import guard_key
-from .queue_workers import QueueKeys, WaitingWorker
 
 
 class Job(LockHandle, Generic[AnyStr]):
@@ -42,8 +44,8 @@ class Job(LockHandle, Generic[AnyStr]):
 class Queue(Generic[AnyStr]):
     """A FIFO job queue, returned by ``Client.queue``.
 
-    The oldest unclaimed job goes to the worker that has waited longest, the next job to the next worker, and
-    so on. These workers claim their jobs concurrently, so their bodies may start in any order.
+    A single worker gets the jobs in order. Several workers claim the oldest jobs concurrently, so their
+    bodies may start in any order. While clients race for jobs, each chooses at random among the oldest ones.
 
     Delivery is at least once: if a worker dies, loses contact with the cluster or raises, another worker gets
     the job. Jobs must therefore be idempotent, or protect their effects with the fencing token.
@@ -57,8 +59,10 @@ class Queue(Generic[AnyStr]):
         assert await queue.size() == 0
     """
 
-    def __init__(self, client: RpcClient, name: AnyStr) -> None:
+    def __init__(self, client: RpcClient, mirrors: Mirrors, contention: Contention, name: AnyStr) -> None:
         self._client = client
+        self._mirrors = mirrors
+        self._contention = contention
         self._name = encode(name)
         self._keys = QueueKeys(self._name)
         self._read: Reader[AnyStr] = reader_of(name)
@@ -124,28 +128,33 @@ class Queue(Generic[AnyStr]):
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait for an unclaimed job and claim it. Retry if another worker claims it first."""
-        worker = WaitingWorker(self._client, self._keys, lease.id)
-        while True:
-            job = await self._try_claim(await worker.choose_job(), worker.key, lease)
-            if job is not None:
-                return job
+        create = partial(Backlog, self._client, self._keys, self._contention)
+        async with self._mirrors.open(("queue", self._name), create) as backlog:
+            while True:
+                async with backlog.reserve() as offer:
+                    job = await self._try_claim(offer, lease)
+                if job is not None:
+                    return job
+                self._contention.record(self._keys)
 
-    async def _try_claim(self, number: bytes, worker_key: bytes, lease: Lease) -> Job[AnyStr] | None:
+    async def _try_claim(self, offer: Offer, lease: Lease) -> Job[AnyStr] | None:
         """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
-        job_key = self._keys.jobs + number
-        claim_key = self._keys.claims + number
+        job_key = self._keys.jobs + offer.number
+        claim_key = self._keys.claims + offer.number
         is_unclaimed = [Compare.create_revision(job_key, ">", 0), Compare.create_revision(claim_key, "=", 0)]
         reads: list[Operation] = [Get(job_key), Get(claim_key)]
         result = await self._client.txn(
-            is_unclaimed, [Put(claim_key, b"", lease.id), Delete(worker_key), *reads], reads, idempotent=True
+            is_unclaimed, [Put(claim_key, b"", lease.id), *reads], reads, idempotent=True
         )
         jobs, claims = (response for response in result.responses if isinstance(response, GetResult))
         if not claims.kvs:  # the job is done
+            offer.taken_revision = result.header.revision
             return None
         claim = claims.kvs[0]
         if not claim.lease:  # it was overwritten, and would never expire
             unchanged = Compare.mod_revision(claim_key, "=", claim.mod_revision)
             await self._client.txn([unchanged], [Delete(claim_key)], idempotent=True)
+        offer.taken_revision = result.header.revision
         # The lease decides, and not ``result.succeeded``: a retry finds the claim of its own first attempt.
         if claim.lease != lease.id:
             return None

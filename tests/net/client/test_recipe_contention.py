@@ -9,8 +9,10 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client.recipes.queue_workers import FIRST_JOB_LIMIT, WATCHERS_MAX
+from tercet.net.client.recipes.backlog import SPARE_JOBS
 from tercet.net.client.rpc.connection import GrpcConnection
+from tercet.net.client.rpc.values import WatchBatch
+from tercet.net.client.rpc.watch import Watch
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 
@@ -34,6 +36,21 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return paths
 
 
+@pytest.fixture
+def batches(monkeypatch: pytest.MonkeyPatch) -> list[WatchBatch]:
+    """What the watches of all clients receive."""
+    received: list[WatchBatch] = []
+    receive = Watch.receive
+
+    async def record(watch: Watch) -> WatchBatch:
+        batch = await receive(watch)
+        received.append(batch)
+        return batch
+
+    monkeypatch.setattr(Watch, "receive", record)
+    return received
+
+
 async def work(done: list[int], count: int, db: tercet.Client) -> None:
     """Run ``count`` workers, which append their jobs to ``done``."""
 
@@ -49,7 +66,7 @@ async def work(done: list[int], count: int, db: tercet.Client) -> None:
 
 @pytest.mark.parametrize("clients", [1, WORKERS])
 @pytest.mark.parametrize("has_backlog", [True, False])
-def test_queue_workers_do_not_race_for_a_job(requests: list[str], clients: int, has_backlog: bool) -> None:
+def test_job_takes_few_requests(requests: list[str], clients: int, has_backlog: bool) -> None:
     jobs = range(40)
 
     async def test(env: ClusterEnv) -> None:
@@ -70,13 +87,14 @@ def test_queue_workers_do_not_race_for_a_job(requests: list[str], clients: int, 
                 await add_jobs()
                 assert done == list(jobs)
             assert sorted(done) == list(jobs)
-            assert 5 * len(jobs) < len(requests) <= 13 * len(jobs) + 4 * WORKERS
+            requests_per_job = 13 if has_backlog else 10 + clients  # idle clients race for a new job
+            assert 5 * len(jobs) < len(requests) <= requests_per_job * len(jobs) + 4 * WORKERS
 
     with_cluster(test)
 
 
-def test_concurrent_workers_get_the_oldest_jobs() -> None:
-    workers = FIRST_JOB_LIMIT + 3
+def test_workers_of_one_client_get_the_oldest_jobs() -> None:
+    workers = SPARE_JOBS + 3
 
     async def test(env: ClusterEnv) -> None:
         held: list[int] = []
@@ -89,25 +107,29 @@ def test_concurrent_workers_get_the_oldest_jobs() -> None:
         async with env.connect() as db:
             for job in range(workers + 5):
                 await db.queue("jobs").put(str(job))
-        for worker in range(workers):
-            env.start(f"w{worker}", hold)
-        await trio.sleep(0.3)
-        assert sorted(held) == list(range(workers))
+            async with trio.open_nursery() as nursery:
+                for _ in range(workers):
+                    nursery.start_soon(hold, db)
+                await trio.sleep(0.3)
+                assert sorted(held) == list(range(workers))
+                nursery.start_soon(hold, db)  # its first read contains only claimed jobs
+                await trio.sleep(0.3)
+                assert held[-1] == workers
+                nursery.cancel_scope.cancel()
 
     with_cluster(test)
 
 
-@pytest.mark.parametrize(("dead_workers", "seconds"), [(1, 1), (WATCHERS_MAX + 2, 12)])
-def test_job_does_not_wait_for_the_leases_of_dead_idle_workers(dead_workers: int, seconds: int) -> None:
+def test_dead_idle_workers_do_not_delay_a_job() -> None:
     async def test(env: ClusterEnv) -> None:
         done: list[int] = []
-        for host, count in (("victim", dead_workers), ("survivor", 1)):
+        for host, count in (("victim", WORKERS), ("survivor", 1)):
             env.start(host, partial(work, done, count))
             await trio.sleep(0.5)
         env.sim.kill("victim")
         async with env.connect() as db:
             await db.queue("jobs").put("7")
-        await trio.sleep(seconds)
+        await trio.sleep(0.1)
         assert done == [7]
 
     with_cluster(test)
@@ -135,20 +157,57 @@ def test_waiter_that_has_lost_its_lease_does_not_wait_behind_its_own_key() -> No
     with_cluster(test)
 
 
-def test_workers_whose_keys_are_deleted_wait_again() -> None:
+def test_last_worker_gets_jobs_in_order_after_a_race() -> None:
+    async def take(db: tercet.Client) -> int:
+        async with db.queue("jobs").take() as job:
+            return int(job.value)
+
     async def test(env: ClusterEnv) -> None:
-        env.start("w", partial(work, [], WORKERS))
-        await trio.sleep(0.5)
-        async with env.connect() as db:
-            assert await db.delete(prefix="jobs/") == WORKERS
-            await trio.sleep(0.5)
-            assert len(await db.range(prefix="jobs/workers/")) == WORKERS
+        async with env.connect() as first, env.connect() as second:
+            async with trio.open_nursery() as nursery:
+                for db in (first, second):
+                    nursery.start_soon(take, db)
+                await trio.sleep(0.1)
+                for job in range(12):
+                    await first.queue("jobs").put(str(job))
+            assert [await take(db) for db in (first, second) * 5] == list(range(2, 12))
 
     with_cluster(test)
 
 
-@pytest.mark.parametrize("size", [1, 3])
-def test_release_does_not_wake_all_waiters(requests: list[str], size: int) -> None:
+def test_job_of_a_worker_that_cannot_claim_goes_to_the_next_one() -> None:
+    """The first worker's lease is revoked, so its attempt causes no event."""
+
+    async def test(env: ClusterEnv) -> None:
+        done: list[int] = []
+        async with env.connect() as db, trio.open_nursery() as nursery:
+            nursery.start_soon(work, done, 1, db)
+            await trio.sleep(0.1)
+            [lease_id] = await db._client.leases()
+            nursery.start_soon(work, done, 1, db)
+            await trio.sleep(0.1)
+            await db._client.lease_revoke(lease_id)
+            await db.queue("jobs").put("7")
+            await trio.sleep(0.02)  # less than the first worker's backoff
+            assert done == [7]
+            nursery.cancel_scope.cancel()
+
+    with_cluster(test)
+
+
+def test_idle_workers_of_one_client_share_a_watch(requests: list[str]) -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            with trio.move_on_after(1):
+                await work([], WORKERS, db)
+            assert requests.count("/etcdserverpb.Watch/Watch") == 1
+            assert not db._mirrors._mirrors
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize("size", [1, 3, 10])
+def test_release_does_not_wake_all_waiters(requests: list[str], batches: list[WatchBatch], size: int) -> None:
     """Every third waiter gives up before it acquires."""
     waiters = 60
 
@@ -162,7 +221,8 @@ def test_release_does_not_wake_all_waiters(requests: list[str], size: int) -> No
             async with env.connect() as db, trio.open_nursery() as nursery:
                 for number in range(waiters):
                     nursery.start_soon(hold, db, number)
-        assert 3 * waiters < len(requests) <= (8 + 2 * size) * waiters
+        assert 3 * waiters < len(requests) <= 10 * waiters
+        assert len(batches) <= 3 * waiters
 
     with_cluster(test)
 

@@ -95,7 +95,11 @@ class _QueueModel:
             await self._add_job()
 
     def _check_order_of_first_claims(self) -> None:
-        """Check that a job's first claim has overtaken at most one older job for each other worker."""
+        """Check that a job's first claim has overtaken at most one older job for each other worker.
+
+        A random choice could overtake more in a longer backlog. Here it follows a race for the oldest of at
+        most three jobs.
+        """
         # After a failed call or an early expiry, a claim may have ended before its body began. The model
         # then lacks the first claim of that job.
         has_failed_calls = any(worker.client.failed_calls for worker in self.workers)

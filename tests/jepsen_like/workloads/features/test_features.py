@@ -44,9 +44,9 @@ from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client import lease
 from tercet.net.client.recipes import barrier
+from tercet.net.client.recipes.backlog import Backlog
 from tercet.net.client.recipes.election import LeaderHandle
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
-from tercet.net.client.recipes.queue_workers import WaitingWorker
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult
@@ -621,7 +621,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Locks and queues once took the leases of other contenders from such ranges."""
     predecessor = WaitQueue._predecessors
-    is_leased = WaitingWorker._is_leased
+    load = Backlog._load
     reached: set[str] = set()
 
     async def predecessor_and_record(*arguments: Any) -> Any:
@@ -630,13 +630,13 @@ def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.Mo
             reached.add("a contended lock")
         return earlier
 
-    def is_leased_and_record(worker: WaitingWorker, key: bytes) -> bool:
-        if b"/claims/" in key and is_leased(worker, key):
+    async def load_and_record(backlog: Backlog) -> None:
+        await load(backlog)
+        if backlog._claims:
             reached.add("a claimed job")
-        return is_leased(worker, key)
 
     monkeypatch.setattr(WaitQueue, "_predecessors", predecessor_and_record)
-    monkeypatch.setattr(WaitingWorker, "_is_leased", is_leased_and_record)
+    monkeypatch.setattr(Backlog, "_load", load_and_record)
     with keys_only_without_lease():
         outcome, _ = run_plan(
             seeded_plan(
