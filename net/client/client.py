@@ -452,7 +452,7 @@ class Client:
         Raises:
             LeaseLost: This party's lease or key was lost, and the others continue without it; see ``lock``.
         """
-        return open_barrier(self._client, name, parties, ttl)
+        return open_barrier(self._client, self._mirrors, name, parties, ttl)
 
     @overload
     def spread(

@@ -1,8 +1,8 @@
 """Local copies of a recipe's keys, through which a client waits once for all of its tasks.
 
 With one watch for each waiting task, every change would cost as many messages as there are tasks. A mirror
-has one watch, and wakes only the tasks that can proceed. It can be stale, so it decides no ownership: a task
-that it wakes sends its own request for that.
+has one watch, and wakes only the tasks that can proceed. It can be stale, so a task that it wakes still
+sends its own request to acquire a slot or to claim a job.
 """
 
 from __future__ import annotations

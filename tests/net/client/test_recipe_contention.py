@@ -38,7 +38,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.fixture
 def batches(monkeypatch: pytest.MonkeyPatch) -> list[WatchBatch]:
-    """What the watches of all clients receive."""
+    """The batches that the watches of all clients receive."""
     received: list[WatchBatch] = []
     receive = Watch.receive
 
@@ -223,6 +223,25 @@ def test_release_does_not_wake_all_waiters(requests: list[str], batches: list[Wa
                     nursery.start_soon(hold, db, number)
         assert 3 * waiters < len(requests) <= 10 * waiters
         assert len(batches) <= 3 * waiters
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize("parties", [3, 30])
+def test_arrival_at_a_barrier_does_not_wake_all_parties(requests: list[str], parties: int) -> None:
+    rounds: list[int] = []
+
+    async def take_part(db: tercet.Client) -> None:
+        async with db.barrier("step", parties, ttl=60) as revision:
+            rounds.append(revision)
+
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db, trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(take_part, db)
+                await trio.sleep(0.01)
+        assert {rounds.count(revision) for revision in rounds} == {parties}
+        assert len(requests) <= 9 * 30
 
     with_cluster(test)
 
