@@ -244,7 +244,7 @@ class _BridgeThread(TrioThread):
             raise
 
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        """Run an async function on Trio, and return its result."""
+        """Run an async function on Trio, and return its result for use on asyncio."""
         loop = _running_loop()
         for scope in self.bodies.get(asyncio.current_task(loop), ()):
             if scope.lost:  # as on Trio, a body that is about to be cancelled sends no request
@@ -252,7 +252,7 @@ class _BridgeThread(TrioThread):
         operation = Operation(self, partial(_call_on_behalf_of, loop, function))
         operation.start()
         await self.wait_for(operation, operation.is_done)
-        return operation.result()
+        return to_asyncio(self, operation.result())
 
     async def aclose(self) -> None:
         """Cancel all operations and wait for the thread, even if the caller is cancelled."""
@@ -365,6 +365,36 @@ def to_asyncio(thread: _BridgeThread, value: Any) -> Any:
     return AsyncioProxy(thread, value) if needs_proxy(kind) else value
 
 
+def _to_trio(thread: _BridgeThread, value: Any) -> Any:
+    """Convert an argument for use on Trio: unwrap proxies and bridge async callbacks."""
+    if isinstance(value, AsyncioProxy):
+        return value._target
+    if not inspect.iscoroutinefunction(value):
+        return value
+
+    async def function(*arguments: Any) -> Any:
+        return await thread.call_back(value, *(to_asyncio(thread, argument) for argument in arguments))
+
+    return function
+
+
+def _bind(
+    thread: _BridgeThread, method: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]
+) -> Callable[[], Any]:
+    if not are_plain(arguments, options):
+        arguments = tuple(_to_trio(thread, value) for value in arguments)
+        options = {key: _to_trio(thread, value) for key, value in options.items()}
+    return partial(method, *arguments, **options)
+
+
+def _call_plain(thread: _BridgeThread, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    return to_asyncio(thread, _bind(thread, method, arguments, options)())
+
+
+def _call_async(thread: _BridgeThread, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    return thread.run(_bind(thread, method, arguments, options))
+
+
 class AsyncioProxy:
     """An asyncio proxy for an object of the Trio loop, with the same methods."""
 
@@ -383,16 +413,11 @@ class AsyncioProxy:
         if not callable(attribute):
             return to_asyncio(self._thread, attribute)
 
-        def call(*arguments: Any, **options: Any) -> Any:
-            if not are_plain(arguments, options):
-                arguments = tuple(map(self._to_trio, arguments))
-                options = {key: self._to_trio(value) for key, value in options.items()}
-            bound = partial(attribute, *arguments, **options)
-            if is_async_method(attribute):
-                return self._await(bound)
-            return to_asyncio(self._thread, bound())
-
-        return call
+        if not is_async_method(attribute):
+            return partial(_call_plain, self._thread, attribute)
+        method = partial(_call_async, self._thread, attribute)
+        setattr(self, name, method)  # later lookups do not get here
+        return method
 
     def spread(self, name: str, keys: Any, task: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """Call ``Client.spread``. The task and its arguments stay on asyncio, so they need no conversion."""
@@ -403,22 +428,6 @@ class AsyncioProxy:
             await self._thread.call_back(bound, key, claim, claim=claim, context=context.copy())
 
         return to_asyncio(self._thread, self._target.spread(name, keys, run_on_asyncio, **options))
-
-    def _to_trio(self, value: Any) -> Any:
-        """Convert an argument for use on Trio: unwrap proxies and bridge async callbacks."""
-        if isinstance(value, AsyncioProxy):
-            return value._target
-        if not inspect.iscoroutinefunction(value):
-            return value
-        thread = self._thread
-
-        async def function(*arguments: Any) -> Any:
-            return await thread.call_back(value, *(to_asyncio(thread, argument) for argument in arguments))
-
-        return function
-
-    async def _await(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        return to_asyncio(self._thread, await self._thread.run(function))
 
     def __enter__(self) -> None:
         raise TypeError("this client is asynchronous: write `async with`, or use tercet.connect_sync")

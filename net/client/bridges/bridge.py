@@ -19,10 +19,11 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.common.task_events import IS_IN_SPREAD_TASK
+from tercet.net.statemachine.declare import command, query
 
 from .trio_thread import Operation, TrioThread
 
-_PLAIN_TYPES: Final = frozenset({str, bytes, int, float, bool, type(None)})
+_PLAIN_TYPES: Final = frozenset({str, bytes, int, float, bool, type(None), command, query})
 
 
 class BodyFailed(Exception):
@@ -54,7 +55,7 @@ def needs_proxy(kind: type) -> bool:
 
 
 def are_plain(arguments: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    """Return whether a call's arguments are all strings, numbers or None, which need no conversion."""
+    """Return whether a call's arguments all have common types that need no conversion."""
     return _PLAIN_TYPES.issuperset(map(type, (*arguments, *options.values())))
 
 
@@ -147,9 +148,14 @@ class ItemBuffer:
 
     async def fill(self, iterator: Any, wrap: Callable[[Any], Any]) -> None:
         """On Trio: advance the iterator unless an outcome is waiting. ``wrap`` converts the item."""
-        async with self._filling:
+        try:
+            self._filling.acquire_nowait()  # a checkpoint would cost each item another loop iteration
+        except trio.WouldBlock:
+            await self._filling.acquire()
+        try:
             if not self.outcomes:
-                try:
-                    self.outcomes.append((wrap(await anext(iterator)), None))
-                except Exception as error:
-                    self.outcomes.append((None, error))
+                self.outcomes.append((wrap(await anext(iterator)), None))
+        except Exception as error:
+            self.outcomes.append((None, error))
+        finally:
+            self._filling.release()

@@ -32,6 +32,7 @@ import trio
 from ...common.descriptors import close_number_on_fork, close_on_fork
 from ...common.portable import require_native_threads
 from ...common.tasks import in_background
+from ...common.wakeup import Waker
 from ...world import CURRENT_WORLD
 from ..rpc.errors import RequestTimedOut, Unreachable
 
@@ -44,6 +45,8 @@ STALL_SECONDS_MIN: Final = 1.0  # Fixed: a wait for a process or thread on this 
 CHECK_SECONDS_MAX: Final = 1.0  # Fixed: a wait for a process or thread on this host.
 #: Seconds to wait for the exit of a thread whose loop has ended.
 JOIN_SECONDS: Final = 0.25  # Fixed: a wait for a process or thread on this host.
+#: The number of tasks that wait for another operation.
+IDLE_WORKERS_MAX: Final = 1024
 
 
 class CannotWait(RuntimeError):
@@ -153,6 +156,7 @@ class TrioThread(Notifier, Unpicklable):
         #: A value of ``responses`` after which a wake-up was sent. One is enough for all jobs until the next.
         self._responses_at_last_wakeup = -1
         self._nursery: trio.Nursery
+        self._idle_workers: list[_Worker] = []
         self._cancel_scope = trio.CancelScope()
         self._launch_claim = threading.Lock()  # acquired once and never waited for
         self._thread: threading.Thread | None = None
@@ -247,13 +251,15 @@ class TrioThread(Notifier, Unpicklable):
 
     def on_trio(self, function: Callable[[], object]) -> None:
         """Schedule a function on the loop, unless it has ended. Safe in signal handlers and finalizers."""
-        if self.ended or self.guard.forked:  # a child process may have reused the socket's descriptor
+        if self.ended:
             return
         self._jobs.append(function)
         responses = self.responses
         sockets = self._sockets
         # No wake-up is needed before the loop has started, or if one was sent since it last ran its jobs.
         if sockets is None or responses == self._responses_at_last_wakeup:
+            return
+        if self.guard.forked:  # a child process may have reused the socket's descriptor
             return
         try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
             sockets.writer.send(b"\0")
@@ -263,14 +269,22 @@ class TrioThread(Notifier, Unpicklable):
 
     def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
         """Start a background task, unless the loop is stopping. If the task raises, the loop fails."""
-        self.on_trio(partial(self.spawn, function))
+        self.on_trio(partial(self._spawn, function))
 
-    def spawn(self, function: Callable[[], Awaitable[object]]) -> bool:
-        """On Trio: start a task. Return False if the loop is stopping."""
-        if self.stopping:
-            return False
-        self._nursery.start_soon(function, name="operation")
-        return True
+    def _spawn(self, function: Callable[[], Awaitable[object]]) -> None:
+        if not self.stopping:
+            self._nursery.start_soon(function, name="operation")
+
+    def assign_worker(self, operation: Operation) -> trio.CancelScope:
+        """On Trio, before ``stopping``: start an operation. Return its cancel scope, valid until it ends."""
+        # A failure of the loop cancels the idle workers before it sets ``stopping``.
+        if self._idle_workers and self._idle_workers[-1].is_idle:
+            worker = self._idle_workers.pop()
+        else:
+            worker = _Worker(self._idle_workers)
+            self._nursery.start_soon(worker.run, name="operation")
+        worker.assign(operation)
+        return worker.cancel_scope
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run ``await function(*args)`` on the loop, and block until it returns or raises."""
@@ -376,14 +390,59 @@ def _not_started(cause: BaseException) -> Unreachable:
     return error
 
 
+class _Worker:
+    """A task that runs one operation after another, until one of them raises or is cancelled.
+
+    A new task and cancel scope for each operation would cost more CPU time than a batched command does.
+    """
+
+    def __init__(self, idle_workers: list[_Worker]) -> None:
+        self.cancel_scope = trio.CancelScope()
+        self._idle_workers = idle_workers
+        self._operation: Operation | None = None
+        self._waker = Waker()
+
+    def assign(self, operation: Operation) -> None:
+        """Give a new or idle worker its next operation."""
+        self._operation = operation
+        self._waker.wake()
+
+    async def run(self) -> None:
+        """Run the assigned operations. Each starts with the context variables that a new task would have."""
+        task = trio.lowlevel.current_task()
+        initial_context = task.context.copy()
+        try:
+            with self.cancel_scope:
+                while self._operation is not None:
+                    await trio.lowlevel.checkpoint_if_cancelled()
+                    self._operation.finish(await self._operation.function())
+                    self._operation = None
+                    if not self.cancel_scope.cancel_called and len(self._idle_workers) < IDLE_WORKERS_MAX:
+                        task.context = initial_context.copy()
+                        self._idle_workers.append(self)
+                        await self._waker.sleep()
+        except BaseException as error:  # also a cancellation or an interrupt of a callback
+            if self._operation is None:
+                raise
+            self._operation.finish(error=error)
+        else:
+            if self._operation is not None:  # its caller has cancelled it
+                self._operation.finish()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the task waits for an operation."""
+        return self._waker.task is not None
+
+
 class Operation(Notifier):
     """An async function that runs on Trio for another thread. Its outcome outlives an interrupted caller."""
 
     def __init__(self, thread: TrioThread, function: Callable[[], Awaitable[Any]]) -> None:
         super().__init__()
         self.thread = thread
-        self._function = function
-        self._cancel_scope = trio.CancelScope()
+        self.function = function
+        self._cancel_scope: trio.CancelScope | None = None  # of its worker
         self._value: Any = None
         self._error: BaseException | None = None
         self._done = False
@@ -393,7 +452,7 @@ class Operation(Notifier):
     def start(self) -> None:
         """Queue the function. Raise ``CannotWait`` if the loop cannot run it."""
         self.thread.check_alive()
-        self.thread.on_trio(self._spawn)
+        self.thread.on_trio(self._start_on_trio)
         if self.thread.stopping:  # the loop may never get to the job
             was_withdrawn = self.cancel()
             if was_withdrawn:
@@ -415,7 +474,7 @@ class Operation(Notifier):
             self._done = True
             return True
         if not self._done:
-            self.thread.on_trio(self._cancel_scope.cancel)
+            self.thread.on_trio(self._cancel_on_trio)
         return False
 
     def abandon(self, stalled: Stalled) -> Exception:
@@ -425,25 +484,26 @@ class Operation(Notifier):
             return Unreachable(f"{stalled}; the request was not sent")
         return stalled
 
-    def _spawn(self) -> None:
-        """On Trio: start the function's task, unless a caller has withdrawn it or the loop is stopping."""
+    def _start_on_trio(self) -> None:
+        """Pass the function to a worker, unless a caller has withdrawn it or the loop is stopping."""
         if not self._claim.acquire(blocking=False):
             return
-        has_started = self.thread.spawn(self._run)
-        if not has_started:
-            self._error = self.thread.closed_error()
-            self._done = True
-            self.notify()
+        if self.thread.stopping:
+            self.finish(error=self.thread.closed_error())
+        else:
+            self._cancel_scope = self.thread.assign_worker(self)
 
-    async def _run(self) -> None:
-        """On Trio: run the function, store its value or error, and wake the waiters."""
-        try:
-            with self._cancel_scope:
-                await trio.lowlevel.checkpoint_if_cancelled()
-                self._value = await self._function()
-        except BaseException as error:  # also a cancellation or an interrupt of a callback
-            is_client_closed = self.thread.stopping or isinstance(error, trio.Cancelled)
-            self._error = self.thread.closed_error() if is_client_closed else error
+    def _cancel_on_trio(self) -> None:
+        # Once the function has ended, its worker may run another operation.
+        if self._cancel_scope is not None and not self._done:
+            self._cancel_scope.cancel()
+
+    def finish(self, value: Any = None, error: BaseException | None = None) -> None:
+        """On Trio: store the outcome, and wake the waiters."""
+        if error is not None and (self.thread.stopping or isinstance(error, trio.Cancelled)):
+            error = self.thread.closed_error()
+        self._value = value
+        self._error = error
         self._done = True
         self.notify()
 

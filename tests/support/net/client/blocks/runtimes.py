@@ -149,6 +149,8 @@ def following_the_bridge(trial: Trial) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(trio_thread.TrioThread, "_main", observed_main)
+        # A trial identifies an operation by its task, and checks that the task ends.
+        patch.setattr(trio_thread, "IDLE_WORKERS_MAX", 0)
         yield
 
 
