@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import socket
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -33,6 +34,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from ..recipes.spread.claim import Run
+from ..rpc.batcher import YIELD_TO_CALLERS
 from .asyncio_cancellation import (
     PAUSE_SECONDS,
     RepeatedCancellation,
@@ -353,10 +355,20 @@ class _BridgeThread(TrioThread):
             raise RuntimeError("the task has raised CancelledError, but was not cancelled") from error
 
     async def ping(self) -> None:
-        """On Trio: return once the caller's loop has run a callback; never, while it is blocked or closed."""
+        """On Trio: return once the caller's loop has run its woken tasks; never, if it is blocked or closed.
+
+        The operations that those tasks have started have then begun.
+        """
+        loop = _CALLER_LOOP.get()
         responded = trio.Event()
-        _on_asyncio(_CALLER_LOOP.get(), self.on_trio, responded.set)
+        # The loop resolves the slots in one iteration, and runs their tasks in the next.
+        _on_asyncio(loop, loop.call_soon, self.on_trio, responded.set)
         await responded.wait()
+        await trio.lowlevel.checkpoint()
+
+    async def _main(self, wakeups: socket.socket) -> None:
+        YIELD_TO_CALLERS.set(self.ping)
+        await super()._main(wakeups)
 
 
 def to_asyncio(thread: _BridgeThread, value: Any) -> Any:

@@ -13,7 +13,8 @@ individually. If the outcome of a batch is unknown, so is the outcome of every c
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -45,6 +46,10 @@ RESULT_BYTES: Final = 4 << 10
 WAIT_SECONDS: Final = 0.005  # Fixed: it only delays a call.
 #: Or this share of the age of the oldest request in flight, so that a slow member gets fewer, larger batches.
 _WAIT_SHARE: Final = 1 / 16
+
+#: If the callers run on another event loop: returns once those that have a result have made their next call.
+#: They would otherwise miss the next batch, and stay divided into two groups that wait for each other.
+YIELD_TO_CALLERS: Final = ContextVar[Callable[[], Awaitable[None]] | None]("yield_to_callers", default=None)
 
 #: Status codes that a single call in a batch may have caused.
 _PER_CALL_CODES: Final = (
@@ -332,6 +337,10 @@ class CallBatcher:
             with self._clock.timeout(max(WAIT_SECONDS, (now - oldest_sent_at) * _WAIT_SHARE)):
                 await previous_batch.callers.sleep()
         await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
+        yield_to_callers = YIELD_TO_CALLERS.get()
+        if yield_to_callers is not None:
+            with self._clock.timeout(WAIT_SECONDS):
+                await yield_to_callers()
 
     def _send_if_open(self, batch: _Batch) -> None:
         """Send ``batch``, unless another of its callers has sent it already."""
