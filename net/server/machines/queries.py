@@ -1,8 +1,11 @@
 """Run queries on a snapshot of the applied rows, so that a slow one delays no entry.
 
-Clients take turns. Large responses stay in memory until the client reads them, so the queries of a client
-wait while it has a backlog. If the member has no memory for a result (``net.common.response_memory``), the
-result is discarded, and the query runs again once that much is reserved.
+Each client has a queue for each method, and the queues take turns. After a slow query, its queue lets the
+others go first for a while. So a program's lookups pass its scans, and the scans still make progress.
+
+Large responses stay in memory until the client reads them, so the queries of a client wait while it has a
+backlog. If the member has no memory for a result (``net.common.response_memory``), the result is discarded,
+and the query runs again once that much is reserved.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -42,7 +45,15 @@ from ..parts import MemberParts
 _EMPTY: Final = Group()
 _QUERIES_PER_JOB: Final = 64
 _RESULT_BYTES_PER_JOB: Final = 1 << 20
+#: After a slow query, its queue gives way for this multiple of the query's duration.
+_DEFERRAL_FACTOR: Final = 2
 _POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog
+
+
+class _QueueKey(NamedTuple):
+    client: Client
+    machine: str
+    method: str
 
 
 class _Query(msgspec.Struct):
@@ -51,9 +62,12 @@ class _Query(msgspec.Struct):
     call: UnaryCall
     request: Request
     done: Done
+    queue_key: _QueueKey
     deadline: float  # the start deadline, in monotonic seconds
     outcome: bytes | Failure | None = None
     reserved_bytes: int = 0  # in its connection's account
+    seconds: float = 0.0  # for which it has run
+    deferred_until: float = -inf  # other queues go first until this monotonic time
 
     def release(self) -> None:
         if self.reserved_bytes:
@@ -83,11 +97,12 @@ class Queries:
         self._forward = forward
         self._call_seconds = call_seconds
         self._guard = CrashGuard(world.user_code, "queries", world.clock.monotonic)
-        self._queues: dict[Client, deque[_Query]] = {}
+        self._queues: dict[_QueueKey, deque[_Query]] = {}
         self._queued_bytes = Shares()  # of the requests, by client
         #: By state machine: its schema row, and the class bound to it if that is the active one.
         self._bound_classes: dict[str, tuple[bytes | None, Definition | None]] = {}
         self._is_closed = False  # the current job takes no further query
+        self._is_newest_first = False  # the order of the queues in the current job
         self._waker = Waker()
 
     def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
@@ -98,10 +113,12 @@ class Queries:
         self._queued_bytes.add(call.client, request.size)
         now = self._world.clock.monotonic()
         deadline = inf if call.deadline is None else start_deadline(now, call.deadline)
-        self._enqueue(_Query(call, request, done, deadline))
+        calls = request.groups[0]
+        queue_key = _QueueKey(call.client, calls.machine, calls.method)
+        self._enqueue(_Query(call, request, done, queue_key, deadline))
 
     def _enqueue(self, query: _Query) -> None:
-        self._queues.setdefault(query.call.client, deque()).append(query)
+        self._queues.setdefault(query.queue_key, deque()).append(query)
         self._waker.wake()
 
     def _requeue_with_memory(self, query: _Query, size: int) -> None:
@@ -128,6 +145,8 @@ class Queries:
             elif queries := self._take_for_job():
                 admitted = [query for query in queries if self._admit(query)]
                 await self._run_job(admitted)
+                # An empty queue has kept its place until now, in case the job did not reach its queries.
+                self._queues = {key: queue for key, queue in self._queues.items() if queue}
                 self._flush()
                 if self._queues:
                     await trio.lowlevel.checkpoint()
@@ -136,16 +155,22 @@ class Queries:
                     await self._waker.sleep()
 
     def _take_for_job(self) -> list[_Query]:
-        """Remove the queries for one job of user code: an equal share from each client without a backlog."""
+        """Remove the queries for one job of user code: an equal share from each queue that may run."""
+        # An abandoned query is taken despite a backlog, so that it is dropped.
+        ready = [
+            key for key, queue in self._queues.items() if not key.client.is_behind or queue[0].call.responded
+        ]
+        now = self._world.clock.monotonic()
+        keys = [key for key in ready if self._queues[key][0].deferred_until <= now] or ready
+        # Every other slow job starts at the newest queue, so that a lookup also passes scans of many methods.
+        self._is_newest_first = self._is_closed and not self._is_newest_first
+        if self._is_newest_first:
+            keys.reverse()
         queries: list[_Query] = []
-        share = max(1, _QUERIES_PER_JOB // len(self._queues))
-        for client, queue in list(self._queues.items()):
-            # An abandoned query is taken despite a backlog, so that it is dropped.
-            if len(queries) < _QUERIES_PER_JOB and (not client.is_behind or queue[0].call.responded):
-                queries += [queue.popleft() for _ in range(min(len(queue), share))]
-                del self._queues[client]
-                if queue:
-                    self._queues[client] = queue  # now last in the order
+        for key in keys[:_QUERIES_PER_JOB]:
+            share = max(1, _QUERIES_PER_JOB // len(keys))
+            queue = self._queues[key]
+            queries += [queue.popleft() for _ in range(min(len(queue), share))]
         for query in queries:
             self._queued_bytes.add(query.call.client, -query.request.size)
         return queries
@@ -198,13 +223,16 @@ class Queries:
         for query in reversed(queries):
             if query.outcome is None:  # it keeps its place, so that the oldest query is always first
                 self._queued_bytes.add(query.call.client, query.request.size)
-                self._queues.setdefault(query.call.client, deque()).appendleft(query)
+                self._queues[query.queue_key].appendleft(query)
         for query in queries:
             if query.outcome is not None:
                 self._respond(query, revision, query.outcome)
-                # Only the clients whose queries have run have had their turn.
-                if query.call.client in self._queues:
-                    self._queues[query.call.client] = self._queues.pop(query.call.client)
+                # Only the queues whose queries have run have had their turn.
+                if queue := self._queues.pop(query.queue_key, None):
+                    if self._is_closed:  # the job was slow
+                        deferral = query.seconds * _DEFERRAL_FACTOR
+                        queue[0].deferred_until = self._world.clock.monotonic() + deferral
+                    self._queues[query.queue_key] = queue
 
     def _respond(self, query: _Query, revision: int, outcome: bytes | Failure) -> None:
         """Respond to a query. If there is no memory for a large result, discard it and retry the query."""
@@ -247,7 +275,8 @@ class Queries:
             failure = log.log_and_return_failure(call, outcome)
             result = failure or outcome.result  # type: ignore[union-attr]
             query.outcome = result
-            log.record_metrics(calls.machine, calls.method, 1, failure is not None, clock() - started)
+            query.seconds = clock() - started
+            log.record_metrics(calls.machine, calls.method, 1, failure is not None, query.seconds)
             result_bytes += len(result) if isinstance(result, bytes) else 0
             if self._is_closed or result_bytes >= _RESULT_BYTES_PER_JOB:
                 break

@@ -47,7 +47,7 @@ NOT_PENDING_WORK = {
     "CrashGuard": "_committed _deposed _first_rejected_at _is_loaded",
     "DefragTurns": "_has_failed_survey",
     "Fanout": "_budget",
-    "Queries": "_is_closed",
+    "Queries": "_is_closed _is_newest_first",
     "Router": "_should_pause",
     "WriteQueue": "_entry_bytes _guaranteed_bytes _is_entry_waiting credit",
     # These describe live leases and keys, or background tasks.
