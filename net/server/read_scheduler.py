@@ -2,7 +2,8 @@
 
 Large responses stay in memory until the client reads them, so each client's jobs run sequentially and pause
 while it has a backlog. Cheap reads run inline, but only until they have spent the budget (``is_full``),
-however many of them a client pipelines or ReadIndex releases together.
+however many of them a client pipelines or ReadIndex releases together. They are then queued, but
+wait for at most one expensive job of their client.
 
 A read reserves memory (``net.common.response_memory``) as its response grows. If the member has none left,
 the read discards its response, waits for twice as much, and starts again. So a waiting read holds no memory
@@ -12,7 +13,7 @@ and pins no revision, and at most half of its work is wasted.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -57,6 +58,7 @@ class _Job(NamedTuple):
     steps: Steps[Any]
     done: Callable[[Any], None]  # receives the result of the steps
     request_bytes: int
+    is_cheap: bool
 
 
 def _ignore(_: object) -> None:
@@ -115,7 +117,7 @@ class ReadScheduler:
     """Runs the incremental reads of one member's clients."""
 
     COMPONENTS = ("_budget",)
-    PENDING_WORK = ("_queues", "_order", "_needed", "_queued_bytes")
+    PENDING_WORK = ("_queues", "_cheap_jobs", "_order", "_needed", "_queued_bytes")
 
     def __init__(
         self,
@@ -133,6 +135,8 @@ class ReadScheduler:
         self._fail = fail
         self.flush = flush
         self._queues: dict[Client, deque[_Job]] = {}  # pending jobs per client
+        #: These move to the front of their client's queue when its next expensive job ends.
+        self._cheap_jobs: dict[Client, list[_Job]] = {}
         self._order: deque[Client] = deque()  # round-robin order
         self._budget = budget
         self._memory = memory
@@ -178,6 +182,7 @@ class ReadScheduler:
         begin: Callable[[Machine], Steps[Response]],
         reply: Callable[[UnaryCall, int | None, Sequence[bytes]], None],
         bytes_max: float = inf,
+        is_cheap: bool = False,
     ) -> None:
         """Like ``start``, for a read whose response may be large. ``begin`` may be called repeatedly.
 
@@ -186,8 +191,13 @@ class ReadScheduler:
             begin: Returns the steps that compute the revision and the parts of the response.
             reply: Sends the response, given the call, the revision and the parts.
             bytes_max: The call fails with RESOURCE_EXHAUSTED once its response grows beyond this.
+            is_cheap: The read would have run inline, but ``is_full`` is true.
         """
-        self.start(call, self._read(call, current, begin, reply, bytes_max), _ignore)
+        steps = self._read(call, current, begin, reply, bytes_max)
+        if is_cheap:
+            self.enqueue(call, steps, _ignore, is_cheap=True)
+        else:
+            self.start(call, steps, _ignore)
 
     def _read(
         self,
@@ -257,7 +267,9 @@ class ReadScheduler:
             self._needed[client] = size  # ``_serve`` parks the client until there is room
             yield
 
-    def enqueue(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> None:
+    def enqueue(
+        self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None], is_cheap: bool = False
+    ) -> None:
         """Schedule ``steps`` and pass the result to ``done``.
 
         An exception fails the call, and so does a full queue. The job ends if the client disconnects.
@@ -268,10 +280,14 @@ class ReadScheduler:
             call.fail(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
             return
         self._queued_bytes.add(call.client, len(call.message))
+        job = _Job(call, steps, done, len(call.message), is_cheap)
         if call.client not in self._queues:
-            self._queues[call.client] = deque()
+            self._queues[call.client] = deque([job])
             self._schedule(call.client)
-        self._queues[call.client].append(_Job(call, steps, done, len(call.message)))
+        elif is_cheap:
+            self._cheap_jobs.setdefault(call.client, []).append(job)
+        else:
+            self._queues[call.client].append(job)
 
     async def read(
         self, call: UnaryCall, current: Callable[[], Machine], begin: Callable[[Machine], Steps[Response]],
@@ -313,8 +329,11 @@ class ReadScheduler:
                 self._renew_budget()  # or inline reads would queue behind the expensive ones
                 await trio.lowlevel.checkpoint()
         finally:
-            for job in chain(*self._queues.values()):
+            for job in self._all_jobs():
                 job.steps.close()
+
+    def _all_jobs(self) -> Iterator[_Job]:
+        return chain(*self._queues.values(), *self._cheap_jobs.values())
 
     def _renew_budget(self) -> None:
         self._budget.renew()
@@ -325,7 +344,7 @@ class ReadScheduler:
         self._waker.wake()
 
     def _serve(self, client: Client) -> None:
-        """Run one step of the oldest job of a client that the caller has taken from ``_order``.
+        """Run one step of the first job of a client that the caller has taken from ``_order``.
 
         If the client must wait for memory or has a backlog, it is instead scheduled again when that ends.
         """
@@ -341,6 +360,8 @@ class ReadScheduler:
         if not has_more_steps:
             queue.popleft()
             self._queued_bytes.add(client, -job.request_bytes)
+            if not job.is_cheap or not queue:
+                queue.extendleft(reversed(self._cheap_jobs.pop(client, [])))
         if queue:
             self._order.append(client)
         else:
@@ -376,5 +397,5 @@ class ReadScheduler:
         """Report the queued reads."""
         report.queue(self, "reads are queued", self._order, self._waker.task)
         if report.is_audit:
-            held = sum(job[-1] for jobs in self._queues.values() for job in jobs)
+            held = sum(job.request_bytes for job in self._all_jobs())
             report.counter(self, "_queued_bytes", self._queued_bytes.total, held)

@@ -287,7 +287,7 @@ class KvService:
     def _read_multi_get(self, call: UnaryCall, gets: list[rpc.RangeRequest]) -> None:
         """Respond from the current state: inline, unless reads have to wait for the scheduler."""
         if self._read_scheduler.is_full(call):
-            self._start_read_txn(call)
+            self._start_read_txn(call, is_cheap=True)
             return
         machine = self._node.machine
         if machine.auth.enabled or self._always_authenticates:
@@ -298,8 +298,8 @@ class KvService:
         self._read_scheduler.charge(started, len(body))
         self._responses.reply(call, revision, body)
 
-    def _start_read_txn(self, call: UnaryCall) -> None:
-        self._reply_incrementally(call, partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
+    def _start_read_txn(self, call: UnaryCall, is_cheap: bool = False) -> None:
+        self._reply_incrementally(call, partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX, is_cheap)
 
     def _read_txn(self, call: UnaryCall, machine: Machine) -> Steps[tuple[int, list[bytes]]]:
         """Authorize and serve a read-only transaction."""
@@ -326,7 +326,7 @@ class KvService:
             self._authorize_range(call, request)
         is_long = request.range_end and machine.range_is_long(request)
         if is_long or self._read_scheduler.is_full(call):
-            self._reply_incrementally(call, partial(self._timed_range, call, request))
+            self._reply_incrementally(call, partial(self._timed_range, call, request), is_cheap=not is_long)
         else:
             started = self._now()
             try:
@@ -364,10 +364,11 @@ class KvService:
         call: UnaryCall,
         begin: Callable[[Machine], Steps[tuple[int, list[bytes]]]],
         bytes_max: float = inf,
+        is_cheap: bool = False,
     ) -> None:
         """Let the read scheduler run the steps of ``begin`` and send their result."""
         self._read_scheduler.start_read(
-            call, lambda: self._node.machine, begin, self._responses.reply_in_parts, bytes_max
+            call, lambda: self._node.machine, begin, self._responses.reply_in_parts, bytes_max, is_cheap
         )
 
 

@@ -259,3 +259,25 @@ def test_only_a_large_json_body_is_parsed_outside_the_event_loop() -> None:
         assert harness.member.machine.revision == 3
 
     with_services(test)
+
+
+@pytest.mark.parametrize("method", ["KV/Range", "KV/Txn"])
+def test_queued_gets_and_the_scans_of_their_client_take_turns(method: str) -> None:
+    scan = rpc.RangeRequest(key=b"0", range_end=b"\0")
+    get = rpc.RangeRequest(key=b"0")
+    request = get if method == "KV/Range" else rpc.TxnRequest(success=[rpc.RequestOp(request_range=get)])
+
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        for number in range(10):
+            harness.put(b"%d" % number)
+        scans = [harness.call("KV/Range", scan)]
+        client = scans[0].client
+        scans += [harness.call("KV/Range", scan, client) for _ in range(4)]
+        for turns in range(1, len(scans) + 1):
+            gets = [harness.call(method, request, client) for _ in range(20)]
+            assert not gets[-1].responded  # the work budget is spent
+            await gets[-1].finished.wait()
+            assert sum(call.responded for call in scans) == turns
+
+    with override_knobs({"work_budget.steps_max": 1, "range.page_keys": 1}):
+        with_services(test)
