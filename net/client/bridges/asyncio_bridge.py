@@ -39,6 +39,7 @@ from .asyncio_cancellation import (
     PAUSE_SECONDS,
     RepeatedCancellation,
     UncancellableFuture,
+    is_cancellation_due,
     open_cancellation,
     shield_from_anyio,
 )
@@ -245,12 +246,18 @@ class _BridgeThread(TrioThread):
             operation.cancel()
             raise
 
+    async def checkpoint_if_cancelled(self, task: asyncio.Task[Any] | None) -> None:
+        """In ``task``: raise a cancellation that is due, before Trio can send a request for the task."""
+        for scope in self.bodies.get(task, ()):
+            if scope.lost:
+                await scope.wait_for_cancellation()
+        while task is not None and is_cancellation_due(task):  # noqa: ASYNC110 - a deadline may be moved
+            await asyncio.sleep(PAUSE_SECONDS)
+
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run an async function on Trio, and return its result for use on asyncio."""
         loop = _running_loop()
-        for scope in self.bodies.get(asyncio.current_task(loop), ()):
-            if scope.lost:  # as on Trio, a body that is about to be cancelled sends no request
-                await scope.wait_for_cancellation()
+        await self.checkpoint_if_cancelled(asyncio.current_task(loop))
         operation = Operation(self, partial(_call_on_behalf_of, loop, function))
         operation.start()
         await self.wait_for(operation, operation.is_done)
@@ -503,6 +510,7 @@ class _Scope(HeldScope):
             can_be_lost: If False, the body gets no AnyIO cancel scope, which would have to nest in others.
                 Programs open a client in one request for all others, and abandon watches in generators.
         """
+        await self.thread.checkpoint_if_cancelled(self._owner)
         # After every change of the scope on Trio, the owner's loop checks whether the scope was lost.
         check_for_loss = partial(_on_asyncio, self._loop, self._cancel_body_if_lost)
         self.waiters[check_for_loss] = None

@@ -80,6 +80,8 @@ class _Scanner:
         self._loop = loop
         self._due: deque[Callable[[_Scan], None]] = deque()
         self._repeated: dict[Callable[[_Scan], None], None] = {}  # an ordered set
+        #: The cancellations that have started and not stopped, by task, except those that AnyIO delivers.
+        self.started: dict[asyncio.Task[Any], set[RepeatedCancellation]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -151,6 +153,7 @@ class RepeatedCancellation:
         """Begin, unless that has happened or ``stop`` was called. The task must not be the caller."""
         if not self._is_started and not self._is_stopped:
             self._is_started = True
+            self._scanner.started.setdefault(self._task, set()).add(self)
             self._repeat()
 
     def cancel_once(self) -> None:
@@ -174,6 +177,11 @@ class RepeatedCancellation:
             return
         self._is_stopped = True
         self._scanner.discard(self._on_scan)
+        if self._is_started:
+            started = self._scanner.started
+            started[self._task].remove(self)
+            if not started[self._task]:
+                del started[self._task]
         if self.has_cancelled and self._task.cancelling() > self._count_at_creation:
             self._task.uncancel()
 
@@ -387,6 +395,22 @@ def open_cancellation() -> RepeatedCancellation:
     assert task is not None
     anyio = _imported_anyio()
     return RepeatedCancellation(task) if anyio is None else _AnyioCancellation(task, anyio)
+
+
+def is_cancellation_due(task: asyncio.Task[Any]) -> bool:
+    """In a task: return whether its next wait is going to be cancelled."""
+    if task.cancelling():
+        scanner = _SCANNERS.get(id(task.get_loop()))
+        if getattr(task, "_must_cancel", False) or (scanner is not None and task in scanner.started):
+            return True
+    return anyio_seconds_left() <= 0
+
+
+def anyio_seconds_left() -> float:
+    """Return the time until an AnyIO scope cancels the current task: ``inf`` if none will."""
+    anyio = _imported_anyio()
+    deadline: float = inf if anyio is None else anyio.current_effective_deadline()
+    return inf if deadline == inf else deadline - asyncio.get_running_loop().time()
 
 
 @contextmanager

@@ -12,6 +12,7 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextvars import ContextVar
 from typing import Any
 
 import anyio
@@ -75,6 +76,12 @@ class Service:
 
     async def call(self, function: Callable[[], Awaitable[int]]) -> int:
         return await function()
+
+    async def increment(self) -> None:
+        self.count += 1
+
+    async def evaluate(self, function: Callable[[], object]) -> object:
+        return function()
 
     async def hang(self) -> None:
         await trio.sleep_forever()
@@ -742,3 +749,79 @@ async def test_client_does_not_keep_a_closed_loop_alive(service: Service, proxy:
     await anext(proxy)  # the Trio thread has then finished the first operation
     gc.collect()
     assert other_loop() is None
+
+
+async def assert_nothing_starts(service: Service, proxy: Any, cancel: Callable[[], object]) -> None:
+    """Make a call, a step and an entry, each after ``cancel``. Trio runs before the caller resumes."""
+    for start in (proxy.increment, proxy.__anext__, proxy.scope().__aenter__):
+        asyncio.get_running_loop().call_soon(wait_for_trio, service)
+        cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await start()
+    assert service.count == 0
+    assert not service.entered.is_set()
+
+
+@bridged
+async def test_task_with_a_pending_cancellation_starts_nothing(service: Service, proxy: Any) -> None:
+    async def cancelled() -> None:
+        await assert_nothing_starts(service, proxy, task.cancel)
+        await proxy.increment()  # asyncio lets the cleanup of a cancelled task wait
+
+    task = asyncio.create_task(cancelled())
+    await task
+    assert service.count == 1
+
+
+@only_with_anyio
+@bridged
+async def test_cancelled_anyio_scope_starts_nothing_outside_a_shield(service: Service, proxy: Any) -> None:
+    with anyio.CancelScope() as scope:
+        await assert_nothing_starts(service, proxy, scope.cancel)
+        with anyio.CancelScope(shield=True):
+            await proxy.increment()
+    assert service.count == 1
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_cleanup_in_a_lost_scope_starts_nothing(is_child: bool) -> None:
+    async def test(service: Service, proxy: Any) -> None:
+        async def work() -> None:
+            service.lose()
+            service.entered.clear()
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(TIMEOUT)
+            await assert_nothing_starts(service, proxy, lambda: None)
+
+        with pytest.raises(Lost):
+            async with proxy.scope():
+                await (asyncio.create_task(work()) if is_child else work())
+
+    bridged(test)()
+
+
+@bridged
+async def test_calls_share_a_trio_task_but_no_context_variables(service: Service, proxy: Any) -> None:
+    variable = ContextVar("variable", default=0)
+
+    def increment_variable() -> tuple[int, trio.lowlevel.Task]:
+        variable.set(variable.get() + 1)
+        return variable.get(), trio.lowlevel.current_task()
+
+    assert await proxy.evaluate(increment_variable) == await proxy.evaluate(increment_variable)
+
+
+@bridged
+async def test_late_cancellation_does_not_reach_the_next_call(service: Service, proxy: Any) -> None:
+    def block_trio() -> None:
+        service.entered.set()
+        block_until(service.may_release)
+
+    first = asyncio.create_task(proxy.evaluate(block_trio))
+    await asyncio.sleep(0)
+    block_until(service.entered)
+    second = asyncio.create_task(proxy.evaluate(lambda: "result"))
+    first.cancel()
+    await asyncio.sleep(0)
+    service.may_release.set()
+    assert await second == "result"
