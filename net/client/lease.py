@@ -1,4 +1,8 @@
-"""Scoped leases: the body runs only while the lease is alive, and its exit revokes the lease."""
+"""Scoped leases: the body runs only while the lease is alive, and its exit revokes the lease.
+
+A ``Lease`` has the loss state of its block, which every handle under it reads. Whatever detects a loss calls
+``record_loss``, which sets that state and cancels the body in one step.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,8 @@ class Lease:
         self._clock = clock
         self._alive = alive
         self._ended = False  # the body of its scope has ended
+        self._loss: LeaseLost | None = None  # the first one, of the lease or of its recipe's key
+        self._on_loss: list[Callable[[], object]] = []
 
     def __repr__(self) -> str:
         return f"<lease {self.id:x}, {self.remaining:.1f} of {self.ttl} s left>"
@@ -87,19 +93,45 @@ class Lease:
     @property
     def remaining(self) -> float:
         """The seconds for which the lease stays valid even without a renewal; 0 if it was lost or ended."""
-        if self._ended or self._alive.lost.is_set():
+        if self._ended or self._loss is not None:
             return 0.0
-        return max(0.0, self._alive.alive_until - self._clock.monotonic())
+        return seconds_until_expiry(self)
 
     @property
     def lost(self) -> bool:
-        """Whether the lease may have expired, or its scope has ended. Sends no request; thread-safe."""
-        return self.remaining == 0
+        """Whether its block has lost the lease or its key, or has ended. Sends no request; thread-safe."""
+        if self.remaining > 0:
+            return False
+        if not self._ended:
+            # A body that has blocked the loop sees the expiry first, and its next call must not be sent.
+            self._alive.check_deadline()
+        return True
 
     def check(self) -> None:
         """Raise ``LeaseLost`` if ``lost`` is true. Call it between the steps of blocking work."""
         if self.lost:
             raise LeaseLost(f"lease {self.id:x} was lost or released, with any lock that it held")
+
+
+def seconds_until_expiry(lease: Lease) -> float:
+    """Return the seconds for which the cluster certainly keeps ``lease``, even if its key was lost."""
+    if lease._alive.lost.is_set():
+        return 0.0
+    now = lease._clock.monotonic()  # before the deadline is read; see ``KeepAlive._attempt``
+    return max(0.0, lease._alive.alive_until - now)
+
+
+def record_loss(lease: Lease, error: LeaseLost) -> None:
+    """Make all handles of ``lease`` lost, and cancel their work. The block then raises ``error``."""
+    if lease._loss is None:
+        lease._loss = error
+        for cancel in lease._on_loss:
+            cancel()
+
+
+def cancel_on_loss(lease: Lease, cancel: Callable[[], object]) -> None:
+    """Make ``record_loss`` call ``cancel``."""
+    lease._on_loss.append(cancel)
 
 
 @asynccontextmanager
@@ -111,13 +143,16 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     check_ttl(ttl)
     await client.wait_for_application()
     granted, alive_until, latency = await _grant_with_deadline(client, ttl)
-    body_scope = trio.CancelScope()
-    keep_alive = KeepAlive(
-        client, granted.id, alive_until=alive_until, latency=latency, on_lost=body_scope.cancel
-    )
+
+    def on_lost() -> None:
+        cause = f"it was revoked, or not renewed within its {granted.ttl} s"
+        record_loss(lease, LeaseLost(f"lease {granted.id:x} was lost: {cause}"))
+
+    keep_alive = KeepAlive(client, granted.id, alive_until=alive_until, latency=latency, on_lost=on_lost)
     lease = Lease(granted.id, granted.ttl, client.world.clock, keep_alive)
     revocation: _Revocation | None = None  # a lost lease is not revoked
-    with body_scope:
+    with trio.CancelScope() as body_scope:
+        cancel_on_loss(lease, body_scope.cancel)
         try:
             async with keep_alive:
                 yield lease
@@ -128,10 +163,10 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
         # Only a normal exit gets here, so the second attempt delays no exception or cancellation.
         if revocation is _Revocation.TIMED_OUT and client.request_timeout > REVOKE_SECONDS:
             await _revoke_again(client, granted.id, keep_alive.alive_until)
-    if keep_alive.lost.is_set() or revocation is _Revocation.NOT_FOUND:
-        raise LeaseLost(
-            f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
-        )
+    if revocation is _Revocation.NOT_FOUND:
+        on_lost()
+    if lease._loss is not None:
+        raise lease._loss
 
 
 @asynccontextmanager

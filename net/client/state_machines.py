@@ -381,8 +381,7 @@ class NamedSubscription(Subscription[E]):
         self._since = since
         self._ttl = ttl
         self._after = None
-        self._held: LockHandle | None = None
-        self._was_cancelled = False  # the last turn ended with a cancellation, as it does after a loss
+        self._held: LockHandle | None = None  # of the current turn, or of the last one if that was lost
         self._turn: AbstractAsyncContextManager[None] | None = None
         self._delivered = 0  # the number of the last delivered event
         self._acknowledged = 0
@@ -418,7 +417,6 @@ class NamedSubscription(Subscription[E]):
         lock = WaitQueue(self._client, f"machine/{self._machine}/{pseudo_method_name(self._name)}")
         async with lock.hold(b"", self._ttl, None) as held:
             self._held = held
-            self._was_cancelled = False
             try:
                 try:
                     position = await self._change_subscription(rpc.SubscriptionRequest.OPEN, self._since)
@@ -426,11 +424,9 @@ class NamedSubscription(Subscription[E]):
                     raise LeaseLost(str(error)) from error
                 self._after = self._delivered = self._acknowledged = position
                 yield
-            except trio.Cancelled:
-                self._was_cancelled = True
-                raise
             finally:
-                self._held = None
+                if not held.lost:
+                    self._held = None
                 self._fetched.clear()
 
     async def __anext__(self) -> tuple[int, E]:
@@ -473,10 +469,10 @@ class NamedSubscription(Subscription[E]):
 
     def _require_turn(self) -> LockHandle:
         """Return the subscription's lock. Raise ``LeaseLost`` or ``RuntimeError`` outside a turn."""
-        if self._was_cancelled:  # with a bridge, the body can make a call before it learns of the loss
-            raise LeaseLost(f"this consumer of {self._name!r} has lost its turn")
         if self._held is None:
             raise RuntimeError("use a named subscription inside `async with db.subscribe(...) as events:`")
+        if self._turn is None:  # with a bridge, the body can make a call before it learns of the loss
+            raise LeaseLost(f"this consumer of {self._name!r} has lost its turn")
         return self._held
 
     async def _change_subscription(

@@ -136,7 +136,7 @@ class Mutex:
 
         try:
             await confirm_key(owner.client, owned)  # it may have been lost during the wait
-            async with in_background(raise_on_expiry), guard_key(owner.client, owned):
+            async with in_background(raise_on_expiry), guard_key(owner.client, owned, lease=None):
                 yield
         except LeaseLost as error:
             raise Failure(ERROR, message) from error

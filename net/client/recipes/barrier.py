@@ -43,7 +43,7 @@ async def open_barrier(
             handle = await enqueue_contender(client, prefix, lease, label)
         async with mirrors.open(mirror_key, create) as barrier:
             revision = await barrier.begin(handle)
-        async with guard_key(client, owned_key(handle)):
+        async with guard_key(client, owned_key(handle), lease):
             yield revision
         # The other parties see from the deletion that this one has finished.
         await client.txn((), [Delete(handle.key)], idempotent=True)

@@ -71,7 +71,7 @@ class LockHandle:
 
     @property
     def lost(self) -> bool:
-        """Whether ownership was lost or released, as far as the client knows. Sends no request."""
+        """Whether ownership was lost or released, as far as the client knows. No request; thread-safe."""
         return self.lease.lost
 
     def check(self) -> None:
@@ -171,8 +171,10 @@ class WaitQueue:
                 raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by another client")
             return held
 
-        client = self._client
-        async with hold_by_lease(client, ttl, acquire, until) as held, guard_key(client, owned_key(held)):
+        async with (
+            hold_by_lease(self._client, ttl, acquire, until) as held,
+            guard_key(self._client, owned_key(held), held.lease),
+        ):
             yield held
 
     async def _wait(self, held: LockHandle, wait: float | None) -> bool:

@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+
+import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.common.tasks import in_background
 from tercet.net.connections.backoff import Backoff
 
 from ..encoding import decode
-from ..lease import LeaseLost
+from ..lease import Lease, LeaseLost, record_loss
 from ..rpc.client import RpcClient
 from ..rpc.values import KeyValue
 
@@ -40,15 +41,28 @@ class OwnedKey:
 
 
 @asynccontextmanager
-async def guard_key(client: RpcClient, owned: OwnedKey) -> AsyncIterator[None]:
+async def guard_key(client: RpcClient, owned: OwnedKey, lease: Lease | None) -> AsyncIterator[None]:
     """Run the body while the key is owned. A normal exit proves that it was owned throughout.
+
+    Args:
+        lease: The block's lease, whose handles report the loss. None: the body has no handle.
 
     Raises:
         LeaseLost: The key was lost and the body was cancelled, or ``confirm_key`` failed after the body. An
             exception of the body takes precedence.
     """
-    async with in_background(partial(_raise_on_loss, client, owned)):
-        yield
+    # A thread or a shielded cleanup outlasts a cancellation from outside, and must still learn of a loss.
+    watching = trio.CancelScope(shield=True)
+
+    async def watch() -> None:
+        with watching:
+            await _raise_on_loss(client, owned, lease)
+
+    async with in_background(watch):
+        try:
+            yield
+        finally:
+            watching.cancel()
     await confirm_key(client, owned)  # the body may have blocked the event loop, or outrun the watch
 
 
@@ -98,6 +112,8 @@ async def watch_while(
             revision = result.header.revision
 
 
-async def _raise_on_loss(client: RpcClient, owned: OwnedKey) -> None:
+async def _raise_on_loss(client: RpcClient, owned: OwnedKey, lease: Lease | None) -> None:
     await watch_while(client, owned.key, owned.create_revision, owned.ttl, owned.matches)
+    if lease is not None:
+        record_loss(lease, owned.lost())
     raise owned.lost()

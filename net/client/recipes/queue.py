@@ -108,7 +108,7 @@ class Queue(Generic[AnyStr]):
             LeaseLost: The claim or its lease was lost. Another worker may get the job.
         """
         async with hold_by_lease(self._client, ttl, self._claim) as job:
-            async with guard_key(self._client, owned_key(job)):
+            async with guard_key(self._client, owned_key(job), job.lease):
                 yield job
             await self._remove(job)
 

@@ -170,6 +170,7 @@ class KeepAlive:
         self._client = client
         self._nursery_manager = trio.open_nursery()
         self._nursery: trio.Nursery | None = None
+        self._loop = trio.lowlevel.current_trio_token()
         self._on_lost = on_lost
         self._ttl = 0.0  # 0: renew immediately
         self._latencies = deque([latency], maxlen=2)  # of the last successful requests, in seconds
@@ -190,14 +191,19 @@ class KeepAlive:
     async def __aexit__(self, *error: Any) -> bool:
         assert self._nursery is not None
         self._client.on_restore.remove(self._on_restore)
-        if self._client.world.clock.monotonic() >= self.alive_until:
-            self._mark_lost()
+        self.check_deadline()
         # ``on_lost`` may just have cancelled the body, and that must not replace the body's own exception.
         self._nursery.cancel_scope.shield = True
         self._nursery.cancel_scope.cancel()
         # Let the body's exception propagate unchanged, without an exception group.
         await self._nursery_manager.__aexit__(None, None, None)
         return False
+
+    def check_deadline(self) -> None:
+        """Set ``lost`` if the deadline has passed. On another thread, leave that to the renewing task."""
+        is_on_own_loop = trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._loop
+        if is_on_own_loop and self._client.world.clock.monotonic() >= self.alive_until:
+            self._mark_lost()
 
     async def _run(self) -> None:
         with self._renewing:
@@ -280,5 +286,11 @@ class KeepAlive:
             return
         self._ttl = float(ttl)
         self._latencies.append(clock.monotonic() - requested_at)
+        previous_deadline = self.alive_until
         self.alive_until = trusted_until(requested_at, ttl)
+        # A thread may have seen that deadline pass and abandoned its work, so a late response must not undo
+        # the loss. Reading the clock after the update covers every thread that has read the previous value.
+        if clock.monotonic() >= previous_deadline:
+            self._renewing.cancel()
+            self._mark_lost()
         attempts.cancel()

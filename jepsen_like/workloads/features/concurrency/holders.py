@@ -9,7 +9,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
 from tercet.jepsen_like.history.format import Operation
-from tercet.net.client.lease import LeaseLost
+from tercet.net.client.lease import LeaseLost, seconds_until_expiry
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import Delete, Put
 from tercet.sim.objects import ObjectId
@@ -132,7 +132,7 @@ class Holder(Generic[Handle]):
                 yield
         finally:
             self.is_inside = False
-            self._lease_valid_until = self._feature.clock.monotonic() + handle.lease.remaining
+            self._lease_valid_until = self._feature.clock.monotonic() + seconds_until_expiry(handle.lease)
 
     def _key_and_lease(self) -> list[ObjectId]:
         assert self.handle is not None

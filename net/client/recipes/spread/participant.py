@@ -25,7 +25,7 @@ from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.tasks import in_background
 
 from ...encoding import encode
-from ...lease import Lease, LeaseLost, check_ttl, first_write, open_lease
+from ...lease import Lease, LeaseLost, cancel_on_loss, check_ttl, first_write, open_lease
 from ...observe import is_transient
 from ...rpc.client import RpcClient
 from ...rpc.errors import ClusterMismatch
@@ -184,6 +184,7 @@ class Participant:
         self._claims = {}
         self._settles_at = self._clock.monotonic() + lease.ttl
         self._withdrawal = Reason.LEFT if self._is_leaving else None
+        cancel_on_loss(lease, partial(self._withdraw, Reason.LEASE_ENDED))
         async with in_background(partial(self._follow_assignment, lease)):
             try:
                 await self._wait_until(lambda: self._withdrawal is not None)

@@ -1,0 +1,111 @@
+"""``held.lost``, ``held.check()`` and the cancellation of the body agree, in every client and thread."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import anyio
+import pytest
+import trio
+
+import tercet
+from tercet.sim.world.host import CURRENT_PROCESS
+
+#: Seconds; long, so that no expiry explains the loss of a key.
+TTL = 60
+RECIPES: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda db: db.lock("x", ttl=TTL),
+    "semaphore": lambda db: db.semaphore("x", 2, ttl=TTL),
+    "election": lambda db: db.election("x").campaign("me", ttl=TTL),
+    "job": lambda db: db.queue("x").take(ttl=TTL),
+}
+
+
+def run(program: Callable[[], object]) -> None:
+    """Run ``program`` on a host, and check that it has not written the key "stale"."""
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db:
+            await db.queue("x").put("job")
+            await world.run_clients(program)
+            await trio.sleep(1)
+            assert await db.get("stale") is None
+
+    tercet.SimulatedWorld(1, members=1, clients=1).run(test)
+
+
+def evict_and_notice(held: tercet.LockHandle) -> None:
+    assert not held.lost
+    with tercet.connect_sync() as operator:
+        operator.delete(held.key)
+    time.sleep(0.5)
+    assert (held.lost, held.lease.lost) == (True, True)
+    with pytest.raises(tercet.LeaseLost):
+        held.check()
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+@pytest.mark.parametrize("client", ["trio", "asyncio", "sync"])
+def test_thread_notices_a_deleted_key(recipe: str, client: str) -> None:
+    async def hold() -> None:
+        to_thread: Any = trio.to_thread if client == "trio" else anyio.to_thread
+        async with tercet.connect() as db:
+            with pytest.raises(tercet.LeaseLost, match="was deleted"):
+                async with RECIPES[recipe](db) as held:
+                    await to_thread.run_sync(evict_and_notice, held)
+                    await db.put("stale", "")
+
+    def hold_on_asyncio() -> None:
+        asyncio.run(hold())
+
+    def hold_blocking() -> None:
+        with tercet.connect_sync() as db, pytest.raises(tercet.LeaseLost), RECIPES[recipe](db) as held:
+            evict_and_notice(held)
+            db.put("stale", "")
+
+    programs: dict[str, Any] = {"trio": hold, "asyncio": hold_on_asyncio, "sync": hold_blocking}
+    run(programs[client])
+
+
+def test_cleanup_after_an_outer_cancellation_notices_a_deleted_key() -> None:
+    async def hold() -> None:
+        async with tercet.connect() as db:
+            with trio.CancelScope() as outer, suppress(tercet.LeaseLost):
+                async with db.lock("x", ttl=TTL) as held:
+                    outer.cancel()
+                    with trio.CancelScope(shield=True):
+                        await trio.to_thread.run_sync(evict_and_notice, held)
+
+    run(hold)
+
+
+async def block_until_lost(db: tercet.Client, held: tercet.LockHandle | tercet.Lease) -> None:
+    try:
+        CURRENT_PROCESS.get().host.stall(5_000_000_000)  # no task of the client can notice the expiry
+        held.check()
+    finally:
+        await db.put("stale", "")
+
+
+@pytest.mark.parametrize("kind", ["lease", "lock"])
+def test_body_is_cancelled_once_it_has_seen_an_expiry(kind: str) -> None:
+    async def hold() -> None:
+        async with tercet.connect() as db:
+            with pytest.raises(tercet.LeaseLost):
+                async with db.lease(ttl=5) if kind == "lease" else db.lock("x", ttl=5) as held:
+                    await block_until_lost(db, held)
+            await trio.sleep(1)
+
+    run(hold)
+
+
+def test_spread_task_is_cancelled_once_it_has_seen_an_expiry() -> None:
+    async def hold() -> None:
+        async with tercet.connect() as db, db.spread("x", ["a"], lambda _, held: block_until_lost(db, held)):
+            await trio.sleep(7)
+
+    run(hold)
