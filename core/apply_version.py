@@ -24,8 +24,10 @@ from .rpc_errors import RpcRejected, Status, undecodable
 
 #: The version of an empty log, and of data imported from etcd.
 INITIAL: Final = 4
+#: A follower may forward a batch of commands in which each has its own idempotency key and lock.
+BATCHED_OPTIONS: Final = 5
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, INITIAL + 1)
+SUPPORTED: Final = range(INITIAL, BATCHED_OPTIONS + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {}

@@ -89,7 +89,7 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
 
 async def _send_without_session(
     self: CommandSender, command: tuple[str, str], arguments: str, session_id: int, sequence: int,
-    deadline: float, unknown_outcome: TercetError | None, options: Any,
+    deadline: float, unknown_outcome: TercetError | None, batch: bool,
 ) -> Any:  # fmt: skip
     """Send the retry of a command with an unknown outcome without its session."""
     return await _send(
@@ -100,7 +100,7 @@ async def _send_without_session(
         sequence,
         deadline,
         unknown_outcome,
-        options,
+        batch,
     )
 
 

@@ -125,8 +125,8 @@ def _send_by_name(
     if options is not None and options.serializable:
         # The cluster rejects a command with this option, so a retry needs no session.
         return client.commands.query((machine, method), arguments, options)
-    # The method may be a command or a query. A batch would give a query a needless log entry.
-    return client.commands.call((machine, method), arguments, options, batch=False)
+    # Without a key or a lock, the method may be a query. A batch would give that a needless log entry.
+    return client.commands.call((machine, method), arguments, options, batch=options is not None)
 
 
 def _decode_result(method: Method[..., Any] | str, result_json: str) -> Any:

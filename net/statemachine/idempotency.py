@@ -28,7 +28,6 @@ from tercet.core.rpc_errors import Status
 
 from .errors import Failure, outcome_size
 from .layout import PendingRows
-from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
 
 #: A key expires this much replicated time after its first use.
@@ -75,13 +74,13 @@ class _Record(msgspec.Struct, array_like=True):
 class KeyedCall:
     """The hashes that identify a call with an idempotency key."""
 
-    def __init__(self, user: str, key: str, calls: Calls) -> None:
-        """Hash the call in ``calls``. A request with the idempotency key ``key`` has only one call."""
+    def __init__(self, user: str, key: str, method: str, arguments: str) -> None:
+        """Hash a call with the idempotency key ``key``. The ``arguments`` are JSON."""
         self.user_hash = _hash(user.encode())
         self.index_key = _hash(self.user_hash + key.encode())  # the key of its row in the index
         self.key = key  # for messages
-        self.method = calls.method
-        self.arguments_hash = _hash(_canonical_json(calls.arguments[0]))
+        self.method = method
+        self.arguments_hash = _hash(_canonical_json(arguments))
 
 
 class IdempotencyKeys:

@@ -33,17 +33,6 @@ class Action(IntEnum):
     CANCEL_TIMERS = 5
 
 
-class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Consecutive calls of one method. The fields are those of ``tercetpb.Calls``."""
-
-    machine: str
-    method: str
-    arguments: list[str]
-    session: int = 0
-    sequences: list[int] = []
-    first_pending: int = 0
-
-
 class SubscriptionChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A change of a named subscription. The fields are those of ``tercetpb.SubscriptionRequest``."""
 
@@ -53,13 +42,26 @@ class SubscriptionChange(msgspec.Struct, frozen=True, array_like=True, gc=False)
 
 
 class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The options of a request with a single call. The fields are those of ``tercetpb.CallRequest``."""
+    """The options of one call. The fields are those of ``tercetpb.CallRequest``."""
 
     held: Fence | None = None
     idempotency_key: str = ""
     serializable: bool = False
     #: Takes the place of the method. Its result is the position of the subscription.
     subscription: SubscriptionChange | None = None
+
+
+class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive calls of one method. The fields are those of ``tercetpb.Calls``."""
+
+    machine: str
+    method: str
+    arguments: list[str]
+    session: int = 0
+    sequences: list[int] = []
+    first_pending: int = 0
+    #: Empty until the apply version ``BATCHED_OPTIONS`` is active, because an older leader would ignore it.
+    options: list[Options] = []
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -70,12 +72,15 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size: int  # an estimate of its memory, in bytes
     action: Action = Action.CALL
     message: bytes = b""
-    options: Options | None = None
+    options: Options | None = None  # of a request with a single call; every build reads them
 
-    @property
-    def has_idempotency_key(self) -> bool:
-        """Whether its call has such a key, or it opens a session for a call that has one."""
-        return self.options is not None and bool(self.options.idempotency_key)
+    def options_of(self, calls: Calls) -> list[Options]:
+        """Return the options of each call in one of the ``groups``; an empty list if none has any."""
+        return calls.options if self.options is None else [self.options]
+
+    def locks(self) -> list[Fence]:
+        """Return the lock of each call that requires one."""
+        return [options.held for calls in self.groups for options in self.options_of(calls) if options.held]
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):

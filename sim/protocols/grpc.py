@@ -238,7 +238,7 @@ def _describe_request(path: str, message: _Message) -> Exchange:
         exchange.lease = request.ID
     elif name in ("Call", "CallMany"):
         # A method is code, and not one of many keys. So it is no subject, which may become a wildcard.
-        calls = [request] if name == "Call" else request.calls
+        calls = [request] if name == "Call" else (request.calls or request.calls_with_options)
         exchange.pattern = " ".join(["Call", *sorted(f"{call.machine}.{call.method}" for call in calls)])
         exchange.subject = ""
         is_query = name == "Call" and not request.session.id and not request.idempotency_key

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import trio
 
 import tercet
 from tercet.core import __version__
@@ -38,6 +39,29 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def connect(*members: Member) -> tercet.SyncClient:
     return tercet.connect_sync([member.endpoint for member in members], timeout=TIMEOUT)
+
+
+async def sell_with_options(endpoint: str, item: str) -> int:
+    """Sell an item once, by concurrent calls that have one idempotency key or a lost lock."""
+    numbers = set()
+
+    async def sell_with_key() -> None:
+        numbers.add(await db.call(Shop.sell, item, idempotency_key=item))
+
+    async def sell_with_lost_lock() -> None:
+        with pytest.raises(tercet.Conflict):
+            await db.call(Shop.sell, item, held=tercet.LockHandle(b"missing", 1, lease))
+
+    async with (
+        tercet.connect(endpoint, timeout=TIMEOUT) as db,
+        db.lease(60) as lease,
+        trio.open_nursery() as nursery,
+    ):
+        for _ in range(5):
+            nursery.start_soon(sell_with_key)
+            nursery.start_soon(sell_with_lost_lock)
+    assert len(numbers) == 1, "a member has ignored an idempotency key"
+    return numbers.pop()
 
 
 class MixedCluster(Cluster):
@@ -104,7 +128,7 @@ class MixedCluster(Cluster):
         for member in self.members:
             with connect(member) as db:
                 item = f"through {member.name} after {len(self.sales)}"
-                self.sales[item] = db.call(Shop.sell, item)
+                self.sales[item] = trio.run(sell_with_options, member.endpoint, item)
                 acknowledged = self.sales.copy()
                 numbers = db.call(Shop.numbers)
                 assert acknowledged.items() <= numbers.items()

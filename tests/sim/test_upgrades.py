@@ -50,11 +50,13 @@ class Upgrade:
         await client.put(b"key", b"commit")
         await self.sim.sleep(1.0)
 
-    def run(self, body: Callable[[RpcClient], Awaitable[None]], expects: Expected = ()) -> None:
+    def run(
+        self, body: Callable[[RpcClient], Awaitable[None]], expects: Expected = (), active: int = OLD
+    ) -> None:
         async def main() -> None:
             self.sim.adopt("app")
             async with self.cluster.client("app") as client:
-                assert await self.settled_versions() == {OLD}
+                assert await self.settled_versions() == {active}
                 await body(client)
 
         run_checked(self.simulation, main, expects=expects)
@@ -134,7 +136,7 @@ def test_limit_below_the_oldest_supported_version_blocks_the_activation(
     async def body(client: RpcClient) -> None:
         await client.put(b"key", b"value")
 
-    upgrade.run(body)
+    upgrade.run(body, active=apply_version.INITIAL)
 
 
 def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:

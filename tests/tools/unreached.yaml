@@ -117,7 +117,7 @@ net/server/machines/leader.py:
   Leader._admit: A request must expire or lose an earlier entry while it is queued on a member that still leads, which is rare.
   Leader._evaluate: A call must be the first write to exceed the quota, which few runs draw.
   Leader._retire_evaluator: A schema must change while a partly evaluated request waits, which is rare.
-  Leader._check_lock: The leader must apply slowly right after a lock was created, which few runs draw.
+  Leader._check_locks: The leader must apply slowly right after a lock was created, which few runs draw.
 net/server/machines/queries.py:
   Queries._requeue_with_memory: A client must give up while its result waits for memory, which is rare.
 net/server/machines/router.py:

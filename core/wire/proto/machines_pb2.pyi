@@ -164,19 +164,30 @@ Global___CallResponse: _TypeAlias = CallResponse  # noqa: Y015
 
 @_typing.final
 class CallManyRequest(_message.Message):
+    """Exactly one of the fields is set."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CALLS_FIELD_NUMBER: _builtins.int
+    CALLS_WITH_OPTIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Calls]: ...
+    @_builtins.property
+    def calls_with_options(self) -> _containers.RepeatedCompositeFieldContainer[Global___Calls]:
+        """All calls, if any of them has options. A member that would ignore the options does not know this field either,
+        and rejects the request as empty (INVALID_ARGUMENT). Other members reject it until apply version 5 is active
+        (FAILED_PRECONDITION). After either error, send each command with Call.
+        """
+
     def __init__(
         self,
         *,
         calls: _abc.Iterable[Global___Calls] | None = ...,
+        calls_with_options: _abc.Iterable[Global___Calls] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "calls_with_options", b"calls_with_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -192,6 +203,7 @@ class Calls(_message.Message):
     METHOD_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     method: _builtins.str
     @_builtins.property
@@ -200,6 +212,10 @@ class Calls(_message.Message):
 
     @_builtins.property
     def session(self) -> Global___Session: ...
+    @_builtins.property
+    def options(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallRequest]:
+        """Only in calls_with_options: none, or one per call. Only held, idempotency_key and serializable are read."""
+
     def __init__(
         self,
         *,
@@ -207,10 +223,11 @@ class Calls(_message.Message):
         method: _builtins.str = ...,
         arguments: _abc.Iterable[_builtins.str] | None = ...,
         session: Global___Session | None = ...,
+        options: _abc.Iterable[Global___CallRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "machine", b"machine", "method", b"method", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "machine", b"machine", "method", b"method", "options", b"options", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,9 @@ as concurrency rises. Its calls share a session and a timeout, so retries form b
 Batching affects only latency. Each call has its own result or error, and cancelling one call does not affect
 the others. A rejected batch has no effect; if a single call may be the cause, each call is retried
 individually. If the outcome of a batch is unknown, so is the outcome of every call in it.
+
+Each call has its own idempotency key and lock. A cluster with a member that would ignore them in a batch
+rejects that batch (see ``CallManyRequest``), so its calls are retried individually too.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ CALL: Final = "/tercetpb.Machines/Call"
 CALL_MANY: Final = "/tercetpb.Machines/CallMany"
 OPEN_SESSION: Final = "/tercetpb.Machines/OpenSession"
 
-#: Limits of a batch: calls, and bytes of arguments plus expected results. A larger call is not batched.
+#: Limits of a batch: calls, and bytes of calls plus expected results. A larger call is not batched.
 BATCH_CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
 #: The initial estimate of a result's size. The leader holds all results of a batch in memory together.
@@ -55,6 +58,8 @@ YIELD_TO_CALLERS: Final = ContextVar[Callable[[], Awaitable[None]] | None]("yiel
 _PER_CALL_CODES: Final = (
     Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION,
 )  # fmt: skip
+
+_NO_OPTIONS: Final = rpc.CallRequest()
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -83,13 +88,14 @@ class ClientSession:
 
     def __init__(self) -> None:
         self.id = 0  # of the open session; 0: none
-        self.pending: dict[int, None] = {}  # the commands in flight, in ascending order
+        #: The commands in flight, in ascending order, each with the options that all its attempts carry.
+        self.pending: dict[int, rpc.CallRequest | None] = {}
         self._last_sequence = 0
 
-    def begin(self) -> int:
+    def begin(self, options: rpc.CallRequest | None = None) -> int:
         """Return the sequence number of a new command. The caller removes it from ``pending`` at its end."""
         self._last_sequence += 1
-        self.pending[self._last_sequence] = None
+        self.pending[self._last_sequence] = options
         return self._last_sequence
 
     def identify(self, message: rpc.Session, session_id: int, sequences: list[int]) -> None:
@@ -110,7 +116,7 @@ class _Batch:
         #: The arguments of each call, by (machine, method) and then by sequence number.
         self.calls: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
         self.call_count = 0  # including the calls that were cancelled
-        self.size = 0  # of the arguments and the expected results, in bytes
+        self.size = 0  # of the arguments, the options and the expected results, in bytes
         self.result_bytes = 0  # per call, in the response
         self.deadline = deadline  # the deadline of all calls, in monotonic seconds
         self.timeout = timeout  # in seconds, from its creation
@@ -127,7 +133,6 @@ class _Batch:
         """Add a call."""
         self.call_count += 1
         self.calls[command][sequence] = arguments
-        self.size += len(arguments)
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
 
     def leave(self, command: tuple[str, str], sequence: int) -> None:
@@ -168,15 +173,22 @@ class _Batch:
         [(machine, method)] = self.calls
         [(sequence, arguments)] = self.calls[machine, method].items()
         message = rpc.CallRequest(machine=machine, method=method, arguments=arguments, inline_failure=True)
+        if options := self._session.pending[sequence]:
+            message.MergeFrom(options)
         self._session.identify(message.session, self.session_id, [sequence])
         return message
 
     def _call_many_request(self) -> rpc.CallManyRequest:
         """Return the request for several calls, with one group for each command."""
         message = rpc.CallManyRequest()
+        options = self._session.pending
+        has_options = any(any(map(options.get, sequences)) for sequences in self.calls.values())
+        groups = message.calls_with_options if has_options else message.calls
         for (machine, method), arguments_by_sequence in self.calls.items():
             arguments = list(arguments_by_sequence.values())
-            group = message.calls.add(machine=machine, method=method, arguments=arguments)
+            group = groups.add(machine=machine, method=method, arguments=arguments)
+            if has_options:
+                group.options.extend([options[sequence] or _NO_OPTIONS for sequence in arguments_by_sequence])
             self._session.identify(group.session, self.session_id, list(arguments_by_sequence))
         return message
 
@@ -279,7 +291,9 @@ class CallBatcher:
         Raises:
             RpcError, ConnectionLost, NotProcessed, RequestTimedOut: As for an individual call.
         """
-        if len(arguments) > BYTES_MAX:
+        options = session.pending[sequence]
+        size = len(arguments) + (options.ByteSize() if options else 0)
+        if size > BYTES_MAX:
             return None
         batch = self._open_batches.get((session_id, timeout))
         is_first = batch is None
@@ -287,7 +301,7 @@ class CallBatcher:
             batch = _Batch(self._clock.monotonic() + timeout, timeout, session, session_id)
             self._open_batches[session_id, timeout] = batch
         batch.join(command, sequence, arguments, metadata)
-        batch.size += self._result_bytes  # an estimate of this call's result, to bound the response too
+        batch.size += size + self._result_bytes  # with an estimate of the result, to bound the response too
 
         try:
             if is_first:

@@ -96,7 +96,7 @@ _HEXADECIMAL_FIELDS: Final = ("ID", "memberID", "targetID", "lease")  # as ``etc
 _SHOWN_FIELDS: Final = frozenset({
     *_HEXADECIMAL_FIELDS, "TTL", "revision", "name", "user", "role", "perm", "permType", "key", "range_end",
     "leader", "peerURLs", "isLearner", "action", "alarm", "version", "target", "machine", "method", "calls",
-    "kind", "source", "cancel",
+    "kind", "source", "cancel", "calls_with_options",
 })  # fmt: skip
 
 #: The errors whose text is constant.
@@ -215,10 +215,11 @@ def summarize_batch(message: bytes) -> Iterator[Summary]:
         request = machines_pb2.CallManyRequest.FromString(message)
     except DecodeError:
         request = machines_pb2.CallManyRequest()
-    if not request.calls:
+    groups = request.calls or request.calls_with_options
+    if not groups:
         yield Summary("CallMany", [], {})
     # A request with more groups is invalid, but it may be cancelled before it is rejected.
-    for group in request.calls[:CALLS_MAX]:
+    for group in groups[:CALLS_MAX]:
         yield Summary("CallMany", [], {**_details_of(group), "commands": len(group.arguments)})
 
 

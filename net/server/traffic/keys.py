@@ -24,6 +24,7 @@ _NESTING_MAX: Final = 4
 
 _TXN: Final = "/etcdserverpb.KV/Txn"
 _MACHINES: Final = "/tercetpb.Machines/"
+_CALL_MANY: Final = _MACHINES + "CallMany"
 #: By method, the field numbers that lead to the key or to the name of the lock, election or state machine.
 _KEY_FIELDS: Final[Mapping[str, tuple[int, ...]]] = {
     "/etcdserverpb.KV/Range": (1,),
@@ -39,11 +40,13 @@ _KEY_FIELDS: Final[Mapping[str, tuple[int, ...]]] = {
     "/v3electionpb.Election/Proclaim": (1, 1),
     "/v3electionpb.Election/Resign": (1, 1),
     _MACHINES + "Call": (1,),
-    _MACHINES + "CallMany": (2, 1),
+    _CALL_MANY: (1,),  # in its first group
     _MACHINES + "Events": (1,),
     _MACHINES + "Export": (1,),
     _MACHINES + "TableKeys": (1,),
 }
+_CALLS: Final = 2  # of a CallManyRequest
+_CALLS_WITH_OPTIONS: Final = 3
 _COMPARE: Final = 1  # of a TxnRequest; its other fields are operations
 _COMPARE_KEY: Final = 3
 _NESTED_TXN: Final = 4  # of a RequestOp; its other fields are requests with a key
@@ -69,6 +72,8 @@ def key_of(path: str, request: bytes, rng: Random) -> bytes:
     numbers = _KEY_FIELDS.get(path)
     if numbers is None:
         return b""
+    if path == _CALL_MANY:
+        field = _first_field(field, _CALLS) or _first_field(field, _CALLS_WITH_OPTIONS)
     for number in numbers:
         field = _first_field(field, number)
     key = bytes(field[:KEY_BYTES_MAX])

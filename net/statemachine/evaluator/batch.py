@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+from tercet.core.machine_rows import Fence
+
 from ..call_log import CallLog
 from ..crash_guard import Evidence
 from ..definition import Definition
@@ -19,8 +21,8 @@ class Progress:
     """A request and the outcomes so far. A long request spans several entries."""
 
     __slots__ = (
-        "has_lost_lock",
         "is_complete",
+        "lock_failures",
         "outcomes",
         "request",
         "result_bytes",
@@ -37,8 +39,8 @@ class Progress:
         # Set by the leader if it holds too many unsent results, or if the request is overdue. The remaining
         # calls then fail with this, without running.
         self.skip_reason: Failure | None = None
-        # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
-        self.has_lost_lock = False
+        # Set by the leader: for each lock (``Options.held``) that is not held, the failure of its calls.
+        self.lock_failures: dict[Fence, Failure] = {}
 
 
 class Batch(msgspec.Struct):

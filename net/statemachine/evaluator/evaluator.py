@@ -16,7 +16,7 @@ from ..call_log import UserCodeJob
 from ..compatibility import contents_of, why_unreadable
 from ..crash_guard import GIVEN_UP, CrashGuard
 from ..definition import Definition
-from ..errors import NOT_HELD, Failure
+from ..errors import Failure
 from ..fingerprints import background_fingerprint
 from ..idempotency import IdempotencyKeys
 from ..layout import Time
@@ -291,9 +291,9 @@ class Evaluator:
         The request may require a lock (``options.held``). It fails if the caller has already lost that lock.
         """
         assert options.subscription is not None
-        if progress.has_lost_lock:
-            return NOT_HELD
         if options.held is not None:
+            if options.held in progress.lock_failures:
+                return progress.lock_failures[options.held]
             # The caller may still lose the lock before the entry is applied. The entry then has no effect.
             self._entry.add_fence(batch, options.held)
         machine = progress.request.groups[0].machine

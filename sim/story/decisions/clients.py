@@ -223,7 +223,7 @@ def _command_retry(
     sequence: int,
     deadline: float,
     unknown_outcome: Exception | None,
-    options: object,
+    batch: bool,
 ) -> Description:
     """Describe a command that the client sends again after an attempt with an unknown outcome."""
     machine, method = command

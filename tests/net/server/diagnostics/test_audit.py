@@ -342,7 +342,8 @@ def test_commands_of_state_machines_are_logged_without_arguments_or_error_texts(
     with_cluster(test, options={"machines": (definition_of(Vault),), "audit_log": PATH})
 
 
-def test_batch_has_a_line_for_each_group_unless_it_is_rejected() -> None:
+@pytest.mark.parametrize("field", ["calls", "calls_with_options"])
+def test_batch_has_a_line_for_each_group_unless_it_is_rejected(field: str) -> None:
     async def test(setting: ClusterEnv) -> None:
         groups = [
             machines_pb2.Calls(machine="vault", method="keep", arguments=[json.dumps([SECRET])] * count)
@@ -350,9 +351,10 @@ def test_batch_has_a_line_for_each_group_unless_it_is_rejected() -> None:
         ]
         async with setting.connect() as db:
             await db.call(Vault.read)
+            await trio.sleep(1)  # the leader activates the newest apply version
             for calls in (groups, groups * 100, []):
                 await send(
-                    db._client, "/tercetpb.Machines/CallMany", machines_pb2.CallManyRequest(calls=calls)
+                    db._client, "/tercetpb.Machines/CallMany", machines_pb2.CallManyRequest(**{field: calls})
                 )
         *served, too_large, empty = await Audit(setting.sim).new_lines()
         assert [line["details"] for line in served] == [
