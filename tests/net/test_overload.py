@@ -144,10 +144,9 @@ def test_overloaded_embedded_member_keeps_its_goodput(method: str) -> None:
 
 
 @pytest.mark.usefixtures("slow_calls")
-@pytest.mark.parametrize("unlimited", [4, 256])
-def test_burst_that_fits_into_the_timeout_succeeds(unlimited: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "_UNLIMITED_COMMANDS", unlimited)
-    monkeypatch.setattr(window, "INITIAL_CALLS", 16)
+@pytest.mark.parametrize("limit", [20, 256])
+def test_burst_that_fits_into_the_timeout_succeeds(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "CALLS_MAX", limit)
 
     async def test(env: ClusterEnv) -> None:
         async with env.connect() as db:
@@ -174,7 +173,7 @@ def test_leader_does_not_start_cancelled_commands() -> None:
 @pytest.mark.costly
 def test_client_keeps_the_excess_of_an_overload_from_its_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """The member takes 100 puts per second in order, as if the others were in its socket buffer."""
-    monkeypatch.setattr(window, "INITIAL_CALLS", 64)
+    monkeypatch.setattr(window, "CALLS_MAX", 64)
     unread: list[tuple[Any, ...]] = []
     write = KvService._write
     monkeypatch.setattr(KvService, "_write", lambda *arguments, **_: unread.append(arguments))
@@ -191,8 +190,9 @@ def test_client_keeps_the_excess_of_an_overload_from_its_member(monkeypatch: pyt
             nursery.start_soon(serve)
             errors = await offer(lambda number: db.put("key", str(number)), 3000, rate=300, burst=15)
             nursery.cancel_scope.cancel()
-        assert errors[-900:].count(None) >= 270
-        assert all(isinstance(error, tercet.Unavailable | None) for error in errors[-900:])
+        steady = errors[1500:2400]
+        assert steady.count(None) >= 270
+        assert all(isinstance(error, tercet.Unavailable | None) for error in steady)
 
     with_cluster(test)
 
@@ -335,6 +335,21 @@ def test_subscribers_at_one_position_share_a_poll(requests: Counter[str]) -> Non
                 await follow(db, 1)
             assert not any(await offer(lambda order: db.call(Orders.place, order), 5, rate=10))
         assert requests["Events"] == 5
+
+    with_orders(test, members=1)
+
+
+def test_long_poll_takes_no_place_in_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(window, "CALLS_MAX", 1)
+
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db, trio.open_nursery() as nursery:
+            await db.call(Orders.place, 1)
+            nursery.start_soon(db.subscribe(Orders, Placed, since=1).__anext__)
+            await trio.sleep(0.1)
+            with trio.fail_after(0.1):
+                await anext(db.subscribe(Orders, Placed, since=0))
+            nursery.cancel_scope.cancel()
 
     with_orders(test, members=1)
 

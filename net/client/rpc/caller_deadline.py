@@ -40,6 +40,13 @@ def begin_attempt(clock: Clock, retry: RetryState, seconds_left: float) -> float
     return rounded_timeout(retry.caller_timeout)
 
 
+def is_expiry(error: TercetError) -> bool:
+    """Return whether a request can get this error because it has waited too long."""
+    if isinstance(error, RpcError):
+        return error.code == Status.DEADLINE_EXCEEDED or error in (NOT_STARTED, TIMEOUT, TOO_MANY_REQUESTS)
+    return isinstance(error, RequestTimedOut)
+
+
 async def wait_for_cancellation(
     clock: Clock, error: TercetError, sent_at: float, timeout: float | None
 ) -> bool:
@@ -54,14 +61,9 @@ async def wait_for_cancellation(
     """
     if timeout is None:
         return False
-    is_expiry = (
-        isinstance(error, RequestTimedOut)
-        or error in (NOT_STARTED, TIMEOUT, TOO_MANY_REQUESTS)
-        or (isinstance(error, RpcError) and error.code == Status.DEADLINE_EXCEEDED)
-    )
     seconds_left = sent_at + timeout - clock.monotonic()
     # A member sends these errors also if a queue is full, or if its own timeout is shorter.
-    if is_expiry and seconds_left <= timeout / 2 + _ROUNDING_SECONDS:
+    if is_expiry(error) and seconds_left <= timeout / 2 + _ROUNDING_SECONDS:
         await clock.sleep(max(0.0, seconds_left) + _ROUNDING_SECONDS)
         return True
     if seconds_left <= 0:

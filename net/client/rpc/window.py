@@ -1,48 +1,44 @@
-"""Congestion control: a limit on the calls of one method that a connection carries at a time.
+"""A constant limit on the calls of one method that a connection carries at a time.
 
 Without it, the calls of an overload would wait in socket buffers. The member would read each one after its
 caller has given up, and rejecting a put costs a member almost as much as serving it. So the excess waits in
-the client, which sends only the calls that can still finish in time.
+the client.
 
-The limit follows the latency. It shrinks if responses take nearly as long as the timeout,
-and grows while they are fast and calls wait. Thus many clients keep a member busy, but not late.
-
-Waiting absorbs a burst or an election. But once a call has waited beyond its start deadline, the
-overload is a lasting one. Calls beyond the limit then fail immediately, which costs the program least.
+Waiting calls are sent in order, which absorbs a burst or an election. In a lasting overload, that order would
+send each call just before its deadline. So the newest call goes first while the oldest has used half of its
+time (adaptive LIFO: Maurer, "Fail at Scale", 2015).
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass
-from math import inf
 from typing import Final
 
 import trio
 
-from tercet.net.common.deadlines import start_deadline
+from tercet.net.common.deadlines import WAIT_SHARE
 from tercet.net.world import Clock
 
 from .errors import NotProcessed, NotSent
 
-INITIAL_CALLS: Final = 256
-CALLS_MIN: Final = 16
+#: Even a slow member serves this many calls per second, so it can finish a full window within the timeout.
+CALLS_PER_SECOND: Final = 200
 CALLS_MAX: Final = 1024
-#: An overload has ended when no call has exceeded the limit for this long.
-OVERLOAD_SECONDS: Final = 0.5  # Fixed: after an early end, calls wait again instead of failing.
-#: The limit grows below the first latency and shrinks above the second, as shares of the timeout. Between
-#: them it stays, because a long round trip is no overload.
-_FAST_SHARE: Final = 0.4
-_LATE_SHARE: Final = 0.8
 
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
     """A call that waits to be sent."""
 
-    start_deadline: float  # monotonic seconds
+    late_at: float  # the monotonic time at which it has used half of its time
     decided: trio.Event
     is_admitted: bool = False
+
+
+def limit_for(timeout: float) -> int:
+    """Return the limit for a client with this ``timeout`` in seconds."""
+    return int(min(CALLS_PER_SECOND * max(timeout, 1), CALLS_MAX))
 
 
 def not_sent_error(path: str) -> NotSent:
@@ -54,30 +50,19 @@ def not_sent_error(path: str) -> NotSent:
 
 
 class CallWindow:
-    """The calls of the method ``path``, for a client with this ``timeout``. Durations are in seconds."""
+    """Admits ``limit`` calls of the method ``path`` at a time."""
 
-    def __init__(self, clock: Clock, path: str, timeout: float) -> None:
+    def __init__(self, clock: Clock, path: str, limit: int) -> None:
         self._clock = clock
         self._path = path
-        self._timeout = timeout
-        self._limit: float = INITIAL_CALLS
-        self._in_flight = 0
-        # Monotonic times.
-        self._slow_until = -inf
-        self._overloaded_until = -inf  # no call waits before it
+        self._free_places = limit
         self._waiting: OrderedDict[_Waiter, None] = OrderedDict()  # oldest first
-        self._is_closed = False
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether a slow call has just succeeded. A timeout then shows an overload, not a failed member."""
-        return self._clock.monotonic() < self._slow_until
 
     def try_enter(self) -> bool:
         """Count a call if the limit allows that, and return whether it does."""
-        if self._in_flight >= self._limit:
+        if not self._free_places:
             return False
-        self._in_flight += 1
+        self._free_places -= 1
         return True
 
     @trio.lowlevel.enable_ki_protection
@@ -85,70 +70,41 @@ class CallWindow:
         """Wait until a call is counted, after ``try_enter`` has failed. Return the seconds that it has left.
 
         Raises:
-            NotSent: The call can no longer finish in time.
+            NotSent: The call has waited until its start deadline.
             NotProcessed: The client has left the connection.
         """
-        now = self._clock.monotonic()
-        if now < self._overloaded_until:
-            self._overloaded_until = now + OVERLOAD_SECONDS
-            await trio.lowlevel.checkpoint()
-            raise not_sent_error(self._path)
-        deadline = now + seconds_left
-        # A call that has little time left, such as a retry, is no evidence of an overload.
-        waiter = _Waiter(start_deadline(now, now + max(seconds_left, self._timeout)), trio.Event())
+        clock = self._clock
+        now = clock.monotonic()
+        waiter = _Waiter(now + min(seconds_left, clock.seconds_until_cancelled()) / 2, trio.Event())
         self._waiting[waiter] = None
         try:
-            await waiter.decided.wait()
+            with clock.timeout(seconds_left * WAIT_SHARE):
+                await waiter.decided.wait()
+            await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
-            if waiter.is_admitted:  # between its cancellation and now
-                self.release()
+            if waiter.is_admitted:  # just before or after its cancellation
+                self.leave()
             raise
         finally:
             self._waiting.pop(waiter, None)
         if waiter.is_admitted:
-            return deadline - self._clock.monotonic()
-        if self._is_closed:
+            return now + seconds_left - clock.monotonic()
+        if waiter.decided.is_set():
             raise NotProcessed("the connection has been closed")
         raise not_sent_error(self._path)
 
-    def leave(self, started: float, timeout: float, has_succeeded: bool = True) -> None:
-        """Record the end of a counted call, which was sent at the monotonic time ``started``."""
-        now = self._clock.monotonic()
-        latency = now - started
-        fast = timeout * _FAST_SHARE
-        if latency < fast:
-            if not self._waiting and now >= self._overloaded_until:  # the usual case
-                self._in_flight -= 1
-                return
-            if has_succeeded:  # one window of responses can double the limit
-                self._limit = min(self._limit + 1 - latency / fast, CALLS_MAX)
-        elif latency >= timeout * _LATE_SHARE:  # and one can halve it
-            self._limit = max(self._limit - 0.5, CALLS_MIN)
-        if has_succeeded and latency > fast / 2:
-            self._slow_until = now + timeout
-        self.release()
-
-    def release(self) -> None:
-        """Stop counting a call, and admit the oldest waiting ones."""
-        self._in_flight -= 1
-        while self._waiting and self._in_flight < self._limit:
-            waiter = next(iter(self._waiting))
-            now = self._clock.monotonic()
-            if now >= waiter.start_deadline:  # each of the others would be sent just as late
-                self._overloaded_until = now + OVERLOAD_SECONDS
-                self._reject_waiting()
-                return
-            del self._waiting[waiter]
-            self._in_flight += 1
-            waiter.is_admitted = True
-            waiter.decided.set()
+    def leave(self) -> None:
+        """Pass the place of a counted call to a waiting one."""
+        if not self._waiting:
+            self._free_places += 1
+            return
+        is_overloaded = next(iter(self._waiting)).late_at <= self._clock.monotonic()
+        waiter, _ = self._waiting.popitem(last=is_overloaded)
+        waiter.is_admitted = True
+        waiter.decided.set()
 
     def close(self) -> None:
         """Make the waiting calls raise ``NotProcessed``, so that they move to the next connection."""
-        self._is_closed = True
-        self._reject_waiting()
-
-    def _reject_waiting(self) -> None:
         for waiter in self._waiting:
             waiter.decided.set()
         self._waiting.clear()
