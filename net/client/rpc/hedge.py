@@ -50,9 +50,8 @@ class SentRequest(NamedTuple):
         if self.path == CALL:
             return rpc.CallRequest.FromString(self.message).HasField("session")
         if self.path == CALL_MANY:
-            return any(
-                group.HasField("session") for group in rpc.CallManyRequest.FromString(self.message).calls
-            )
+            batch = rpc.CallManyRequest.FromString(self.message)
+            return any(group.HasField("session") for group in (*batch.calls, *batch.calls_with_options))
         return False
 
     @property

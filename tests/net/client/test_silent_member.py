@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from typing import Any
 
 import pytest
@@ -173,10 +174,12 @@ def test_read_leaves_a_silent_member_after_half_of_its_timeout(prefix: bool) -> 
     with_clients(test, timeout=5)
 
 
+KEYS = count()
 REPEATABLE_CALLS: dict[str, Callable[[tercet.Client], Awaitable[object]]] = {
     "get": lambda db: db.get("a"),
     "range": lambda db: db.range(prefix="a"),
     "command": lambda db: db.call(Bell.ring),
+    "keyed command": lambda db: db.call(Bell.ring, idempotency_key=str(next(KEYS))),
     "command by name": lambda db: db.call("bell.ring"),
 }
 
@@ -193,7 +196,7 @@ def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timeout: f
     with_clients(test, timeout=timeout)
 
 
-@pytest.mark.parametrize("call", ["command", "command by name"])
+@pytest.mark.parametrize("call", ["command", "keyed command", "command by name"])
 def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call: str) -> None:
     async def test(clients: Clients) -> None:
         sim = clients.env.sim
