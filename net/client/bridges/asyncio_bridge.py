@@ -33,12 +33,16 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from tercet.core.errors import TercetError
+
 from ..recipes.spread.claim import Run
 from ..rpc.batcher import YIELD_TO_CALLERS
+from ..rpc.caller_deadline import announce_deadline
 from .asyncio_cancellation import (
     PAUSE_SECONDS,
     RepeatedCancellation,
     UncancellableFuture,
+    anyio_seconds_left,
     is_cancellation_due,
     open_cancellation,
     shield_from_anyio,
@@ -83,10 +87,12 @@ def _on_asyncio(loop: asyncio.AbstractEventLoop, function: Callable[..., object]
 
 
 def _call_on_behalf_of(
-    loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[Any]]
+    loop: asyncio.AbstractEventLoop, seconds_left: float, function: Callable[[], Awaitable[Any]]
 ) -> Awaitable[Any]:
-    """On Trio: call an async function for a task of ``loop``."""
+    """On Trio: call an async function for a task of ``loop``, which is cancelled in ``seconds_left``."""
     _CALLER_LOOP.set(loop)
+    if seconds_left < inf:
+        announce_deadline(seconds_left)
     return function()
 
 
@@ -257,11 +263,20 @@ class _BridgeThread(TrioThread):
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run an async function on Trio, and return its result for use on asyncio."""
         loop = _running_loop()
-        await self.checkpoint_if_cancelled(asyncio.current_task(loop))
-        operation = Operation(self, partial(_call_on_behalf_of, loop, function))
+        task = asyncio.current_task(loop)
+        seconds_left = anyio_seconds_left()
+        may_be_cancelled = seconds_left <= 0 or task in self.bodies or (task and task.cancelling())
+        if may_be_cancelled:
+            await self.checkpoint_if_cancelled(task)
+        operation = Operation(self, partial(_call_on_behalf_of, loop, seconds_left, function))
         operation.start()
         await self.wait_for(operation, operation.is_done)
-        return to_asyncio(self, operation.result())
+        try:
+            return to_asyncio(self, operation.result())
+        except TercetError:
+            if seconds_left < inf:  # a busy loop can get the request's timeout before that of the scope
+                await self.checkpoint_if_cancelled(task)
+            raise
 
     async def aclose(self) -> None:
         """Cancel all operations and wait for the thread, even if the caller is cancelled."""

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 import anyio
@@ -27,6 +28,9 @@ from tercet.net.client.bridges.asyncio_cancellation import (
     PAUSE_SECONDS,
     open_cancellation,
 )
+from tercet.net.client.rpc.caller_deadline import caller_timeout
+from tercet.net.client.rpc.errors import RequestTimedOut
+from tercet.net.real.world import RealClock
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 
@@ -825,3 +829,32 @@ async def test_late_cancellation_does_not_reach_the_next_call(service: Service, 
     await asyncio.sleep(0)
     service.may_release.set()
     assert await second == "result"
+
+
+@only_with_anyio
+@bridged
+async def test_request_announces_the_anyio_deadline_up_to_a_shield(service: Service, proxy: Any) -> None:
+    announced = partial(caller_timeout, RealClock(), 9000)
+    with anyio.fail_after(2000):
+        assert 1000 < await proxy.evaluate(announced) <= 2000
+        with anyio.CancelScope(shield=True):
+            assert await proxy.evaluate(announced) is None
+
+
+@only_with_anyio
+@bridged
+async def test_expired_anyio_scope_replaces_the_timeout_of_its_call(service: Service, proxy: Any) -> None:
+    def time_out() -> None:
+        block_until(service.may_release)
+        raise RequestTimedOut("the member has skipped the request")
+
+    def expire_after_the_response() -> None:
+        service.may_release.set()
+        wait_for_trio(service)
+        loop.call_soon(scope.cancel)
+
+    loop = asyncio.get_running_loop()
+    with anyio.move_on_after(2000) as scope:
+        loop.call_soon(expire_after_the_response)
+        await proxy.evaluate(time_out)
+    assert scope.cancelled_caught
