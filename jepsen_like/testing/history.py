@@ -26,6 +26,7 @@ from itertools import count
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
+import trio
 
 from tercet.core.errors import Rejected
 from tercet.core.suggest import unknown_name_message
@@ -134,6 +135,8 @@ class History:
         that raises ``Rejected`` had no effect. After any other error, a cancellation or a crash, it may take
         effect at any later time, or never.
         """
+        if trio.lowlevel.in_trio_run():  # a call that never starts must not count as one of unknown outcome
+            await trio.lowlevel.checkpoint_if_cancelled()
         with self._recording_call(function, args, kwargs) as record_result:
             result = await function(*args, **kwargs)
             record_result(result)

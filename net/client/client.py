@@ -68,6 +68,9 @@ class Client:
     A failed request raises ``Rejected`` if it had no effect, and ``OutcomeUnknown`` if a write may have been
     applied or may still be applied.
 
+    Every async call is a checkpoint. One that starts in a cancelled scope sends nothing, so cleanup in a
+    ``finally`` clause needs a shield. A write that is cancelled later has an unknown outcome.
+
     Example::
 
         await db.put("greeting", "hello")
@@ -111,6 +114,7 @@ class Client:
             self._asyncio_scope = AsyncioScope(self, self._rpc.request_timeout)
             self._rpc.ping_application = self._asyncio_scope.thread.ping
             return cast("Client", await self._asyncio_scope.__aenter__())
+        await trio.lowlevel.checkpoint()
         await self._rpc.__aenter__()
         self._entered = ForkGuard()
         try:
@@ -374,6 +378,7 @@ class Client:
             Conflict: ``held`` was lost, or 100 attempts in a row conflicted. Nothing was written.
             OutcomeUnknown: The commit may or may not have been applied. It is never retried.
         """
+        await trio.lowlevel.checkpoint_if_cancelled()  # the function must not start
         return await run_transaction(self._client, self._retry_queues, function, held)
 
     def lease(self, ttl: int = 5) -> AbstractAsyncContextManager[Lease]:

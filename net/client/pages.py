@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import AnyStr, Generic
 
+import trio
+
 from .encoding import encode, span_of
 from .rpc.client import RpcClient
 from .values import Listing, key_value_of
@@ -52,6 +54,7 @@ class Pages(Generic[AnyStr]):
 
     async def __anext__(self) -> Listing[AnyStr]:
         if not self._more:
+            await trio.lowlevel.checkpoint()
             raise StopAsyncIteration
         page = await read_range(
             self._client, None, self._prefix, self._size, self._revision, self._after, self._serializable

@@ -258,6 +258,7 @@ class Subscription(Generic[E]):
 
     async def __aenter__(self) -> Self:
         """Fix the starting point. Raises ``TercetError`` if there is no response within the timeout."""
+        await trio.lowlevel.checkpoint()
         if self._after is None:
             await self._fetch()
         return self
@@ -431,6 +432,7 @@ class NamedSubscription(Subscription[E]):
 
     async def __anext__(self) -> tuple[int, E]:
         """Return the next event and its number. Raises as ``Subscription`` and as ``acknowledge``."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # a loss cancels this call like any other
         self._require_turn().check()
         self._delivered, event = await super().__anext__()
         return self._delivered, event

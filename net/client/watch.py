@@ -6,6 +6,8 @@ from collections import deque
 from types import TracebackType
 from typing import AnyStr, Generic
 
+import trio
+
 from .encoding import Reader
 from .rpc.client import RpcClient
 from .rpc.watch import Watch
@@ -38,7 +40,9 @@ class WatchStream(Generic[AnyStr]):
         self._buffered: deque[Event[AnyStr]] = deque()
 
     async def __aenter__(self) -> WatchStream[AnyStr]:
-        if not self._opened:
+        if self._opened:
+            await trio.lowlevel.checkpoint()
+        else:
             with self._client.opening("a watch"):
                 await self._watch.__aenter__()
             self._opened = True
@@ -62,7 +66,7 @@ class WatchStream(Generic[AnyStr]):
             ClusterRestored: The cluster was restored or replaced. Recover as from ``Compacted``.
             WatchCancelled: The server ended the watch, for example because the user lost read permission.
         """
-        await self.__aenter__()
+        await self.__aenter__()  # a checkpoint, also if events are buffered
         while not self._buffered:
             batch = await self._watch.receive()
             self._buffered.extend(event_of(event, self._read) for event in batch.events)

@@ -193,6 +193,7 @@ async def _run(
 
     ``ping_application`` returns once the program's asyncio loop has responded. It is None on Trio.
     """
+    await trio.lowlevel.checkpoint_if_cancelled()  # before the data directory is created
     embedded = _create_member(flags, machines, CURRENT_WORLD.get(None))
     async with in_background(embedded.run):
         running = await embedded.wait_ready()

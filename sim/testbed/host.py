@@ -92,6 +92,7 @@ class Program(Generic[T]):
         The program never restarts, so the host can start another version. Unless the program has raised an
         error or had finished, ``wait`` then returns None, or a command's output.
         """
+        await trio.lowlevel.checkpoint_if_cancelled()
         self._is_stopped = True
         process = self._process
         if process is not None:
@@ -102,6 +103,8 @@ class Program(Generic[T]):
             await ended.wait()
         self._result = self._result or outcome.Value(cast("T", None))
         self._finished.set()
+        if process is None:
+            await trio.lowlevel.cancel_shielded_checkpoint()
 
     def _terminate(self, process: Process, grace_ns: int) -> None:
         sim = self.host._sim
@@ -425,6 +428,7 @@ class SimulatedHost:
 
     async def run(self, program: Any, /, *args: Any) -> Any:
         """Like ``start``, but return the function's result or the command's standard output."""
+        await trio.lowlevel.checkpoint_if_cancelled()
         return await self.start(program, *args).wait()
 
     def _unique_name(self, name: str) -> str:

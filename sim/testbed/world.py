@@ -338,6 +338,7 @@ class SimulatedWorld:
 
         Raises ``ValueError`` if the world has no clients.
         """
+        await trio.lowlevel.checkpoint_if_cancelled()
         programs = [host.start(function, *args) for host in self.clients]
         return [await program.wait() for program in programs]
 
@@ -359,6 +360,7 @@ class SimulatedWorld:
                 "there is no cluster to deploy to: create the world with members=3, "
                 "or stop each program that embeds a member and start its new version"
             )
+        await trio.lowlevel.checkpoint_if_cancelled()
         definitions = tuple(map(definition_of, machines))
         # Configure all members first, so that one that a fault restarts meanwhile gets the new classes.
         for name in cluster.names:
@@ -447,6 +449,7 @@ class SimulatedWorld:
         programs may still need time to recover. This does not wait for a fault that the test heals itself,
         such as that of ``cut``.
         """
+        await trio.lowlevel.checkpoint_if_cancelled()
         await self._nemesis.wait_until_healed()
 
     def _handle_for(self, numbers: list[int]) -> FaultHandle:

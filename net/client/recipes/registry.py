@@ -149,6 +149,7 @@ class Registration:
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[None]:
         """Maintain the entry during the body. At the exit, try once to remove it."""
+        await trio.lowlevel.checkpoint()
         monitor = self._monitor
         maintain = partial(self._follow_health, monitor) if monitor else self._keep_registered
         async with in_background(maintain):

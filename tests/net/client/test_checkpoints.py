@@ -1,0 +1,223 @@
+"""Every async call of the public API is a checkpoint, and has no effect if it starts in a cancelled scope.
+
+Each member needs a row in ``CALLS``, ``BLOCKS`` or ``ITERATORS``. Words after its name label a variant.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import assert_checkpoints
+
+import tercet
+from tercet.net.client.leadership import LeadershipChanges
+from tercet.net.client.pages import Pages
+from tercet.sim.testbed.host import Program
+
+from tests.support.net.client.blocks.member import Ticked, Ticker
+
+#: Takes the result of ``open_objects``.
+Row = Callable[[Any], Any]
+PEER = "http://10.9.9.9:2380"
+
+
+async def append(effects: list[str], *_: object) -> None:
+    """Stand for user code, which a cancelled call must not start. It is not a checkpoint."""
+    effects.append("ran")
+
+
+async def append_and_yield(effects: list[str]) -> None:
+    await append(effects)
+    await trio.lowlevel.checkpoint()
+
+
+CALLS: dict[str, Row] = {
+    "Client.put": lambda env: env.db.put("key", ""),
+    "Client.put ttl": lambda env: env.db.put("key", "", ttl=60),
+    "Client.put held": lambda env: env.db.put("key", "", held=env.leader),
+    "Client.get": lambda env: env.db.get("key"),
+    "Client.get serializable": lambda env: env.db.get("key", serializable=True),
+    "Client.entry": lambda env: env.db.entry("key"),
+    "Client.range": lambda env: env.db.range(prefix="data/"),
+    "Client.range serializable": lambda env: env.db.range(prefix="data/", serializable=True),
+    "Client.delete": lambda env: env.db.delete("data/1"),
+    "Client.txn": lambda env: env.db.txn(then=[tercet.Key("key").put("")]),
+    "Client.transaction": lambda env: env.db.transaction(lambda _: append(env.effects)),
+    "Client.call": lambda env: env.db.call(Ticker.tick),
+    "Client.call keyed": lambda env: env.db.call(Ticker.tick, idempotency_key="key"),
+    "Client.call held": lambda env: env.db.call(Ticker.tick, held=env.leader),
+    "Client.members": lambda env: env.db.members(),
+    "Client.add_member": lambda env: env.db.add_member(PEER, learner=True),
+    "Client.promote_member": lambda env: env.db.promote_member(1),
+    "Client.update_member": lambda env: env.db.update_member(1, PEER),
+    "Client.remove_member": lambda env: env.db.remove_member(1),
+    "Client.status": lambda env: env.db.status(),
+    "Client.health": lambda env: env.db.health(),
+    "Client.transfer_leadership": lambda env: env.db.transfer_leadership(1),
+    "Client.save_snapshot": lambda env: env.db.save_snapshot("backup.db"),
+    "Election.leader": lambda env: env.db.election("primary").leader(),
+    "LeaderHandle.proclaim": lambda env: env.leader.proclaim("busy"),
+    "NamedSubscription.acknowledge": lambda env: env.named.acknowledge(1),
+    "Queue.put": lambda env: env.db.queue("jobs").put(""),
+    "Queue.size": lambda env: env.db.queue("jobs").size(),
+    "Registry.instances": lambda env: env.db.registry("web").instances(),
+    "Spread.placement": lambda env: env.spread.placement(),
+    "Transaction.get": lambda env: env.txn.get("key"),
+    "Transaction.get cached": lambda env: env.txn.get("data/1"),
+    "Transaction.range cached": lambda env: env.txn.range(prefix="data/"),
+    "Transaction.commit read-only": lambda env: env.txn.commit(),
+    "History.record": lambda env: tercet.History().record(append_and_yield, env.effects),
+    "Program.stop": lambda env: env.program.stop(),
+    "Program.wait": lambda env: env.program.wait(),
+    "SimulatedHost.run": lambda env: env.world.clients[0].run(append, env.effects),
+    "SimulatedWorld.run_clients": lambda env: env.world.run_clients(append, env.effects),
+    "SimulatedWorld.deploy": lambda env: env.world.deploy(Ticker),
+    "SimulatedWorld.wait_until_healed": lambda env: env.world.wait_until_healed(),
+}
+BLOCKS: dict[str, Row] = {
+    "connect": lambda env: tercet.connect(),
+    "member": lambda env: tercet.member(
+        "other", data_dir="other", initial_cluster="other=http://127.0.0.1:2390", listen_client_urls=""
+    ),
+    "Client.lease": lambda env: env.db.lease(),
+    "Client.lock": lambda env: env.db.lock("x"),
+    "Client.semaphore": lambda env: env.db.semaphore("x", 2),
+    "Client.barrier": lambda env: env.db.barrier("x", 1),
+    "Client.spread": lambda env: env.db.spread("x", ["a"], append, env.effects),
+    "Client.watch block": lambda env: env.db.watch("key"),
+    "Client.subscribe block": lambda env: env.db.subscribe(Ticker, Ticked, since=0),
+    "Client.subscribe named block": lambda env: env.db.subscribe(Ticker, Ticked, name="x"),
+    "Election.campaign": lambda env: env.db.election("x").campaign("me"),
+    "Queue.take": lambda env: env.db.queue("jobs").take(),
+    "Registry.register": lambda env: env.db.registry("web").register("a"),
+    "Registry.register check": lambda env: env.db.registry("x").register(
+        "a", check=lambda: append(env.effects)
+    ),
+}
+#: Each with the number of its items. Those of a watch or a subscription arrive in one response.
+ITERATORS: dict[str, tuple[Row, int]] = {
+    "Client.pages": (lambda env: env.db.pages(prefix="data/", size=1), 2),
+    "Client.watch": (lambda env: env.db.watch(prefix="data/", since=1), 2),
+    "Client.views": (lambda env: env.db.views(prefix="data/"), 1),
+    "Client.subscribe": (lambda env: env.db.subscribe(Ticker, Ticked, since=0), 2),
+    "Client.subscribe named": (lambda env: env.named, 1),
+    "Client.leadership": (lambda env: env.db.leadership(), 1),
+    "Election.leaders": (lambda env: env.db.election("primary").leaders(), 1),
+    "Registry.changes": (lambda env: env.db.registry("web").changes(), 1),
+    "Spread.changes": (lambda env: env.spread.changes(), 1),
+}
+ROWS = [*CALLS, *BLOCKS, *ITERATORS]
+
+
+def async_members() -> set[str]:
+    """Return the public functions and methods that return a coroutine, a block or an async iterator."""
+    public = {name: getattr(tercet, name) for name in tercet.__all__}
+    classes = [*filter(inspect.isclass, public.values()), LeadershipChanges, Pages, Program]
+    for kind in classes:
+        public |= {f"{kind.__name__}.{name}": value for name, value in vars(kind).items() if name[0] != "_"}
+    kinds = [kind.__name__ for kind in classes if hasattr(kind, "__aenter__") or hasattr(kind, "__anext__")]
+    async_type = re.compile(rf"(\w*Async\w+|Awaitable|Coroutine|{'|'.join(kinds)})\b")
+    return {
+        name
+        for name, value in public.items()
+        if inspect.isfunction(value)
+        and (inspect.iscoroutinefunction(value) or async_type.match(str(value.__annotations__.get("return"))))
+    }
+
+
+def test_every_async_member_has_a_row() -> None:
+    exempt = {
+        "LockHandle.fenced_call",  # only the client enters it, around a call
+        "connect_sync",  # ``async with`` only raises a usage error
+    }
+    assert async_members() - exempt == {row.split()[0] for row in ROWS}
+
+
+@asynccontextmanager
+async def open_objects(world: tercet.SimulatedWorld, db: tercet.Client) -> AsyncIterator[Any]:
+    """Yield the objects that the rows use. The connection and the session are open, so no call must wait."""
+    env = SimpleNamespace(world=world, db=db, effects=[], txn=tercet.Transaction(db._client, None))
+    env.program = world.clients[0].start(append, [])
+    await db.txn(then=[tercet.Key("data/1").put(""), tercet.Key("data/2").put("")])
+    await db.queue("jobs").put("")
+    await db.call(Ticker.tick)
+    await db.call(Ticker.tick)
+    await env.txn.get("data/1")
+    await env.txn.range(prefix="data/")
+    async with (
+        db.election("primary").campaign("me", ttl=60) as env.leader,
+        db.subscribe(Ticker, Ticked, name="reader", ttl=60) as env.named,
+        db.spread("work", [], append, env.effects, ttl=60) as env.spread,
+    ):
+        await anext(env.named)
+        await trio.sleep(0.1)
+        yield env
+
+
+async def assert_cancelled_without_effect(env: Any, call: Callable[[], Awaitable[object]]) -> None:
+    before = await env.db.status()
+    with trio.CancelScope() as scope:
+        scope.cancel()
+        await call()
+    assert scope.cancelled_caught
+    await trio.sleep(0.1)
+    assert (await env.db.status()).raft_index == before.raft_index
+    assert env.effects == []
+
+
+async def check(env: Any, call: Callable[[], Awaitable[object]]) -> None:
+    await assert_cancelled_without_effect(env, call)
+    with trio.fail_after(30), assert_checkpoints():
+        await call()
+
+
+async def check_row(env: Any, row: str) -> None:
+    if row in CALLS:
+
+        async def call() -> None:
+            with suppress(tercet.Rejected):  # there is no member with the ID 1
+                await CALLS[row](env)
+
+        await check(env, call)
+    elif row in BLOCKS:
+
+        async def enter_and_leave() -> None:
+            async with BLOCKS[row](env):
+                env.effects.append("entered")
+
+        await assert_cancelled_without_effect(env, enter_and_leave)
+        async with AsyncExitStack() as stack:
+            with assert_checkpoints():
+                await stack.enter_async_context(BLOCKS[row](env))
+    else:
+        create, count = ITERATORS[row]
+        items = create(env)
+        for _ in range(count):  # if a cancelled step lost an item, the last one would time out
+            await check(env, lambda: anext(items))
+        await assert_cancelled_without_effect(env, lambda: anext(items))
+        if isinstance(items, Pages):
+            with assert_checkpoints(), pytest.raises(StopAsyncIteration):
+                await anext(items)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("row", "client"),
+    [(row, "embedded") for row in ROWS] + [(row, "connected") for row in ROWS if row != "Client.leadership"],
+)
+def test_call_is_a_checkpoint_and_has_no_effect_if_cancelled(row: str, client: str) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        scope: Any = tercet.connect()
+        if client == "embedded":
+            scope = tercet.member("own", data_dir="own", machines=[Ticker])
+        async with scope as db, open_objects(world, db) as env:
+            await check_row(env, row)
+
+    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker]).run(test)
