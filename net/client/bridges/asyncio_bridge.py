@@ -37,7 +37,7 @@ from tercet.core.errors import TercetError
 
 from ..recipes.spread.claim import Run
 from ..rpc.batcher import YIELD_TO_CALLERS
-from ..rpc.caller_deadline import announce_deadline
+from ..rpc.caller_deadline import BRIDGED_TIMEOUT
 from .asyncio_cancellation import (
     PAUSE_SECONDS,
     RepeatedCancellation,
@@ -92,8 +92,15 @@ def _call_on_behalf_of(
     """On Trio: call an async function for a task of ``loop``, which is cancelled in ``seconds_left``."""
     _CALLER_LOOP.set(loop)
     if seconds_left < inf:
-        announce_deadline(seconds_left)
+        deadline = trio.current_time() + seconds_left
+        BRIDGED_TIMEOUT.set(partial(_seconds_until, deadline, trio.lowlevel.current_task()))
     return function()
+
+
+def _seconds_until(deadline: float, task: trio.lowlevel.Task) -> float:
+    seconds = deadline - trio.current_time()
+    # Background tasks inherit the context of ``task``. A deadline in the past has been postponed.
+    return seconds if seconds > 0 and task is trio.lowlevel.current_task() else inf
 
 
 def _resolve(slot: asyncio.Future[bool], was_woken: bool) -> None:

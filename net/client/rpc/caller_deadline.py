@@ -7,6 +7,7 @@ cluster, and make the client leave its member.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final
 
@@ -23,24 +24,15 @@ from .retry import RetryState
 #: Deadlines that differ by less count as equal, because requests and batches round them.
 _ROUNDING_SECONDS: Final = 0.01  # Fixed: it is no timeout.
 
-#: The task that has called ``announce_deadline``, and the deadline on Trio's clock.
-_ANNOUNCED: Final = ContextVar[tuple[trio.lowlevel.Task, float] | None]("announced_deadline", default=None)
-
-
-def announce_deadline(seconds: float) -> None:
-    """Record that another event loop cancels the current task in ``seconds``, unless it postpones that."""
-    _ANNOUNCED.set((trio.lowlevel.current_task(), trio.current_time() + seconds))
+#: If the caller runs on another event loop: returns the seconds until that loop cancels the current task.
+BRIDGED_TIMEOUT: Final = ContextVar[Callable[[], float] | None]("bridged_timeout", default=None)
 
 
 def caller_timeout(clock: Clock, seconds_left: float) -> float | None:
     """Return the seconds until the task is cancelled, or None if the call's ``seconds_left`` end first."""
     seconds = clock.seconds_until_cancelled()
-    if announced := _ANNOUNCED.get():
-        task, deadline = announced
-        announced_seconds = deadline - trio.current_time()
-        # Background tasks inherit the variable. A task that outlives its deadline has had it postponed.
-        if task is trio.lowlevel.current_task() and announced_seconds > 0:
-            seconds = min(seconds, announced_seconds)
+    if bridged_timeout := BRIDGED_TIMEOUT.get():
+        seconds = min(seconds, bridged_timeout())
     return seconds if seconds < seconds_left - _ROUNDING_SECONDS else None
 
 
