@@ -14,7 +14,7 @@ from .mutation import Mutation, replaced
 
 
 async def _next_without_buffer(self: asyncio_bridge.AsyncioProxy) -> Any:
-    return await self._await(partial(anext, self._target))
+    return await self._thread.run(partial(anext, self._target))
 
 
 def _wait_despite_loss(
