@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import count, islice
 from typing import Any
 
@@ -280,3 +281,21 @@ async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: terce
     assert set(acknowledged) <= set(noted)
     assert not set(rejected) & set(noted)
     assert set(noted.values()) == {1}
+
+
+def test_callers_on_asyncio_join_one_batch() -> None:
+    async def note(db: tercet.Client) -> None:
+        for _ in range(10):
+            await db.call(Ledger.note, "again")
+
+    async def main() -> None:
+        async with tercet.connect() as db:
+            await db.call(Ledger.note, "first")
+            before = (await db.status()).raft_index
+            await asyncio.gather(*(note(db) for _ in range(8)))
+            assert (await db.status()).raft_index - before <= 14
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.run_clients(lambda: asyncio.run(main()))
+
+    tercet.simulate(members=1, clients=1, faults="none", seeds=1, machines=[Ledger])(test)()
