@@ -13,6 +13,7 @@ import pytest
 import trio
 
 import tercet
+from tercet.net.client.rpc.lease import LeaseCalls
 from tercet.sim.world.host import CURRENT_PROCESS
 
 #: Seconds; long, so that no expiry explains the loss of a key.
@@ -108,4 +109,23 @@ def test_spread_task_is_cancelled_once_it_has_seen_an_expiry() -> None:
         async with tercet.connect() as db, db.spread("x", ["a"], lambda _, held: block_until_lost(db, held)):
             await trio.sleep(7)
 
+    run(hold)
+
+
+def test_late_renewal_does_not_undo_an_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    renew = LeaseCalls.lease_keep_alive_once
+
+    async def renew_and_pause(*arguments: Any, **options: Any) -> int:
+        ttl = await renew(*arguments, **options)
+        monkeypatch.setattr(LeaseCalls, "lease_keep_alive_once", renew)
+        CURRENT_PROCESS.get().host.stall(3_500_000_000)  # beyond the old deadline, but not the new one
+        return ttl
+
+    async def hold() -> None:
+        async with tercet.connect() as db:
+            with pytest.raises(tercet.LeaseLost):
+                async with db.lease(ttl=5):
+                    await trio.sleep(10)
+
+    monkeypatch.setattr(LeaseCalls, "lease_keep_alive_once", renew_and_pause)
     run(hold)
