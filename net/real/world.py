@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
@@ -74,7 +75,8 @@ class RealClock:
         return trio.move_on_after(max(0.0, seconds))
 
     def seconds_until_cancelled(self) -> float:
-        return max(0.0, trio.current_effective_deadline() - trio.current_time())
+        deadline = trio.current_effective_deadline()
+        return inf if deadline == inf else max(0.0, deadline - trio.current_time())
 
 
 class RealConnection:
