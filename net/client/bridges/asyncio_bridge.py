@@ -262,7 +262,7 @@ class _BridgeThread(TrioThread):
     async def checkpoint_if_cancelled(self, task: asyncio.Task[Any] | None) -> None:
         """In ``task``: raise a cancellation that is due, before Trio can send a request for the task."""
         for scope in self.bodies.get(task, ()):
-            if scope.lost:
+            if scope.is_known_lost():
                 await scope.wait_for_cancellation()
         while task is not None and is_cancellation_due(task):  # noqa: ASYNC110 - a deadline may be moved
             await asyncio.sleep(PAUSE_SECONDS)

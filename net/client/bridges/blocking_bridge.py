@@ -119,7 +119,7 @@ class _Session(TrioThread):
 
         def raise_if_lost() -> None:
             for scope in scopes:
-                if scope.lost and scope.in_body:
+                if scope.in_body and scope.is_known_lost():
                     BlockingWait(self).until(scope.is_done, scope)
                     scope.result()  # raises the error that ended the scope
 

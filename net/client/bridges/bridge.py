@@ -111,6 +111,10 @@ class HeldScope(Operation):
         self._body_ended = trio.Event()
         self._body_error: BaseException | None = None
 
+    def is_known_lost(self) -> bool:
+        """Return whether the body can know of a loss. Its handle shows that before Trio cancels the scope."""
+        return self.lost or getattr(self.value, "lost", False)
+
     def is_decided(self) -> bool:
         """Return whether the body can start, or the operation has ended."""
         return (self.entered and not self.lost) or self.is_done()

@@ -72,6 +72,31 @@ def test_thread_notices_a_deleted_key(recipe: str, client: str) -> None:
     run(programs[client])
 
 
+@pytest.mark.parametrize("client", ["asyncio", "sync"])
+def test_bridge_sends_nothing_between_a_loss_and_its_cancellation(
+    client: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def expire_unnoticed(held: tercet.Lease) -> None:
+        monkeypatch.setattr(held._alive, "alive_until", 0.0)
+        assert held.lost
+
+    async def hold() -> None:
+        async with tercet.connect() as db:
+            with pytest.raises(tercet.LeaseLost):
+                async with db.lease(ttl=5) as held:
+                    await asyncio.sleep(0.1)
+                    expire_unnoticed(held)
+                    await db.put("stale", "")
+
+    def hold_blocking() -> None:
+        with tercet.connect_sync() as db, pytest.raises(tercet.LeaseLost), db.lease(ttl=5) as held:
+            time.sleep(0.1)
+            expire_unnoticed(held)
+            db.put("stale", "")
+
+    run(hold_blocking if client == "sync" else lambda: asyncio.run(hold()))
+
+
 def test_cleanup_after_an_outer_cancellation_notices_a_deleted_key() -> None:
     async def hold() -> None:
         async with tercet.connect() as db:
