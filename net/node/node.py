@@ -67,6 +67,7 @@ from ..common.work_budget import WorkBudget
 from ..telemetry.metrics import histogram_of
 from ..world import World
 from .apply import Applier, Subscriber, V2Subscriber
+from .apply_lag import ApplyLag
 from .backlog import Backlog
 from .commit_notify import CommitNotifier
 from .fitness import NEAR_FULL_BYTES, Fitness
@@ -209,6 +210,7 @@ class Node:
         limits = self.limits
         #: The proposals of this member's earlier processes have lower sequence numbers.
         self.first_sequence = first_request_id + 1
+        self._apply_lag = ApplyLag()
         self._pending = PendingProposals(first_request_id)
         self._proposals = ProposalQueue(
             self.member_id, self._pending, limits.propose_bytes, limits.peer_timeout
@@ -785,7 +787,9 @@ class Node:
         if self._outgoing:  # the step for the applied entries can produce further messages
             self._send_now()
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
-        is_behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
+        is_behind = self._apply_lag.update(
+            self._state.commit_index, applier.applied_index, self.limits.apply_gap, self._now
+        )
         self.is_displaced = self.guard.is_displaced and len(self.members()) == 1
         rejects_proposals = is_behind or self.is_learner or self.is_displaced or self.fitness.rejects_requests
         self._proposal_bytes_max = _REJECT_ALL if rejects_proposals else self.limits.max_request_bytes

@@ -69,6 +69,9 @@ _MAX_CACHED_HEADS = 64
 _MESSAGE_OVERHEAD = 128  # memory overhead of a queued message, in bytes
 _SETTINGS_ACK = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
 _DRAIN_PING = b"tercet\0\1"
+_DELAY_PING = b"in-delay"
+_DELAY_PING_SECONDS = 0.25  # Fixed: the resolution of a measurement, which no round trip has to meet.
+_DELAY_PINGS_MAX = 64  # without an acknowledgment
 _KEEPALIVE_PING = b"tercet\0\0"
 _MAX_SETTINGS = 64  # per frame
 _SETTINGS_COST = 10.0  # a SETTINGS frame counts as this many unproductive frames
@@ -146,6 +149,8 @@ class ServerConnection(Sender):
         self._pings = KeepaliveEnforcer(
             limits.ping_min_seconds, limits.ping_idle_seconds, limits.ping_strikes
         )
+        self._delay_pings: list[float] = []  # when each unacknowledged one was sent
+        self._next_delay_ping_at = 0.0
         self._routes = routes
         self._decoder = HeaderDecoder(_DEFAULT_TABLE_BYTES, limits.max_header_list_bytes)
         #: Cache of the head and the timeout of each header block, valid while the dynamic table is unchanged.
@@ -753,6 +758,8 @@ class ServerConnection(Sender):
         if flags & Flag.ACK:
             if payload == _DRAIN_PING and self.draining:  # the client has received the first GOAWAY
                 self.finish_drain()
+            elif payload == _DELAY_PING and self._delay_pings:
+                del self._delay_pings[0]
             return
         self._write(FRAME.pack(0, 8, FrameType.PING, Flag.ACK, 0) + payload)
         is_tolerated = self._pings.ping(self._now, self.responses, len(self.streams))
@@ -872,6 +879,19 @@ class ServerConnection(Sender):
     def drained(self) -> bool:
         """Whether the final GOAWAY was sent and all streams have ended, so the caller can flush and close."""
         return self._has_sent_final_goaway and not self.streams
+
+    def measure_input_delay(self) -> float:
+        """Return how many seconds the latest input has waited before ``receive``, and send a PING if due.
+
+        The acknowledgment of a PING queues behind the client's earlier requests. Whatever precedes it was
+        therefore sent before the client saw that PING. The result is 0 if every PING is acknowledged.
+        """
+        pings = self._delay_pings
+        if self._now >= self._next_delay_ping_at and len(pings) < _DELAY_PINGS_MAX and not self.closed:
+            self._next_delay_ping_at = self._now + _DELAY_PING_SECONDS
+            pings.append(self._now)
+            self._write(FRAME.pack(0, 8, FrameType.PING, 0, 0) + _DELAY_PING)
+        return self._now - pings[0] if pings else 0.0
 
     def ping(self) -> None:
         """Send a keepalive PING. Any data received later shows that the client is alive."""

@@ -15,6 +15,7 @@ from functools import partial
 
 import trio
 
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.send import Completion
 from tercet.core.wire.http2.streams import (
@@ -46,6 +47,12 @@ _PIECE_BYTES = 256 * 1024  # per write
 #: Estimated work to start or to cancel the handler of a stream. A connection can have thousands.
 _STREAM_SECONDS = 200e-6  # Fixed: time on this host's CPU.
 _STREAMS_PER_STEP = 16
+#: A read of at least this size, with at least this many events, suggests that more requests wait behind it.
+_BURST_BYTES = 8 * 1024
+_BURST_EVENTS = 16
+#: The share of its timeout for which a call may wait in the socket. It is below ``deadlines.WAIT_SHARE``,
+#: because the measured delay is a lower bound, and the member's own queues follow.
+_SOCKET_WAIT_SHARE = 0.5
 
 
 def _serve_if_open(request: UnaryRequest) -> None:
@@ -168,7 +175,10 @@ class GrpcConnection:
         now = server.world.clock.monotonic()
         self.last_received = now
         server.received_bytes += len(data)
-        self.dispatch(protocol.receive(data, now))
+        events = protocol.receive(data, now)
+        if len(data) >= _BURST_BYTES and len(events) >= _BURST_EVENTS:
+            events = self._reject_overdue(events, now)
+        self.dispatch(events)
         if protocol.large_requests and not self._broken:
             self._large_requests.update()
         server.flusher.flush()
@@ -180,6 +190,27 @@ class GrpcConnection:
             server.request_sweep(protocol.next_deadline)
         must_pause = bool(self._deferred_calls) or self.backlog_bytes > server.limits.pause_bytes
         return not (protocol.closed or protocol.drained or must_pause)
+
+    def _reject_overdue(self, events: list[Event], now: float) -> list[Event]:
+        """Reject the calls that have waited too long in the socket, and return the other events.
+
+        Under overload, the buffers of a connection hold requests for many seconds. A timeout is relative, so
+        each of them would seem new, and the member would serve only calls that the client has abandoned.
+        """
+        delay = self.protocol.measure_input_delay()
+        if not delay:
+            return events
+        remaining = []
+        for event in events:
+            if (
+                isinstance(event, UnaryRequest)
+                and event.deadline is not None
+                and delay > (event.deadline - now) * _SOCKET_WAIT_SHARE
+            ):
+                event.fail(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
+            else:
+                remaining.append(event)
+        return remaining
 
     def _record_completed(self) -> None:
         """Record the unary calls that have just ended."""

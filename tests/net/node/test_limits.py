@@ -184,6 +184,28 @@ def test_member_rejects_writes_when_apply_lags_too_far() -> None:
     with_roles(test)
 
 
+@pytest.mark.parametrize(("backlog", "admitted"), [(5, 8), (15, 15)])
+def test_member_rejects_writes_once_a_long_backlog_is_late(backlog: int, admitted: int) -> None:
+    """Three further writes arrive when the backlog has waited for 1.2 s. Ten entries are always allowed."""
+
+    async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
+        cluster.nodes[leader].limits.apply_gap = 100
+        async with cluster.client("c1", url(leader)) as client:
+            puts = Puts(sim, client)
+            async with trio.open_nursery() as nursery:
+                disk = sim.host(leader).disk
+                disk.sync_latency_ns = 3_200_000_000  # 1.6 to 4.8 s, which is after the last write arrives
+                await puts.run(nursery, range(backlog))
+                disk.sync_latency_ns = NORMAL_NS
+                await sim.sleep(1.2)
+                await puts.run(nursery, range(backlog, backlog + 3))
+                assert puts.done == []
+            await puts.check(range(admitted, admitted + 1), backlog + 3)
+            await client.put(b"after", VALUE)
+
+    with_roles(test)
+
+
 def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         follower = others[0]
