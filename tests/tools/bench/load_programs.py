@@ -135,11 +135,11 @@ class Run:
             self.failures += 1
         self.latencies.append(self.world.now - started_at)
 
-    async def in_each_task(self, operation: Callable[[int], Awaitable[object]]) -> None:
-        """Measure a closed loop. Operation ``number`` runs in task ``number % tasks``."""
+    async def in_each_task(self, operation: Callable[[int], Awaitable[object]], scale: int = 1) -> None:
+        """Measure a closed loop with ``scale`` times the samples. ``number % tasks`` identifies the task."""
 
         async def repeat(task: int) -> None:
-            for turn in range(max(1, _SAMPLES // self.tasks)):
+            for turn in range(max(1, scale * _SAMPLES // self.tasks)):
                 await self._time(operation, turn * self.tasks + task)
 
         async with self._counting_requests() as nursery:
@@ -195,7 +195,7 @@ async def _transfer(db: tercet.Client, rng: random.Random) -> None:
 
 
 async def _transfers(run: Run) -> None:
-    await run.in_each_task(lambda _: _transfer(run.db, run.rng))
+    await run.in_each_task(lambda _: _transfer(run.db, run.rng), scale=1 if run.tasks == 1 else 5)
 
 
 async def _steady_transfers(run: Run) -> None:
@@ -295,6 +295,10 @@ async def _subscriptions(run: Run) -> None:
 
     run.start_tasks(follow)
     await run.in_each_task(receive)
+    # The polls that follow the last event belong to its cost.
+    before = run.relay.requests
+    await trio.sleep(0.1)
+    run.requests += run.relay.requests - before
 
 
 async def _idle_subscriptions(run: Run) -> None:
@@ -315,6 +319,22 @@ async def _idle_subscriptions(run: Run) -> None:
 
 
 async def _spread(run: Run) -> None:
+    """An operation enters a block with one key for each task, and exits when all tasks have started."""
+    keys = [str(task) for task in range(run.tasks)]
+
+    async def serve(number: int, key: str, held: tercet.LockHandle) -> None:
+        run.arrivals[number * run.tasks + int(key)].set()
+        await trio.sleep_forever()
+
+    async def start_all(number: int) -> None:
+        async with run.db.spread(f"block-{number}", keys, serve, number):
+            for task in range(run.tasks):
+                await run.arrivals[number * run.tasks + task].wait()
+
+    await run.at_rate(start_all, 1, 3)
+
+
+async def _spread_rows(run: Run) -> None:
     """An operation lasts from the insertion of a row to the start of the row's task."""
 
     async def serve(number: int, held: tercet.LockHandle) -> None:
@@ -343,7 +363,7 @@ LOADS: Final = {
     "put": Load(_put),
     "get": Load(_get),
     "txn": Load(_txn),
-    "transfers": Load(_transfers),
+    "transfers": Load(_transfers, task_counts=(1, 30)),
     "transfers-steady": Load(_steady_transfers, task_counts=(1000,)),
     "watch": Load(_watch),
     "lease": Load(partial(_block, lambda run, _: run.db.lease(ttl=30))),
@@ -364,6 +384,7 @@ LOADS: Final = {
     "subscribe": Load(_subscriptions),
     "subscribe-idle": Load(_idle_subscriptions),
     "spread": Load(_spread),
+    "spread-rows": Load(_spread_rows),
 }
 
 
