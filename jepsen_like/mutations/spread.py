@@ -8,18 +8,22 @@ from functools import partial
 from tercet.core.assignment import Candidate
 from tercet.net.client.lease import Lease
 from tercet.net.client.recipes.spread import view
-from tercet.net.client.recipes.spread.claim import Run
+from tercet.net.client.recipes.spread.claim import Claim
 from tercet.net.client.recipes.spread.participant import Participant
+from tercet.net.client.recipes.spread.supervisor import Supervisor
 from tercet.net.client.rpc.values import Delete, Put
+from tercet.net.common.task_events import Reason
 from tercet.net.embed.in_process import LocalClient
 
 from .mutation import Mutation, replaced
 
 _missing_writes = Participant._missing_writes
+_drain = Claim.drain
 
 
-def _end_without_release(self: Run) -> None:
-    self._has_ended = True
+def _keep_after_unknown_write(self: Claim, reason: Reason) -> None:
+    if reason is not Reason.UNKNOWN_WRITE:
+        _drain(self, reason)
 
 
 def _release_when_cancelled(self: Participant, lease: Lease) -> Iterator[Put | Delete]:
@@ -39,7 +43,7 @@ MUTATIONS = (
         "Tercet",
         "A task starts again with the same token, although a write of its last run may still arrive.",
         "a task that ends after a write with an unknown outcome",
-        partial(replaced, Run, "end", _end_without_release),
+        partial(replaced, Claim, "drain", _keep_after_unknown_write),
         world="simulated",
     ),
     Mutation(
@@ -71,7 +75,7 @@ MUTATIONS = (
         "planted",
         "The deletion of a row does not cancel its task.",
         "a row that another client deletes",
-        partial(replaced, Run, "cancel_after_calls", _keep_running),
+        partial(replaced, Supervisor, "_cancel_deleted", _keep_running),
         world="simulated",
     ),
 )

@@ -30,9 +30,8 @@ from .recipes.mutex import LockHandle, WaitQueue, recipe_label
 from .recipes.queue import Queue
 from .recipes.registry import Registry
 from .recipes.semaphore import SemaphoreQueue
-from .recipes.spread.participant import Participant
 from .recipes.spread.runner import Runner
-from .recipes.spread.table import TableTasks
+from .recipes.spread.supervisor import Supervisor
 from .recipes.spread.view import Spread
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
@@ -462,12 +461,12 @@ class Client:
     @overload
     def spread(
         self, name: str, keys: Table[Key, Any], task: Callable[[*Ts, Key, LockHandle], Awaitable[object]],
-        *args: *Ts, ttl: int = 5, node: str | None = None,
+        *args: *Ts, ttl: int = 5, node: str | None = None, limit: int | None = None, grace: float = 0,
     ) -> AbstractAsyncContextManager[Spread]: ...  # fmt: skip
     @overload
     def spread(
         self, name: str, keys: Iterable[str], task: Callable[[*Ts, str, LockHandle], Awaitable[object]],
-        *args: *Ts, ttl: int = 5, node: str | None = None,
+        *args: *Ts, ttl: int = 5, node: str | None = None, limit: int | None = None, grace: float = 0,
     ) -> AbstractAsyncContextManager[Spread]: ...  # fmt: skip
     def spread(
         self,
@@ -477,23 +476,28 @@ class Client:
         *args: *Ts,
         ttl: int = 5,
         node: str | None = None,
+        limit: int | None = None,
+        grace: float = 0,
     ) -> AbstractAsyncContextManager[Spread]:
         """Keep one task running for each key, on the nodes that are inside this ``async with`` block.
 
         A task is cancelled when its key moves, its node loses its lease, or the body ends. A task that raises
-        is tried on another node, and one that returns starts again. The logger ``tercet.spread`` reports
-        both. The body starts after one attempt to join, and an outage never cancels it. See docs/spread.md
-        for the guarantees.
+        or returns starts again after a pause, and one that keeps failing moves to another node. The logger
+        ``tercet.spread`` reports that. The body starts after one attempt to join, and an outage never cancels
+        it. See docs/spread.md for the guarantees.
 
         Args:
             name: The name of the work, which all nodes share; 1 to 256 bytes.
             keys: The keys that this node can run: up to 4,096 distinct strings of 1 to 256 bytes. With one
                 key, the task is a singleton. With none, this node only observes. Or a ``Table`` field,
-                as in ``Shop.orders``: while a row exists, one task runs for it, and is retried on its node.
+                as in ``Shop.orders``: while a row exists, one task runs for it.
             task: Called as ``await task(*args, key, held)``. Pass ``held`` to its writes, as with a lock.
             args: The first arguments of ``task``.
             ttl: Seconds until the keys of a node move if it dies or loses contact with the cluster.
             node: This node's name in a ``Placement``. None: the embedded member's name, or ``HOST:PID``.
+            limit: The most tasks that this node runs at a time, >= 1. The others wait. None: no limit.
+            grace: Seconds >= 0 for which tasks may finish when their keys move or the body ends normally.
+                A lost lease, an exception of the body or a cancellation ends that time immediately.
 
         Returns:
             A context manager that yields a ``Spread``, which reports the owners and the live nodes.
@@ -508,10 +512,9 @@ class Client:
         """
         if node is None:
             node = self._member_name or process_name()
-        runner = Runner(self._client.world, name, node, bind_task(task, args))
-        if isinstance(keys, TableField):
-            return TableTasks(self._client, runner, keys, ttl).hold()
-        return Participant(self._client, runner, keys, runner.repeat, ttl).hold()
+        has_table = isinstance(keys, TableField)
+        runner = Runner(self._client.world, name, node, bind_task(task, args), has_table=has_table)
+        return Supervisor(self._client, runner, keys, ttl=ttl, limit=limit, grace=grace).hold()
 
     def election(self, name: AnyStr) -> Election[AnyStr]:
         """Return the leader election called ``name``, to campaign in it or to observe its leader."""

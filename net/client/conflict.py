@@ -77,8 +77,7 @@ async def _fenced_txn(
     write = partial(client.txn, [*conditions, *held.conditions()], operations, failure)
     deadline = client.world.clock.monotonic() + client.request_timeout
     try:
-        async with held.fenced_call():
-            return await write()
+        return await held.fenced_call(write)
     except OutcomeUnknown:
         seconds_left = deadline - client.world.clock.monotonic()
         if not idempotent or seconds_left <= 0:
@@ -86,8 +85,7 @@ async def _fenced_txn(
         # The first attempt may have been applied before the lock was lost, so only a success is definite.
         # After any other result, the first attempt's ``OutcomeUnknown`` is raised again.
         with suppress(Rejected):
-            async with held.fenced_call():
-                result = await write(timeout=seconds_left, idempotent=True)
+            result = await held.fenced_call(partial(write, timeout=seconds_left, idempotent=True))
             if result.succeeded:
                 return result
         raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
@@ -70,12 +70,12 @@ async def call_machine(
         options = _options(held, idempotency_key, serializable)
 
     is_keyed = idempotency_key is not None
+    if isinstance(method, Method):
+        send = partial(_send_typed, client, method, args, named, options, is_keyed=is_keyed)
+    else:
+        send = partial(_send_by_name, client, method, args, named, options, is_keyed=is_keyed)
     try:
-        async with nullcontext() if held is None else held.fenced_call():
-            if isinstance(method, Method):
-                outcome = await _send_typed(client, method, args, named, options, is_keyed=is_keyed)
-            else:
-                outcome = await _send_by_name(client, method, args, named, options, is_keyed=is_keyed)
+        outcome = await (send() if held is None else held.fenced_call(send))
     except RpcRejected as error:
         if error.code == Status.FAILED_PRECONDITION and NOT_ANNOUNCED in error.message:
             raise Unreachable(error.message) from error

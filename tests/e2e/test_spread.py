@@ -16,8 +16,9 @@ import anyio
 import pytest
 
 import tercet
+from tercet.core import row_schedule
 from tercet.net.client import lease
-from tercet.net.client.recipes.spread import participant, runner
+from tercet.net.client.recipes.spread import participant
 
 from tests.support.e2e.etcd_servers import SERVERS, cluster_of
 from tests.support.e2e.processes import TIMEOUT
@@ -52,7 +53,7 @@ def library(request: pytest.FixtureRequest) -> str:
 def run(open_client: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(lease, "REVOKE_SECONDS", TIMEOUT)  # a busy host must not make a revocation fail
     monkeypatch.setattr(participant, "PAUSE_SECONDS", 0.005)
-    monkeypatch.setattr(runner, "PAUSE_SECONDS", 0.005)
+    monkeypatch.setattr(row_schedule, "PAUSE_SECONDS", 0.005)
 
     async def main(scenario: Scenario) -> None:
         async with open_client() as db:

@@ -8,10 +8,10 @@ share the same queue.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from math import inf
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, Rejected, Unavailable
 from tercet.net.connections.backoff import Backoff
@@ -23,6 +23,8 @@ from ..rpc.errors import Compacted
 from ..rpc.prefix import prefix_end
 from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
 from .ownership import OwnedKey, guard_key
+
+T = TypeVar("T")
 
 #: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
 RECHECK_SECONDS: Final = 30.0  # Fixed: it only repeats a read that the watch normally makes unnecessary.
@@ -90,9 +92,9 @@ class LockHandle:
         """
         return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
 
-    def fenced_call(self) -> AbstractAsyncContextManager[None]:
-        """Return the context in which the client sends each attempt of a write with this handle."""
-        return nullcontext()
+    def fenced_call(self, send: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        """Make one attempt of a write with this handle. Only the client calls this."""
+        return send()
 
 
 def owned_key(held: LockHandle) -> OwnedKey:

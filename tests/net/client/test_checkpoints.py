@@ -134,7 +134,7 @@ def async_members() -> set[str]:
 
 def test_every_async_member_has_a_row() -> None:
     exempt = {
-        "LockHandle.fenced_call",  # only the client enters it, around a call
+        "LockHandle.fenced_call",  # only the writes of the client call it
         "connect_sync",  # ``async with`` only raises a usage error
     }
     assert async_members() - exempt == {row.split()[0] for row in ROWS}

@@ -103,7 +103,9 @@ def test_restarts_back_off_until_a_task_has_run_for_a_while() -> None:
         async with env.connect() as db, db.spread("work", ["a"], task):
             await until(lambda: len(starts) == 8, 200)
         pauses = [later - earlier for earlier, later in pairwise(starts)]
-        assert pauses == pytest.approx([0.25, 0.5, 1, 2, 4, 4, 130.25], abs=0.05)
+        pauses[-1] -= 130
+        for pause, longest in zip(pauses, [0.25, 0.5, 1, 2, 4, 4, 0.25], strict=True):
+            assert longest / 2 <= pause <= longest + 0.05
 
     with_cluster(test)
 

@@ -48,11 +48,12 @@ def events(world: tercet.SimulatedWorld, kind: str) -> list[TaskEvent]:
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_next_run_keeps_the_token_only_if_no_write_can_arrive_late(write: str) -> None:
-    runs: list[tercet.LockHandle] = []
+def test_next_run_waits_for_a_cancelled_write_and_keeps_the_token(write: str) -> None:
+    runs: list[Any] = []
 
     async def test(world: tercet.SimulatedWorld) -> None:
         async def task(key: str, held: Any) -> None:
+            assert not any(earlier._calls for earlier in runs)
             runs.append(held)
             await WRITES[write](db, held)
             if len(runs) == 2:
@@ -60,7 +61,7 @@ def test_next_run_keeps_the_token_only_if_no_write_can_arrive_late(write: str) -
                     await WRITES[write](db, runs[0])
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(WRITES[write], db, held)
-                    while not held._pending_calls:  # noqa: ASYNC110
+                    while not held._calls:  # noqa: ASYNC110
                         await trio.sleep(0.00001)
                     nursery.cancel_scope.cancel()
 
@@ -70,7 +71,7 @@ def test_next_run_keeps_the_token_only_if_no_write_can_arrive_late(write: str) -
                 await until(lambda: len(runs) == 3)
 
     tercet.SimulatedWorld(0, members=1, machines=[Tally]).run(test)
-    assert runs[0].revision == runs[1].revision < runs[2].revision
+    assert runs[0].revision == runs[1].revision == runs[2].revision
 
 
 def test_failing_key_runs_elsewhere_and_returns_without_moving_another(caplog: Any) -> None:
@@ -90,15 +91,15 @@ def test_failing_key_runs_elsewhere_and_returns_without_moving_another(caplog: A
                 await tasks.until_shares(x=2, y=3)
                 tasks.started.clear()
                 is_sick.set()
-                await tasks.until_shares(0.2, x=2, y=4)
+                await tasks.until_shares(1, x=2, y=4)
                 placement = await work.placement()
-                assert placement.failing == {"a": {"x": "Rejected (failure 1)"}}
+                assert placement.failing == {"a": {"x": "Rejected"}}
                 assert (placement.moves["a"], placement.moves["f"]) == (("x", "failed"), ("x", "rebalanced"))
-                await tasks.until_shares(8, x=3, y=3)
-                assert [task.node + task.key for task in tasks.started] == ["ya", "ya", "xa"]
+                await tasks.until_shares(31, x=3, y=3)
+                assert [task.node + task.key for task in tasks.started] == ["ya", "xa"]
         logged = [record.spread for record in caplog.records if record.levelname == "INFO"]
         assert [event for event in logged if event.kind == "end"] == events(world, "end")
-        assert [event.reason for event in events(world, "end")].count(Reason.FAILED) == 2
+        assert [event.reason for event in events(world, "end")].count(Reason.FAILED) == 3
 
     caplog.set_level("INFO", "tercet.spread")
     tercet.SimulatedWorld(0, members=1).run(test)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from enum import Enum
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -53,6 +54,11 @@ def run(test: Callable[[ClusterEnv, tercet.Client, Any], Awaitable[None]], rows:
         assert (tasks.overlaps, tasks.running) == ([], [])
 
     with_cluster(main, options=options(Jobs))
+
+
+async def write_with_unknown_outcome(db: tercet.Client, held: tercet.LockHandle) -> None:
+    with pytest.raises(tercet.OutcomeUnknown):
+        await held.fenced_call(partial(db._client.put, b"late", b"write", timeout=1e-6))
 
 
 def test_bucket_of_a_row_is_the_same_in_every_release(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,7 +135,7 @@ def test_row_that_its_task_has_deleted_gets_no_run_from_a_stale_view(
     run(test, rows=12)
 
 
-def test_return_pauses_and_failure_backs_off_for_one_row(log: list[str]) -> None:
+def test_return_and_failure_back_off_for_one_row(log: list[str]) -> None:
     starts: dict[int, list[float]] = {key: [] for key in range(12)}
 
     async def task(key: int, held: tercet.LockHandle) -> None:
@@ -145,8 +151,9 @@ def test_return_pauses_and_failure_backs_off_for_one_row(log: list[str]) -> None
 
     run(test, rows=12)
     failing, returning, *others = ([b - a for a, b in pairwise(times)] for times in starts.values())
-    assert failing == pytest.approx([0.25, 0.5, 1, 2, 4, 4], abs=0.1)
-    assert len(returning) > 30 and min(returning) > 0.24
+    for pauses in (failing, returning):
+        for pause, longest in zip(pauses[:6], [0.25, 0.5, 1, 2, 4, 4], strict=True):
+            assert longest / 2 <= pause <= longest + 0.1
     assert not any(others)
     assert log and not any("task of 1" in message for message in log)
 
@@ -160,8 +167,7 @@ def test_write_of_unknown_outcome_gives_only_its_bucket_a_new_token(log: list[st
                 await tasks.run("x", key, held)
             await trio.sleep(1)
             abandoned.append(held)
-            with trio.move_on_after(1e-6):
-                await db.put("late", "write", held=held)
+            await write_with_unknown_outcome(db, held)
 
         async with db.spread("work", Jobs.rows, task):
             await until_keys(tasks, *range(20), seconds=3)
@@ -180,8 +186,7 @@ def test_task_that_always_abandons_a_write_does_not_claim_its_bucket_in_a_busy_l
 
         async def task(key: int, held: tercet.LockHandle) -> None:
             tokens.add(held.revision)
-            with trio.move_on_after(1e-6):
-                await db.put("late", "write", held=held)
+            await write_with_unknown_outcome(db, held)
 
         async with db.spread("work", Jobs.rows, task):
             await trio.sleep(2)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TypeVar, cast
 
 import trio
 
-from tercet.core.errors import Rejected
+from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.net.common.task_events import Reason
+from tercet.net.common.wakeup import Waker
 
 from ...conflict import Conflict
 from ...encoding import decode
 from ...lease import Lease
 from ..mutex import LockHandle
+
+T = TypeVar("T")
 
 
 class _Cancellable(LockHandle):
@@ -41,9 +45,34 @@ class Claim(_Cancellable):
         super().__init__(key, revision, lease)
         self.is_deleted = False
         self.is_slow_to_end = False
-        #: The class name of the error for which the node declines the key. None: it does not.
-        self.failure: str | None = None
+        self.has_grace = False
+        self.drain_reason: Reason | None = None  # set during the grace period
+        self.changed = Waker()  # woken when that period begins, and when a run ends in it
+        self.tasks: trio.Nursery  # of its runs and their calls
         self.running: dict[Run, object] = {}  # each with the key that its task was given
+
+    @property
+    def starts_rows(self) -> bool:
+        return self.drain_reason is None and not self.lost
+
+    def drain(self, reason: Reason) -> None:
+        """Start no further rows, and cancel the running ones after the grace period, if there is one."""
+        if not self.has_grace:
+            self.cancel(reason)
+        elif self.drain_reason is None:
+            self.drain_reason = reason
+            self.changed.wake()
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """One attempt of a write with a ``Run``."""
+
+    #: Shielded until the run ends, because a cleanup may write after the claim was cancelled.
+    scope: trio.CancelScope = field(default_factory=lambda: trio.CancelScope(shield=True))
+    returned: trio.Event = field(default_factory=trio.Event)
+    result: object = None
+    error: Exception | None = None
 
 
 class Run(_Cancellable):
@@ -53,10 +82,10 @@ class Run(_Cancellable):
         super().__init__(claim.key, claim.revision, claim.lease)
         self.claim = claim
         self.error: BaseException | None = None  # what the task has raised
-        self._pending_calls: list[trio.Event] = []
-        self._has_unknown_write = False
+        self.has_unknown_write = False
+        self._calls: list[_Call] = []  # the pending ones
+        self._cancelled_calls: list[_Call] = []  # those of them whose callers have left
         self._has_ended = False
-        self._shields_calls = False
 
     @property
     def lost(self) -> bool:
@@ -66,36 +95,54 @@ class Run(_Cancellable):
         """Return the seconds for which no successor can start, unless this node releases the key."""
         return 0.0 if self.claim.is_deleted else self.lease.remaining
 
-    @asynccontextmanager
-    async def fenced_call(self) -> AsyncIterator[None]:
-        """Track one attempt of a write. Raise ``Conflict`` if the run has ended."""
-        await trio.lowlevel.checkpoint_if_cancelled()  # such a call is not sent, so its outcome is known
+    async def fenced_call(self, send: Callable[[], Awaitable[T]]) -> T:
+        """Send one attempt of a write. Raise ``Conflict`` if the run has ended.
+
+        The attempt continues if the caller is cancelled. Its outcome would otherwise be unknown, and the
+        node would have to release the whole bucket.
+        """
+        for earlier in self._cancelled_calls.copy():
+            await earlier.returned.wait()  # it could otherwise overwrite this one
+        await trio.lowlevel.checkpoint_if_cancelled()
         if self._has_ended:  # a thread has outlived the run, and the next run may have the same token
             raise Conflict(f"{decode(self.key)!r} is no longer held by this task, which has ended")
-        returned = trio.Event()
-        self._pending_calls.append(returned)
+        call = _Call()
+        self._calls.append(call)
+        self.claim.tasks.start_soon(self._send, call, send)
         try:
-            with trio.CancelScope(shield=self._shields_calls):
-                yield
-        except (Rejected, TypeError, ValueError):  # the last two are invalid arguments, which were not sent
-            raise
-        except BaseException:  # also a cancellation, which does not recall the request
-            self._has_unknown_write = True
+            await call.returned.wait()
+        finally:
+            if not call.returned.is_set():
+                self._cancelled_calls.append(call)
+        if call.error is not None:
+            raise call.error
+        return cast("T", call.result)
+
+    async def _send(self, call: _Call, send: Callable[[], Awaitable[object]]) -> None:
+        try:
+            with call.scope:
+                call.result = await send()
+        except (Rejected, TypeError, ValueError) as error:  # the last two are invalid arguments
+            call.error = error
+        except Exception as error:
+            call.error = error
+            self.has_unknown_write = True
+        except BaseException:  # only a caller that has outlived the run can still be waiting
+            call.error = OutcomeUnknown(f"{decode(self.key)!r} was released during the call")
             raise
         finally:
-            self._pending_calls.remove(returned)
-            returned.set()
+            self._calls.remove(call)
+            if call in self._cancelled_calls:
+                self._cancelled_calls.remove(call)
+            call.returned.set()
 
-    async def cancel_after_calls(self, reason: Reason) -> None:
-        """Cancel the run without interrupting a call, whose unknown outcome would end the whole claim."""
-        # A task that writes continuously always has a pending call, so later calls are not awaited here.
-        self._shields_calls = True
-        for returned in self._pending_calls.copy():
-            await returned.wait()
-        self.cancel(reason)
+    async def wait_for_calls(self) -> None:
+        """Wait for the calls that are pending now. A task that writes continuously always has one."""
+        for call in self._calls.copy():
+            await call.returned.wait()
 
     def end(self) -> None:
-        """Reject further calls. If a write may still arrive, cancel the claim, whose release fences it."""
+        """Reject further calls. The pending ones now end with the claim, whose release fences them."""
         self._has_ended = True
-        if self._has_unknown_write or self._pending_calls:
-            self.claim.cancel(Reason.UNKNOWN_WRITE)
+        for call in self._calls:
+            call.scope.shield = False

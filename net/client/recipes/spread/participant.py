@@ -32,7 +32,7 @@ from ...rpc.errors import ClusterMismatch
 from ...rpc.values import Compare, Delete, Get, KeyValue, Put
 from ..mutex import RECHECK_SECONDS
 from .claim import Claim
-from .runner import BACKOFF_SECONDS_MAX, PAUSE_SECONDS, Runner, pause_after
+from .runner import Runner
 from .view import Spread, View, owner_of
 
 #: Every node keeps all claims and listings in memory, so their sizes are limited.
@@ -41,10 +41,12 @@ KEY_BYTES_MAX: Final = 256
 LISTING_BYTES_MAX: Final = 1 << 20
 #: Writes in one transaction: half of the default of ``--max-txn-ops``. A node halves it after a rejection.
 BATCH_SIZE: Final = 64
-#: A node declines a key for this many times the pause before a restart: from 2 to 32 s.
-DECLINE_FACTOR: Final = 8
-#: A failure that follows the previous one of its key by more than this counts as the first again.
-_FAILURE_MEMORY_SECONDS: Final = 4 * DECLINE_FACTOR * BACKOFF_SECONDS_MAX  # Fixed: it only resets a backoff.
+#: A node declines a key for this long, and then for twice as long each time, up to the maximum. So keys that
+#: fail on every node cause few writes.
+DECLINE_SECONDS: Final = 30.0  # Fixed: it only limits a rate.
+DECLINE_SECONDS_MAX: Final = 480.0  # Fixed: it only limits a rate.
+#: The pause before another attempt to join or to read.
+PAUSE_SECONDS: Final = 0.25
 #: A cleanup that takes longer is reported, and does not delay a node that joins again.
 SLOW_CLEANUP_SECONDS: Final = 1.0  # Fixed: it ends no cleanup.
 _POLL_SECONDS: Final = 0.5
@@ -54,15 +56,12 @@ _COLLECT_SECONDS: Final = 0.01  # Fixed: it only limits a rate.
 _MISCONFIGURED: Final = (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT)
 
 
-class _Failure(NamedTuple):
-    """The latest failure of a key's task on this node."""
+class _Decline(NamedTuple):
+    """This node's latest decline of a key."""
 
-    number: int  # from 1
-    at: float  # on the monotonic clock
+    seconds: float
+    ends_at: float  # on the monotonic clock
     error_name: str
-
-    def is_declined(self, now: float) -> bool:
-        return now < self.at + DECLINE_FACTOR * pause_after(self.number)
 
 
 class Participant:
@@ -80,7 +79,7 @@ class Participant:
         keys: Iterable[str],
         serve: Callable[[str, Claim], Awaitable[None]],
         ttl: int,
-        has_access: Callable[[], bool] = lambda: True,
+        has_access: Callable[[], bool],
     ) -> None:
         check_ttl(ttl)
         _check_text("the name", runner.name)
@@ -93,6 +92,8 @@ class Participant:
         self._ttl = ttl
         self._has_access = has_access
         self._view = View(client, runner.name)
+        self._view.on_settled = self._on_settled
+        self._view.on_leaving = self._on_leaving
         self._batch_size = BATCH_SIZE
         self._has_joined = False
         self._is_leaving = False
@@ -102,7 +103,7 @@ class Participant:
         # By key. These outlast a lease.
         self._serving: dict[str, Claim] = {}  # the claims whose tasks have not ended
         self._cancelled_at: dict[str, float] = {}  # those of them that are cancelled
-        self._failures: dict[str, _Failure] = {}
+        self._declines: dict[str, _Decline] = {}
         # Of the latest lease.
         self._lease_id = 0  # 0: none
         self._settles_at = inf
@@ -122,6 +123,35 @@ class Participant:
                     self._leave()
         finally:
             self._runner.limiter.end_all_intervals()
+
+    async def drain(self) -> None:
+        """Take no more keys, and wait until the tasks have ended, within their grace period or after it."""
+        self._is_leaving = True
+        self._withdrawal = self._withdrawal or Reason.LEFT
+        for claim in self._serving.values():
+            claim.drain(Reason.LEFT)
+        self._notify()
+        await self._wait_until(lambda: not self._serving)
+
+    def decline(self, key: str, error_name: str) -> None:
+        """Decline a key that this node serves, and release it if another node is willing to take it."""
+        now = self._clock.monotonic()
+        last = self._declines.get(key)
+        if last is None or now >= last.ends_at:
+            seconds = DECLINE_SECONDS
+            if last is not None and now < last.ends_at + DECLINE_SECONDS_MAX:
+                seconds = min(2 * last.seconds, DECLINE_SECONDS_MAX)
+            self._declines[key] = _Decline(seconds, now + seconds, error_name)
+        if self._view.willing_nodes(key) - {self._lease_id}:
+            self._serving[key].drain(Reason.REBALANCED)
+
+    async def wait_for_round_trip(self) -> None:
+        """Wait for what a renewal needs: a response of the leader, and one of the program's event loop."""
+        with suppress(TercetError):
+            await self._client.get(
+                self._view.claim_key(""), timeout=min(self._ttl, self._client.request_timeout)
+            )
+        await self._client.wait_for_application()
 
     async def _run(self) -> None:
         async with trio.open_nursery() as self._tasks:
@@ -188,6 +218,8 @@ class Participant:
         async with in_background(partial(self._follow_assignment, lease)):
             try:
                 await self._wait_until(lambda: self._withdrawal is not None)
+                # After ``drain``, the tasks are not cancelled yet.
+                await self._wait_until(lambda: all(claim.lost for claim in self._serving.values()))
             finally:
                 self._withdraw(Reason.LEASE_ENDED)
             await self._wait_until(lambda: not self._serving, lease.ttl)
@@ -274,7 +306,7 @@ class Participant:
                     await self._wait_until(lambda: self._is_leaving, _COLLECT_SECONDS * other_nodes)
                     self._cancel_deleted(lease)
                     self._share = dict.fromkeys(view.reassign(lease.id))
-                self._start_and_cancel(lease)
+                self._start_and_drain(lease)
                 writes = list(islice(self._missing_writes(lease), self._batch_size))
                 if not writes:
                     await self._changed.wait()
@@ -290,6 +322,16 @@ class Participant:
                 view.apply(batch.events)
                 self._notify()
 
+    def _on_settled(self, node: int) -> None:
+        # A declined key stays with its owner, so a node that is added after an outage would get none.
+        if node != self._lease_id:
+            self._declines.clear()
+
+    def _on_leaving(self, node: int) -> None:
+        # In a quick rollout, the last settled node would otherwise get all keys.
+        if node != self._lease_id:
+            self._settles_at = -inf
+
     def _cancel_deleted(self, lease: Lease) -> None:
         """Cancel the tasks whose claims are gone. Raise ``LeaseLost`` if all rows of the node are."""
         rows = self._view.claims.get(lease.id, {})
@@ -303,8 +345,8 @@ class Participant:
                 claim.cancel(Reason.CLAIM_DELETED)
                 del self._claims[key]
 
-    def _start_and_cancel(self, lease: Lease) -> None:
-        """Start the tasks of new claims, and cancel those of the keys that must move."""
+    def _start_and_drain(self, lease: Lease) -> None:
+        """Start the tasks of new claims, and drain the keys that must move."""
         for key, row in self._view.claims.get(lease.id, {}).items():
             if key not in self._claims:
                 self._claims[key] = Claim(row.key, row.create_revision, lease)
@@ -312,7 +354,7 @@ class Participant:
                 if key in self._share and key not in self._serving and self._withdrawal is None:
                     self._start(key, row)
             elif key not in self._share:
-                self._claims[key].cancel(Reason.REBALANCED)
+                self._claims[key].drain(Reason.REBALANCED)
 
     def _missing_writes(self, lease: Lease) -> Iterator[Put | Delete]:
         """Yield the pending writes of this node. A decline must not follow the release of its key."""
@@ -345,9 +387,9 @@ class Participant:
         now = self._clock.monotonic()
         row_key = partial(self._view.status_key, lease.id)
         status = {row_key("settled"): b""} if now >= self._settles_at else {}
-        for key, failure in self._failures.items():
-            if failure.is_declined(now):
-                status[row_key("failing/", key)] = encode(f"{failure.error_name} (failure {failure.number})")
+        for key, decline in self._declines.items():
+            if now < decline.ends_at:
+                status[row_key("failing/", key)] = encode(decline.error_name)
         for key in self._cancelled_at:
             if self._serving[key].is_slow_to_end:
                 status[row_key("stopping/", key)] = encode(str(self._serving[key].reason))
@@ -378,12 +420,9 @@ class Participant:
         self._tasks.start_soon(self._supervise, key, claim, name=f"{runner.name}: {key}")
 
     async def _supervise(self, key: str, claim: Claim) -> None:
-        """Serve a claim, and record its failure."""
-        previous = self._failures.get(key)
+        """Serve a claim. An exception ends the block."""
         try:
             with claim.cancel_scope:
-                if previous and previous.is_declined(self._clock.monotonic()):  # so all nodes decline it
-                    await self._clock.sleep(pause_after(previous.number))
                 await self._serve(key, claim)
         except BaseException as error:
             self._leave()  # the other tasks are shielded from the nursery's cancellation
@@ -394,10 +433,6 @@ class Participant:
             del self._serving[key]
             self._cancelled_at.pop(key, None)
             self._notify()
-        if claim.failure is not None:
-            now = self._clock.monotonic()
-            number = previous.number + 1 if previous and now < previous.at + _FAILURE_MEMORY_SECONDS else 1
-            self._failures[key] = _Failure(number, now, claim.failure)
 
     def _report_if_slow(self, key: str, claim: Claim) -> None:
         now = self._clock.monotonic()

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, Final
 
-from tercet.core.errors import OutcomeUnknown
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.warning_limiter import WarningLimiter
@@ -15,16 +14,12 @@ from tercet.net.statemachine.errors import StateMachineError
 from tercet.net.world import World
 
 from ...bridges.bridge import TaskNotAsync, is_client_error
-from ...encoding import decode
-from .claim import Claim, Run
+from .claim import Run
 
 _DEFAULT_LOGGER: Final = logging.getLogger("tercet.spread")
 #: A campaign sets a silent one: a log record reads the time, which only ``tercet.simulate`` replaces.
 LOGGER: Final = ContextVar("spread_logger", default=_DEFAULT_LOGGER)
 
-#: The pause before the first restart of a task, which then doubles up to the maximum.
-PAUSE_SECONDS: Final = 0.25
-BACKOFF_SECONDS_MAX: Final = 4.0
 _COUNTERS: Final = {
     "start": "tercet_spread_task_starts_total",
     "end": "tercet_spread_task_ends_total",
@@ -32,44 +27,34 @@ _COUNTERS: Final = {
 }
 
 
-def pause_after(ends: int) -> float:
-    """Return the seconds before the next start of a task that has ended ``ends`` >= 1 times in a row."""
-    doublings = min(ends - 1, 32)  # a float overflows after 1,023
-    return min(PAUSE_SECONDS * 2.0**doublings, BACKOFF_SECONDS_MAX)
+def _is_bug(error: BaseException) -> bool:
+    """Return whether a task's exception fails a simulated test. Others are usually caused by its faults."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_bug, error.exceptions))
+    is_built_in = type(error).__module__ == "builtins" and not isinstance(error, OSError)
+    return is_built_in or isinstance(error, AssertionError | StateMachineError)
 
 
 class Runner:
     """Runs ``task`` for the block ``name`` on ``node``."""
 
     def __init__(
-        self, world: World, name: str, node: str, task: Callable[[Any, Run], Awaitable[object]]
+        self,
+        world: World,
+        name: str,
+        node: str,
+        task: Callable[[Any, Run], Awaitable[object]],
+        *,
+        has_table: bool,
     ) -> None:
         self.name = name
         self.node = node
         self.limiter = WarningLimiter(world.clock.monotonic, self._log_summary)
-        self.run_log_level = logging.INFO  # of starts, and of ends other than failures
+        self._has_table = has_table
         self._world = world
         self._task = task
         self._running = 0
         self._end_due_at: dict[Run, float] = {}  # on the monotonic clock
-
-    async def repeat(self, key: str, claim: Claim) -> None:
-        """Run the task of a listed key again and again, until it fails or the claim is lost."""
-        clock = self._world.clock
-        returns = 0
-        while not claim.lost:  # after a pause of the process, the cancellation may still be on its way
-            started_at = clock.monotonic()
-            run = Run(claim)
-            reason = await self.run(key, run)
-            if reason is Reason.FAILED or claim.reason is Reason.UNKNOWN_WRITE:
-                claim.failure = (OutcomeUnknown if run.error is None else type(run.error)).__name__
-                return
-            if reason is Reason.RETURNED:
-                self.warn("{task} has returned, and starts again", task=self.describe(key))
-            if clock.monotonic() - started_at >= BACKOFF_SECONDS_MAX:
-                returns = 0
-            returns += 1
-            await clock.sleep(pause_after(returns))
 
     async def run(self, key: object, run: Run) -> Reason:
         """Run the task once, and return why it has ended. Raise only ``TypeError``, if it is not async."""
@@ -85,7 +70,7 @@ class Runner:
         except* Exception as group:  # a cancellation in the same group passes
             run.error = only_leaf(group)
             if not is_client_error(run.error) or group.subgroup(StateMachineError):
-                self._report_bug(key, run.error)
+                self._report_exception(key, run.error)
             elif not run.lost:
                 self.warn("{task} starts again after {error}", task=self.describe(key), error=repr(run.error))
         finally:
@@ -93,14 +78,13 @@ class Runner:
                 reason = run.reason or run.claim.reason or Reason.LEASE_ENDED
             else:
                 reason = Reason.RETURNED if run.error is None else Reason.FAILED
-            was_claimed = not run.claim.lost
             run.end()
-            if was_claimed and run.claim.reason is Reason.UNKNOWN_WRITE:
-                template = "{task} has ended after a write of unknown outcome, so its node releases {claim}"
-                self.warn(template, task=self.describe(key), claim=decode(run.key))
             del run.claim.running[run]
             self._running -= 1
-            self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason))
+            error = type(run.error).__name__ if reason is Reason.FAILED else None
+            self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason, error=error))
+        if reason is Reason.RETURNED and not self._has_table:
+            self.warn("{task} has returned, and starts again", task=self.describe(key))
         return reason
 
     def describe(self, key: object) -> str:
@@ -109,8 +93,11 @@ class Runner:
 
     def report(self, event: TaskEvent) -> None:
         """Log and count an event."""
-        level = logging.INFO if event.kind == "move" or event.reason is Reason.FAILED else self.run_log_level
-        LOGGER.get().log(level, "%s", str(event), extra={"spread": event})
+        # Rows can come and go a thousand times per second.
+        is_routine = self._has_table and event.kind != "move" and event.reason is not Reason.FAILED
+        level = logging.DEBUG if is_routine else logging.INFO
+        if LOGGER.get().isEnabledFor(level):
+            LOGGER.get().log(level, "%s", str(event), extra={"spread": event})
         labels = {} if event.reason is None else {"reason": event.reason.value}
         self._world.probe.count(_COUNTERS[event.kind], block=self.name, **labels)
         self._world.probe.gauge("tercet_spread_tasks", self._running, block=self.name)
@@ -136,10 +123,11 @@ class Runner:
                 task = self.describe(run.claim.running[run])
                 self.warn(template, task=task, reason=str(run.reason or run.claim.reason))
 
-    def _report_bug(self, key: object, error: BaseException) -> None:
+    def _report_exception(self, key: object, error: BaseException) -> None:
         if self.limiter.try_admit("error", "a task has failed", {"key": key, "error": type(error)}):
             LOGGER.get().error("%s has failed", self.describe(key), exc_info=error)
-        self._world.report_bug(self.describe(key), error)
+        if _is_bug(error):
+            self._world.report_bug(self.describe(key), error)
 
     def _log_summary(self, _level: str, message: str, fields: dict[str, object]) -> None:
         LOGGER.get().warning("spread %r on %s %s: %s", self.name, self.node, message, fields)

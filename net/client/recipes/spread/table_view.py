@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from hashlib import blake2b
 from typing import Final
 
@@ -14,6 +15,8 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.tasks import in_background
 from tercet.net.connections.backoff import Backoff
+from tercet.net.statemachine.declare import TableField
+from tercet.net.statemachine.definition import definition_of
 
 from ...observe import is_transient
 from ...rpc.client import RpcClient
@@ -39,46 +42,89 @@ def bucket_of(row_key: bytes) -> str:
     return f"bucket-{int.from_bytes(blake2b(row_key, digest_size=4).digest()) % BUCKETS}"
 
 
-class TableView:
-    """The encoded keys of the table that ``request`` names. ``follow`` must be running."""
+class ListView:
+    """Listed keys, with the interface of ``TableView``. Each is a bucket with one permanent row."""
 
-    def __init__(self, client: RpcClient, runner: Runner, request: rpc.TableKeysRequest) -> None:
-        self.keys: defaultdict[str, set[bytes]] = defaultdict(set)  # by bucket
-        #: By bucket: called with each key that was inserted or deleted.
-        self.listeners: dict[str, Callable[[bytes], None]] = {}
-        #: The number of the next request. Its response will reflect every write that has returned by now.
-        self.next_request = 1
+    is_rejected = False
+
+    def following(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
+
+    def of(self, bucket: str) -> set[bytes]:
+        return {bucket.encode()}
+
+    def decode(self, row_key: bytes) -> object:
+        return row_key.decode()
+
+    async def catch_up(self) -> None:
+        pass
+
+
+class TableView:
+    """The encoded keys of ``table``. ``on_change`` gets a bucket, a key, and whether that now exists."""
+
+    def __init__(
+        self,
+        client: RpcClient,
+        runner: Runner,
+        table: TableField,
+        on_change: Callable[[str, bytes, bool], None],
+    ) -> None:
+        definition = definition_of(table.machine)
+        formerly = definition.schema.formerly.get(table.name, "")
         self.is_rejected = False  # the member does not let this node read the table
-        self.first_attempt_ended = trio.Event()
         self._client = client
         self._runner = runner
-        self._request = request
+        self._on_change = on_change
+        self._codec = definition.tables[table.name].key
+        self._request = rpc.TableKeysRequest(machine=definition.name, field=table.name, formerly=formerly)
+        self._keys: defaultdict[str, set[bytes]] = defaultdict(set)  # by bucket
+        self._first_attempt_ended = trio.Event()
+        #: The number of the next request. Its response will reflect every write that has returned by now.
+        self._next_request = 1
         self._unconfirmed: set[bytes] = set()  # the keys that an incomplete listing has not had yet
         self._reflected_request = 0
         self._needed_request = 0
         self._is_needed = trio.Event()
         self._updated = trio.lowlevel.ParkingLot()
 
-    async def catch_up(self, request: int) -> None:
-        """Wait until the keys reflect ``request``, an earlier value of ``next_request``."""
+    @asynccontextmanager
+    async def following(self) -> AsyncIterator[None]:
+        """Keep the keys current during the body, which starts after the first attempt to read them."""
+        async with in_background(self._follow):
+            await self._first_attempt_ended.wait()
+            yield
+
+    def of(self, bucket: str) -> set[bytes]:
+        return self._keys[bucket]
+
+    def decode(self, row_key: bytes) -> object:
+        """Return a key in its declared type. Raise ``TypeError`` or ``ValueError`` if it has another one."""
+        key = self._codec.decode(row_key)
+        self._codec.encode_for_insert(key)  # ``decode`` does not check a simple type
+        return key
+
+    async def catch_up(self) -> None:
+        """Wait until the keys reflect every write that has returned by now."""
+        request = self._next_request
         while self._reflected_request < request:
             self._needed_request = max(self._needed_request, request)
             self._is_needed.set()
             await self._updated.park()
 
-    async def follow(self) -> None:
+    async def _follow(self) -> None:
         """Keep the keys current until cancelled. Raise only the errors that ``Client.spread`` lists."""
         backoff = Backoff(self._client.world)
         while True:
             try:
                 await self._update()
                 backoff.reset()
-                self.first_attempt_ended.set()
+                self._first_attempt_ended.set()
             except ClusterMismatch:
                 raise
             except TercetError as error:
                 self._handle_error(error)
-                self.first_attempt_ended.set()
+                self._first_attempt_ended.set()
                 await backoff.sleep()
 
     def _handle_error(self, error: TercetError) -> None:
@@ -98,8 +144,8 @@ class TableView:
 
     async def _update(self) -> None:
         """Send one request, and apply its response."""
-        number = self.next_request
-        self.next_request += 1
+        number = self._next_request
+        self._next_request += 1
         response = await self._poll()
         if response is None:
             return
@@ -109,7 +155,7 @@ class TableView:
             self._warn(response.problem)
         self._request.cursor.CopyFrom(response.cursor)
         if response.is_first_page:
-            self._unconfirmed = set().union(*self.keys.values())
+            self._unconfirmed = set().union(*self._keys.values())
         await self._record(response.absent, exist=False)
         await self._record(response.present, exist=True)
         if not response.cursor.next_key:
@@ -140,10 +186,9 @@ class TableView:
         for count, row_key in enumerate(row_keys, 1):
             self._unconfirmed.discard(row_key)
             bucket = bucket_of(row_key)
-            if (row_key in self.keys[bucket]) != exist:
-                self.keys[bucket] ^= {row_key}
-                if bucket in self.listeners:
-                    self.listeners[bucket](row_key)
+            if (row_key in self._keys[bucket]) != exist:
+                self._keys[bucket] ^= {row_key}
+                self._on_change(bucket, row_key, exist)
             if count % _KEYS_PER_ITERATION == 0:
                 await trio.lowlevel.checkpoint()
 

@@ -4,16 +4,17 @@ A node has one lease, whose ID is the node's. It attaches these rows to it, belo
 
 - ``nodes/LEASE`` is its *listing*: its name and its keys, as JSON. A node that leaves deletes this first.
 - ``owners/KEY`` is its claim of a key, an ``Owner`` as JSON. The create revision is the fencing token.
-- ``status/LEASE/settled`` exists once it has been listed for one TTL.
-- ``status/LEASE/failing/KEY`` exists while it declines a key. The value describes the failure.
+- ``status/LEASE/settled`` exists once it has been listed for one TTL, or has seen another node leave.
+- ``status/LEASE/failing/KEY`` exists while it declines a key. The value names the exception.
 - ``status/LEASE/stopping/KEY`` exists while a cancelled task is slow to end. The value is the ``Reason``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Final, Literal, NamedTuple, TypeAlias
 from urllib.parse import quote
 
@@ -45,7 +46,7 @@ class Placement:
         nodes: The names of the live nodes, oldest first, and then of those that are leaving. A node that
             has died stays until its lease expires.
         owners: The name of each key's owner. A key is missing while it has none.
-        failing: For each key whose task has recently failed, a description of that by the node's name.
+        failing: For each key that nodes decline after repeated failures, the exception's name by node.
         stopping: For each key whose task is slow to end, the reason why it was cancelled.
         moves: For each key that has come from another node, that node's name and the reason. It is history,
             so ``==`` ignores it. docs/spread.md lists the reasons.
@@ -96,6 +97,9 @@ class View:
         self._owners_prefix = prefix + b"owners/"
         self._status_prefix = prefix + b"status/"
 
+        #: Called with a node that has settled, and with one that leaves in order.
+        self.on_settled: Callable[[int], None] = lambda node: None
+        self.on_leaving: Callable[[int], None] = lambda node: None
         self.revision = 0
         self.rows: dict[bytes, KeyValue[bytes]] = {}
         self.listings: dict[int, _Listing] = {}  # by node
@@ -138,12 +142,17 @@ class View:
 
     def apply(self, events: Iterable[Event]) -> None:
         """Update the view with the next events of a watch."""
-        for event in events:
-            self.revision = event.kv.mod_revision
-            if previous := self.rows.get(event.kv.key):
-                self._remove(previous)
-            if event.kind == "put":
-                self._add(event.kv)
+        for revision, changes in groupby(events, lambda event: event.kv.mod_revision):
+            self.revision = revision
+            listed = list(self.listings)
+            for event in changes:
+                if previous := self.rows.get(event.kv.key):
+                    self._remove(previous)
+                if event.kind == "put":
+                    self._add(event.kv)
+            for node in listed:
+                if node not in self.listings and self.claims.get(node):  # an expiry deletes both together
+                    self.on_leaving(node)
 
     def _add(self, row: KeyValue[bytes]) -> None:
         self.rows[row.key] = row
@@ -156,6 +165,8 @@ class View:
                 return  # a claim that follows the assignment does not change it
         elif row.key.startswith(self._status_prefix):
             self.status_rows[row.key] = row
+            if row.key == self.status_key(row.lease, "settled"):
+                self.on_settled(row.lease)
         elif is_contender(self._nodes_prefix, row):
             with suppress(*_DAMAGED):
                 self.listings[row.lease] = self._decode_listing(row.value)
@@ -207,6 +218,11 @@ class View:
         self.assignment = assign(candidates, self.owners, declines)
         share = [key for key, owner in self.assignment.items() if owner == node]
         return sorted(share, key=lambda key: (key in declines, key))
+
+    def willing_nodes(self, key: str) -> set[int]:
+        """Return the nodes that list a key, and do not decline it."""
+        listers = [node for node, listing in self.listings.items() if key in listing.keys]
+        return {node for node in listers if self.status_key(node, "failing/", key) not in self.rows}
 
     def next_owner(self, key: str, name: str) -> Owner:
         """Return the value with which the node ``name`` claims a key that has no owner."""
