@@ -74,6 +74,7 @@ nav:
           - Python API: reference/api.md
           - Guarantees of the client: reference/client.md
           - Rules for state machines: reference/state-machines.md
+          - Rules for spread work: reference/spread.md
   - Run a real cluster:
       - Deploy on three hosts: deploy.md
       - Deploy with systemd or containers: packaging/README.md
