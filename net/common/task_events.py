@@ -35,13 +35,13 @@ class TaskEvent(NamedTuple):
     token: int
     reason: Reason | None = None  # None for a start
     previous_node: str | None = None  # only for a move
-    error: str | None = None  # the class name of the exception, only for a failure
+    errors: tuple[str, ...] = ()  # the class names of the exceptions, only for a failure
 
     def __str__(self) -> str:
         key = f"{self.key!r} in spread {self.block!r}"
         if self.kind == "start":
             return f"the task of {key} starts on {self.node} with token {self.token}"
         if self.kind == "end":
-            cause = f" with {self.error}" if self.error else ""
+            cause = f" with {', '.join(self.errors)}" if self.errors else ""
             return f"the task of {key} has ended on {self.node}: {self.reason}{cause}"
         return f"{key} has moved from {self.previous_node} to {self.node}: {self.reason}"

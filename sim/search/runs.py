@@ -24,7 +24,7 @@ from ..host_os.preemption import Preemption, Preemptor
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import SentRequests
 from ..testbed.world import SimulatedWorld, WorldControl
-from ..timeline import FaultEvent, NoteEvent, TimelineEvent
+from ..timeline import FaultEvent, NoteEvent, SpreadEvent, TimelineEvent
 from .hypothesis_calls import is_rejection, observe_hypothesis_calls
 from .plan import TestPlan
 
@@ -104,6 +104,11 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
         """Return the faults and preemptions of the plan that are known not to have fired."""
         fired = {*self.fired_events(), *self.preemptions}
         return [fault for fault in self.plan.schedule if fault not in fired]
+
+    def retried_errors(self) -> set[str]:
+        """Return the class names of the exceptions of ``spread``'s tasks that have not failed the run."""
+        tasks = (event.task for event in self.timeline if isinstance(event, SpreadEvent))
+        return {name for task in tasks for name in task.errors} - {type(self.error).__name__}
 
     def repeats(self, other: SimulationResult) -> bool:
         """Return whether this run has done the same as ``other``, at the same times.

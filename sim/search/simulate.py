@@ -54,7 +54,7 @@ from .runner import AsyncTest, PytestSession, Runner
 from .runs import SimulationResult, WorldConfig
 from .search import Search, settings_for_simulations
 from .sometimes import NeverReached, SituationCounts, parse_situations
-from .summary import Summary
+from .summary import Summary, describe_retried_errors
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -530,6 +530,8 @@ class DecoratedTest:
             self._add_known_failures(interruption, failures, early)
             raise
         self._note_collected_failures(failures, error)
+        if retried := failure.retried_errors():
+            error.add_note(f"In this run, {describe_retried_errors(retried)}")
         if summary.stopped_run is not None:
             error.add_note(f"Also, {summary.stopped_run}")
         error = error.with_traceback(_trim_traceback(error))

@@ -22,6 +22,11 @@ _FAULT_NAMES_MAX: Final = 4
 _PERIOD_SECONDS_MAX: Final = 3600
 
 
+def describe_retried_errors(names: set[str]) -> str:
+    """Return a phrase for the result of ``SimulationResult.retried_errors``."""
+    return f"spread retried tasks after: {', '.join(sorted(names))}"
+
+
 class Summary:
     """Counts the runs of one test. ``str(summary)`` is a text of a few lines for people."""
 
@@ -39,6 +44,8 @@ class Summary:
         self._unfired_faults: list[str] = []
         #: The resources that runs have used although they are not simulated.
         self._trusted_resources: set[str] = set()
+        #: The class names of the exceptions that tasks of ``spread`` have raised without failing a run.
+        self._retried_errors: set[str] = set()
         #: The file systems that runs with power cuts have assumed.
         self._assumed_file_systems: set[str] = set()
         #: For how many virtual seconds a host has been paused, and links have been cut, at the most.
@@ -57,6 +64,7 @@ class Summary:
         self._fired_kinds |= result.fired
         self._fired_kinds.update(preemption.kind for preemption in result.preemptions)
         self._trusted_resources |= result.trusted
+        self._retried_errors |= result.retried_errors()
         # The assumed file system matters only if a power cut could lose writes.
         if result.uses_files and any(map(is_power_cut, result.fired)):
             self._assumed_file_systems.add(result.plan.file_system)
@@ -98,6 +106,8 @@ class Summary:
             parts.append("power cuts assumed ext4 or XFS")
         if self._trusted_resources:
             parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted_resources))}")
+        if self._retried_errors:
+            parts.append(describe_retried_errors(self._retried_errors))
         if self.stopped_run is not None:
             parts.append(f"not checked: {self.stopped_run}")
         if self._unfired_faults:

@@ -218,8 +218,8 @@ def test_node_without_permission_keeps_no_key_from_the_others(insufficient: str)
                 async with db.spread("work", KEYS, nodes.run, "y"):
                     pass
             await grant(root, "READWRITE")
-            async with db.spread("work", KEYS, nodes.run, "y"):
-                await nodes.until_shares(y=4)
+            async with db.spread("work", KEYS, nodes.run, "y", limit=3, grace=20):
+                await nodes.until_shares(y=3)
                 await grant(root, insufficient)
                 await nodes.join("x")
                 await nodes.until_shares(7, x=4)
@@ -229,17 +229,42 @@ def test_node_without_permission_keeps_no_key_from_the_others(insufficient: str)
     with_cluster(test)
 
 
-def test_exception_of_a_task_fails_a_simulated_test() -> None:
+def simulate_failing_task(error: Exception, *, passes: bool = True) -> None:
     async def task(key: str, held: tercet.LockHandle) -> None:
-        raise ZeroDivisionError
+        raise error
 
     @tercet.simulate(members=1, faults="none", seeds=1)
     async def simulated(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db, db.spread("work", ["a"], task):
             await trio.sleep(1)
+        assert passes
 
-    with pytest.raises(ZeroDivisionError):
-        simulated()
+    simulated()
+
+
+@pytest.mark.parametrize("error", [KeyError(), AssertionError()], ids=repr)
+def test_bug_of_a_task_fails_a_simulated_test(error: Exception) -> None:
+    with pytest.raises(type(error)):
+        simulate_failing_task(error)
+
+
+@pytest.mark.parametrize(
+    ("error", "names"),
+    [
+        (ConnectionError(), "ConnectionError"),
+        (ExceptionGroup("", [trio.TooSlowError(), OSError(), OSError()]), "OSError, TooSlowError"),
+    ],
+)
+def test_pass_lists_the_retried_exceptions(
+    error: Exception, names: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    simulate_failing_task(error)
+    assert f"spread retried tasks after: {names}" in capsys.readouterr().err
+
+
+def test_failure_lists_the_retried_exceptions() -> None:
+    with pytest.raises(AssertionError, match="spread retried tasks after: ConnectionError"):
+        simulate_failing_task(ConnectionError(), passes=False)
 
 
 class Service(Tasks):

@@ -35,6 +35,13 @@ def _is_bug(error: BaseException) -> bool:
     return is_built_in or isinstance(error, AssertionError | StateMachineError)
 
 
+def _class_names(error: BaseException) -> tuple[str, ...]:
+    """Return the name of an exception's class or, for a group, the distinct names of its leaves."""
+    if isinstance(error, BaseExceptionGroup):
+        return tuple(sorted({name for child in error.exceptions for name in _class_names(child)}))
+    return (type(error).__name__,)
+
+
 class Runner:
     """Runs ``task`` for the block ``name`` on ``node``."""
 
@@ -81,8 +88,8 @@ class Runner:
             run.end()
             del run.claim.running[run]
             self._running -= 1
-            error = type(run.error).__name__ if reason is Reason.FAILED else None
-            self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason, error=error))
+            errors = _class_names(run.error) if run.error is not None and reason is Reason.FAILED else ()
+            self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason, errors=errors))
         if reason is Reason.RETURNED and not self._has_table:
             self.warn("{task} has returned, and starts again", task=self.describe(key))
         return reason
