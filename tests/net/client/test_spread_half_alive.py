@@ -53,7 +53,7 @@ def test_next_run_waits_for_a_cancelled_write_and_keeps_the_token(write: str) ->
 
     async def test(world: tercet.SimulatedWorld) -> None:
         async def task(key: str, held: Any) -> None:
-            assert not any(earlier._calls for earlier in runs)
+            assert not any(earlier.pending_calls for earlier in runs)
             runs.append(held)
             await WRITES[write](db, held)
             if len(runs) == 2:
@@ -61,7 +61,7 @@ def test_next_run_waits_for_a_cancelled_write_and_keeps_the_token(write: str) ->
                     await WRITES[write](db, runs[0])
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(WRITES[write], db, held)
-                    while not held._calls:  # noqa: ASYNC110
+                    while not held.pending_calls:  # noqa: ASYNC110
                         await trio.sleep(0.00001)
                     nursery.cancel_scope.cancel()
 

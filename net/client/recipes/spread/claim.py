@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 import trio
 
@@ -18,6 +18,9 @@ from ...lease import Lease
 from ..mutex import LockHandle
 
 T = TypeVar("T")
+
+#: After these errors, a write cannot be applied. The last two are invalid arguments.
+_DEFINITE_ERRORS: Final = (Rejected, TypeError, ValueError)
 
 
 class _Cancellable(LockHandle):
@@ -82,10 +85,15 @@ class Run(_Cancellable):
         super().__init__(claim.key, claim.revision, claim.lease)
         self.claim = claim
         self.error: BaseException | None = None  # what the task has raised
-        self.has_unknown_write = False
-        self._calls: list[_Call] = []  # the pending ones
+        self.pending_calls: list[_Call] = []
         self._cancelled_calls: list[_Call] = []  # those of them whose callers have left
+        self._unknown_calls: set[_Call] = set()  # other threads change this too
         self._has_ended = False
+        self._loop = trio.lowlevel.current_trio_token()
+
+    @property
+    def has_unknown_write(self) -> bool:
+        return bool(self._unknown_calls)
 
     @property
     def lost(self) -> bool:
@@ -101,13 +109,14 @@ class Run(_Cancellable):
         The attempt continues if the caller is cancelled. Its outcome would otherwise be unknown, and the
         node would have to release the whole bucket.
         """
+        if trio.lowlevel.current_trio_token() is not self._loop:
+            return await self._send_from_another_loop(send)
         for earlier in self._cancelled_calls.copy():
             await earlier.returned.wait()  # it could otherwise overwrite this one
         await trio.lowlevel.checkpoint_if_cancelled()
-        if self._has_ended:  # a thread has outlived the run, and the next run may have the same token
-            raise Conflict(f"{decode(self.key)!r} is no longer held by this task, which has ended")
+        self._check_not_ended()
         call = _Call()
-        self._calls.append(call)
+        self.pending_calls.append(call)
         self.claim.tasks.start_soon(self._send, call, send)
         try:
             await call.returned.wait()
@@ -122,27 +131,47 @@ class Run(_Cancellable):
         try:
             with call.scope:
                 call.result = await send()
-        except (Rejected, TypeError, ValueError) as error:  # the last two are invalid arguments
+        except _DEFINITE_ERRORS as error:
             call.error = error
         except Exception as error:
             call.error = error
-            self.has_unknown_write = True
+            self._unknown_calls.add(call)
         except BaseException:  # only a caller that has outlived the run can still be waiting
             call.error = OutcomeUnknown(f"{decode(self.key)!r} was released during the call")
             raise
         finally:
-            self._calls.remove(call)
+            self.pending_calls.remove(call)
             if call in self._cancelled_calls:
                 self._cancelled_calls.remove(call)
             call.returned.set()
 
+    async def _send_from_another_loop(self, send: Callable[[], Awaitable[T]]) -> T:
+        """Send a write of a client with its own thread, such as that of ``connect_sync``.
+
+        That thread must not use this loop's tasks or events, so the write counts as unknown until it returns.
+        """
+        call = _Call()
+        self._unknown_calls.add(call)  # before the check, because the run can end at any time
+        try:
+            self._check_not_ended()
+            result = await send()
+        except _DEFINITE_ERRORS:
+            self._unknown_calls.remove(call)
+            raise
+        self._unknown_calls.remove(call)
+        return result
+
+    def _check_not_ended(self) -> None:
+        if self._has_ended:  # a thread has outlived the run, and the next run may have the same token
+            raise Conflict(f"{decode(self.key)!r} is no longer held by this task, which has ended")
+
     async def wait_for_calls(self) -> None:
         """Wait for the calls that are pending now. A task that writes continuously always has one."""
-        for call in self._calls.copy():
+        for call in self.pending_calls.copy():
             await call.returned.wait()
 
     def end(self) -> None:
         """Reject further calls. The pending ones now end with the claim, whose release fences them."""
         self._has_ended = True
-        for call in self._calls:
+        for call in self.pending_calls:
             call.scope.shield = False
