@@ -11,6 +11,7 @@ from __future__ import annotations
 import itertools
 import sys
 import time
+from math import inf
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -26,6 +27,7 @@ RATES: Final = {"put": 10, "command": 50, "query": 50, "transaction": 5, "spread
 _KEYS: Final = 100  # for each node and kind
 _TASKS: Final = [f"tasks/{number}" for number in range(6)]
 _HEARTBEAT_SECONDS: Final = 1.0
+_WRITE_TIMEOUTS: Final = (inf, 0.001)  # in seconds, so a task cancels every second write
 
 
 class Heartbeats(tercet.StateMachine):
@@ -39,8 +41,9 @@ class Heartbeats(tercet.StateMachine):
 
 
 async def _write_heartbeats(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
-    while True:
-        await db.put(key, str(time.monotonic()), held=held)
+    for timeout in itertools.cycle(_WRITE_TIMEOUTS):
+        with trio.move_on_after(timeout):
+            await db.put(key, str(time.monotonic()), held=held)
         await trio.sleep(_HEARTBEAT_SECONDS)
 
 
@@ -72,7 +75,7 @@ async def _serve(flags: dict[str, Any], output: TextIO) -> None:
         tercet.member(
             machines=[Counter, Heartbeats], log_outputs=["stderr"], log_level="info", **flags
         ) as db,
-        db.spread("soak", Heartbeats.tasks, _write_heartbeats, db, ttl=5),
+        db.spread("soak", Heartbeats.tasks, _write_heartbeats, db, ttl=5, limit=len(_TASKS), grace=0.5),
         trio.open_nursery() as nursery,
     ):
         for kind in RATES:

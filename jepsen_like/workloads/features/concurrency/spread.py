@@ -1,8 +1,9 @@
 """Change the nodes, tasks and rows of a ``spread`` block, one step at a time.
 
-After each step, the block must become *stable*: all nodes are settled, their shares differ by at most one,
-each key has one task, on its owner, and no other task runs. If no fault has changed the nodes meanwhile, the
-step must have cancelled no more tasks than it needs. ``spread_tasks`` checks exclusion and fencing.
+After each step, the block must become *stable*: all nodes are settled, their shares differ by at most one
+unless a key is declined, each key has one task on its owner unless that is at its limit, and no other task
+runs. If no fault or earlier decline has interfered, the step must have cancelled no more tasks than it needs.
+``spread_tasks`` checks exclusion, fencing and the limit.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, Literal
 
 import trio
 
 from tercet.net.client.recipes.spread.runner import LOGGER
+from tercet.net.client.recipes.spread.table_view import bucket_of
 from tercet.net.client.recipes.spread.view import Placement, Spread, View
 from tercet.net.client.rpc import RpcClient
 from tercet.net.statemachine.definition import definition_of
@@ -27,12 +29,14 @@ from ...clients.faulty_proxy import CallFault
 from ...workload import feature_workload
 from ..base import FeatureClient, OpenClient
 from ..client_group import ClientGroup, Follower, open_group
-from .spread_tasks import Chores, Tasks
+from .spread_tasks import Chores, TaskRun, Tasks
 
 _TTL: Final = 2
 _KEYS: Final = 5  # the shares of 2 or 3 nodes are unequal
 _STEPS_MIN: Final = 2
-_DECLINE_SECONDS: Final = 1.5  # less than the first backoff after a failure
+_LIMITS: Final = (2, _KEYS, _KEYS)
+_GRACE_SECONDS: Final = (0.0, 0.3)
+_FAILURES_MAX: Final = 3  # of one key in a row, before it must move
 _CALL_FAULTS: Final = [fault for fault in CallFault if fault is not CallFault.OUTAGE]
 _SILENT_LOGGER: Final = logging.Logger("silent", logging.CRITICAL)
 _workload = partial(feature_workload, checks="one task for each key", gateway=False, bursts=("slow-backend",))
@@ -71,7 +75,7 @@ class _Block:
         self.feature = group.feature
         self.is_table = is_table
         self.name = self.feature.name()
-        self.tasks = Tasks(group, self.name)
+        self.tasks = Tasks(group, self.name, limit=self.feature.rng.choice(_LIMITS))
         self.staying, self.leaving, self.crashing = group.participants
         self.view = View(self.feature.client, self.name)
         self.keys: list[Any] = [self._new_key() for _ in range(_KEYS)]
@@ -88,9 +92,9 @@ class _Block:
         context = feature.context
         feature.involve(ObjectId.prefix(self.name), ObjectId.prefix(self.view.span[0]))
         steps = [self._leave_and_join, self._lose_lease, self._crash_repeatedly]
-        steps += [partial(self._end_task, "return"), partial(self._end_task, "raise")]
+        steps += [self._return_from_task, self._fail_repeatedly]
         if self.is_table:
-            steps += [self._replace_row, partial(self._end_task, "finish")]
+            steps += [self._replace_row, self._finish_row]
             await self._store_rows()
         feature.rng.shuffle(steps)
         self.group.start(self._run_node, "leaves", self.leaving.client)
@@ -112,14 +116,20 @@ class _Block:
 
     def _enter(self, node: str, client: RpcClient) -> AbstractAsyncContextManager[Spread]:
         keys: Any = Chores.rows if self.is_table else self.keys
-        return OpenClient(client).spread(self.name, keys, self.tasks.run, client, node, ttl=_TTL, node=node)
+        task = partial(self.tasks.run, client, node)
+        grace = self.feature.rng.choice(_GRACE_SECONDS)
+        db = OpenClient(client)
+        return db.spread(self.name, keys, task, ttl=_TTL, node=node, limit=self.tasks.limit, grace=grace)
 
     async def _run_node(self, node: str, client: RpcClient) -> None:
         self.is_disturbed |= node == "embedded"
+        scope = self.nodes[node] = trio.CancelScope()
+        exits_normally = self.feature.rng.random() < 0.5  # only then do its tasks get their grace period
         try:
-            with trio.CancelScope() as self.nodes[node], self.group.collecting_errors():
+            with nullcontext() if exits_normally else scope, self.group.collecting_errors():
                 async with self._enter(node, client):
-                    await trio.sleep_forever()
+                    with scope if exits_normally else nullcontext():
+                        await trio.sleep_forever()
         finally:
             del self.nodes[node]
 
@@ -129,20 +139,40 @@ class _Block:
 
     # -- checks -----------------------------------------------------------------------------------
 
+    def _waiting_keys(self, placement: Placement) -> set[Any]:
+        """Return the keys that have no task because their owners are at the limit."""
+        encode = definition_of(Chores).tables["rows"].key.encode_for_insert
+        waiting = set()
+        for key in self.keys:
+            owner = placement.owners.get(bucket_of(encode(key)) if self.is_table else key)
+            if owner is not None and not self.tasks.free_places(owner):
+                waiting.add(key)
+        return waiting - {run.key for run in self.tasks.running}
+
+    async def _wait_for_successors(self, what: str, runs: list[TaskRun]) -> None:
+        """Wait until the key of each run has another task, or waits for a place."""
+
+        def have_successors(placement: Placement) -> bool:
+            restarted = {run.key for run in self.tasks.running if run not in runs}
+            return {run.key for run in runs} <= restarted | self._waiting_keys(placement)
+
+        await self.follower.until(what, have_successors)
+
     def _is_stable(self, placement: Placement) -> bool:
         nodes = sorted(["stays", *self.nodes])
         runs = self.tasks.running
         shares = Counter(placement.owners.values())
         owners = {self.view.claim_key(key): node for key, node in placement.owners.items()}
+        is_even = all(abs(shares[node] - len(owners) / len(nodes)) < 1 for node in nodes)
         return (
             sorted(placement.nodes) == nodes
             and not any(scope.cancel_called for scope in self.nodes.values())
-            and not placement.failing
-            and all(abs(shares[node] - len(owners) / len(nodes)) < 1 for node in nodes)
-            and Counter(run.key for run in runs) == Counter(self.keys)
-            and all(
-                owners.get(run.held.key) == run.node and not (run.held.lost or run.ending) for run in runs
-            )
+            and (is_even or bool(placement.failing))
+            and Counter(run.key for run in runs) == Counter(set(self.keys) - self._waiting_keys(placement))
+            and all(owners.get(run.held.key) == run.node and run.held.claim.starts_rows for run in runs)
+            and not any(run.held.lost or run.ending for run in runs)
+            # The cancelled write of a run that has ended can still make its node release the bucket.
+            and not any(run.held.pending_calls for run in self.tasks.started if run not in runs)
         )
 
     async def _wait_until_stable(self, step: str) -> None:
@@ -169,7 +199,8 @@ class _Block:
         """
         runs = self.tasks.running.copy()
         listed = set(self.view.listings)
-        self.is_disturbed = self.feature.clocks_jump
+        # A decline outlasts several steps, and its key may move back in any of them.
+        self.is_disturbed = self.feature.clocks_jump or bool(self.view.placement().failing)
         with ExitStack() as faults:
             for proxy in (self.staying.proxy, self.leaving.proxy):
                 call_faults = self.feature.rng.sample(_CALL_FAULTS, 2)
@@ -194,11 +225,8 @@ class _Block:
         for run in runs[:1]:  # its buckets may have no rows
             run.is_cleanup_blocked = True
         yield
-        others = {run.key for run in runs if run.held.key != runs[0].held.key}
-        await self.group.until(
-            "the tasks of other keys during a slow cleanup",
-            lambda: others <= {run.key for run in self.tasks.running if run not in runs},
-        )
+        others = [run for run in runs if run.held.key != runs[0].held.key]
+        await self._wait_for_successors("the tasks of other keys during a slow cleanup", others)
         await self.group.pause()
 
     # -- steps ------------------------------------------------------------------------------------
@@ -228,23 +256,40 @@ class _Block:
                         outage.enter_context(self.crashing.proxy.offline())  # its listing stays behind
                         self.is_disturbed |= self.feature.now - started_at > _TTL / 2
 
-    async def _end_task(self, ending: Literal["return", "raise", "finish"]) -> None:
+    async def _end_task(self, run: TaskRun, ending: Literal["return", "raise", "finish"]) -> None:
+        run.ending = ending
+        await self.group.until("a task to end", lambda: run not in self.tasks.running)
+
+    async def _return_from_task(self) -> None:
+        async with self._step("a task's return", moves=1):
+            await self._end_task(self.feature.rng.choice(self.tasks.running), "return")
+
+    async def _finish_row(self) -> None:
         run = self.feature.rng.choice(self.tasks.running)
-        async with self._step(f"a task's {ending}", moves=1):
-            run.ending = ending
-            await self.group.until("a task to end", lambda: run not in self.tasks.running)
-            if ending == "finish":
-                self.keys.remove(run.key)
-                if not run.has_finished_row:
-                    await self._store_rows()
-        if ending == "raise" and not self.is_table and not self.is_disturbed:
-            later = self.tasks.started[self.tasks.started.index(run) + 1 :]
-            successor = next(other for other in later if other.key == run.key)
-            is_declined = (
-                successor.node != run.node or successor.hold.since / 1e9 > run.cleanup_at + _DECLINE_SECONDS
-            )
-            text = f"the failed task of {self.name}/{run.key} has started again on the same node"
-            self.feature.check(is_declined, text, run.hold.since, successor.hold.since)
+        async with self._step("a task's finish", moves=1):
+            await self._end_task(run, "finish")
+            self.keys.remove(run.key)
+            if not run.has_finished_row:
+                await self._store_rows()
+
+    async def _fail_repeatedly(self) -> None:
+        """Let the tasks of one key fail on one node. A listed key must then move."""
+        first = self.feature.rng.choice(self.tasks.running)
+
+        def current_run() -> TaskRun | None:
+            runs = (run for run in self.tasks.running if (run.node, run.key) == (first.node, first.key))
+            return next(runs, None)
+
+        failures = 0
+        async with self._step("a task's failures", moves=1):
+            while failures < _FAILURES_MAX and (run := current_run()):
+                await self._end_task(run, "raise")
+                await self._wait_for_successors("the next task of a failed key", [run])
+                failures += 1
+            has_stayed = current_run() is not None
+        if not self.is_table and not self.is_disturbed:  # an older task keeps a bucket on its node
+            text = f"{self.name}/{first.key} has started again on the same node after {failures} failures"
+            self.feature.check(not has_stayed, text, first.hold.since)
 
     async def _replace_row(self) -> None:
         async with self._step("a change of rows", moves=1), self.group.disturbing(self.staying, self.leaving):

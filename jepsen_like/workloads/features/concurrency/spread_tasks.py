@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Final, Literal
 
 import trio
@@ -13,6 +14,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.net.client.client import Client
 from tercet.net.client.conflict import Conflict
 from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.transaction import Transaction
 from tercet.net.embed.in_process import LocalClient
@@ -27,6 +29,7 @@ from .holders import Hold, check_exclusion, recording_hold
 
 _POLL_SECONDS: Final = 0.2
 _WRITE_FRACTION: Final = 0.03  # of a task's polls
+_CANCEL_FRACTION: Final = 0.5  # of the writes that a task may cancel
 _PAUSED_POLLS_MAX: Final = 5  # for which a task may go on while its member has paused
 
 
@@ -57,7 +60,7 @@ class TaskRun:
 
     node: str
     key: str | int
-    held: LockHandle
+    held: Run
     hold: Hold
     ending: Literal["return", "raise", "finish"] | None = None  # None: it runs until it is cancelled
     is_cleanup_blocked: bool = False
@@ -68,9 +71,10 @@ class TaskRun:
 
 
 class Tasks:
-    """The runs of one block, on all of its nodes."""
+    """The runs of one block, on all of its nodes. Each node may have ``limit`` at a time."""
 
-    def __init__(self, group: ClientGroup, name: str) -> None:
+    def __init__(self, group: ClientGroup, name: str, limit: int) -> None:
+        self.limit = limit
         self.running: list[TaskRun] = []  # including those in their cleanup
         self.started: list[TaskRun] = []
         self._group = group
@@ -78,8 +82,12 @@ class Tasks:
         self._name = name
         self._last_writer: dict[str | int, int] = {}  # by key, the start of the newest run that has written
 
+    def free_places(self, node: str) -> int:
+        return self.limit - sum(run.node == node for run in self.running)
+
     async def run(self, client: RpcClient, node: str, key: str | int, held: LockHandle) -> None:
         """The task of every key."""
+        assert isinstance(held, Run)
         feature = self._feature
         with recording_hold(feature, f"{self._name}/{key}", held, f"db.spread() on node {node}") as hold:
             run = TaskRun(node, key, held, hold)
@@ -102,10 +110,12 @@ class Tasks:
             raise Rejected("the workload lets this task fail")
 
     async def _check_start(self, db: Client, run: TaskRun) -> None:
-        """Check that the earlier runs of the key have ended or expired, and can write no more."""
+        """Check the limit, and that the key's earlier runs have ended or expired, and can write no more."""
         feature = self._feature
         earlier = [other for other in self.started if other.key == run.key]
         self.started.append(run)
+        text = f"node {run.node} runs more than {self.limit} tasks of {self._name}"
+        feature.check(self.free_places(run.node) >= 0, text, run.hold.since)
         if not earlier or run.held.lost:
             return
         what = f"{self._name}/{run.key}"
@@ -138,7 +148,7 @@ class Tasks:
         is_embedded = isinstance(client, LocalClient)
         member = feature.context.running_node(client.endpoints[0]) if is_embedded else None
         paused_polls = 0
-        await self._write(db, run)
+        await self._write_or_cancel(client, run)
         while run.ending is None:
             await client.world.clock.sleep(_POLL_SECONDS)
             paused_polls = paused_polls + 1 if member and member.fitness.is_paused else 0
@@ -146,13 +156,20 @@ class Tasks:
                 text = f"{self._name}/{run.key} still runs on a member that is unfit and has paused"
                 feature.check(paused_polls <= _PAUSED_POLLS_MAX, text, run.hold.since)
             elif feature.rng.random() < _WRITE_FRACTION:
-                await self._write(db, run)
+                await self._write_or_cancel(client, run)
         if run.ending == "finish":
             outcome = await feature.attempt("finish", partial(db.call, Chores.finish, run.key, held=run.held))
             run.has_finished_row = not isinstance(outcome, TercetError)
         else:  # the proxy fails these calls, so the run often ends with an unknown outcome
             await self._write(db, run, "delete")
-            await self._write(db, run)
+            await self._write_or_cancel(client, run)
+
+    async def _write_or_cancel(self, client: RpcClient, run: TaskRun) -> None:
+        """Make a write, often with a short timeout. A later run's swap detects it if it is applied late."""
+        rng = self._feature.rng
+        seconds = rng.choice((0.0005, 0.005)) if rng.random() < _CANCEL_FRACTION else inf
+        with client.world.clock.timeout(seconds):
+            await self._write(OpenClient(client), run)
 
     async def _write(self, db: Client, run: TaskRun, kind: str | None = None) -> None:
         """Make a fenced write, by default of a random kind, and check its outcome."""
