@@ -7,7 +7,7 @@ the order of the keys alone would let low keys starve the others.
 A run that leaves its row is retried after an exponential backoff. That alone would not bound the rate of
 retries, which grows with the number of rows. So a node also throttles its retries while they do not succeed.
 
-All times are in monotonic seconds. The methods update the schedule in place.
+All times are in monotonic seconds. The methods mutate the schedule.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Outcome(Enum):
     RETURNED = auto()
     FAILED = auto()
     CANCELLED = auto()
-    SKIPPED = auto()  # this node cannot run the row, and does not try again
+    SKIPPED = auto()  # this node cannot run the row, and does not retry it
 
 
 class Statistics(NamedTuple):

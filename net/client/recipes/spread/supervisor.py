@@ -1,4 +1,4 @@
-"""Run the rows of this node's buckets when ``core.row_schedule`` says so. That needs no write.
+"""Run the rows of this node's buckets as ``core.row_schedule`` decides. That needs no write.
 
 Invariant: before a run starts, the rows reflect a linearizable read that began after the bucket was claimed,
 and after the calls of the row's previous run had returned. So a row that a run has deleted gets no new run.
