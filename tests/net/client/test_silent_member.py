@@ -217,6 +217,20 @@ def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call:
     with_clients(test, timeout=5)
 
 
+@pytest.mark.parametrize("call", REPEATABLE_CALLS)
+def test_call_leaves_a_silent_member_after_its_deadline_was_postponed(call: str) -> None:
+    async def test(clients: Clients) -> None:
+        await clients.db.call(Bell.ring)
+        clients.silence()
+        with trio.fail_after(1) as scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(REPEATABLE_CALLS[call], clients.db)
+                await trio.sleep(0.5)
+                scope.deadline += 3
+
+    with_clients(test, timeout=5)
+
+
 def test_rejection_of_a_first_attempt_is_indefinite_once_its_copy_is_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
