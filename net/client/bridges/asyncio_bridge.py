@@ -29,7 +29,7 @@ from math import inf
 from operator import methodcaller
 from types import TracebackType
 from typing import Any, Final
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 import trio
 
@@ -67,6 +67,14 @@ CALLBACK_CLEANUP_SECONDS: Final = 0.25  # Fixed: it bounds the delay of a cancel
 
 #: On Trio: the loop of the asyncio task for which the current task works.
 _CALLER_LOOP: ContextVar[asyncio.AbstractEventLoop] = ContextVar("caller_loop")
+#: On asyncio: the scopes that can be lost, and that this task or the tasks that created it have entered.
+_ENCLOSING_SCOPES: ContextVar[tuple[ref[_Scope], ...]] = ContextVar("enclosing_scopes", default=())
+
+
+def _enclosing_scopes() -> list[_Scope]:
+    """Return those of ``_ENCLOSING_SCOPES`` whose bodies still run on this loop."""
+    scopes = [reference() for reference in _ENCLOSING_SCOPES.get()]
+    return [scope for scope in scopes if scope is not None and scope.has_body_on_this_loop()]
 
 
 def _running_loop() -> asyncio.AbstractEventLoop:
@@ -261,7 +269,7 @@ class _BridgeThread(TrioThread):
 
     async def checkpoint_if_cancelled(self, task: asyncio.Task[Any] | None) -> None:
         """In ``task``: raise a cancellation that is due, before Trio can send a request for the task."""
-        for scope in self.bodies.get(task, ()):
+        for scope in (*self.bodies.get(task, ()), *_enclosing_scopes()):
             if scope.is_known_lost():
                 await scope.wait_for_cancellation()
         while task is not None and is_cancellation_due(task):  # noqa: ASYNC110 - a deadline may be moved
@@ -272,7 +280,8 @@ class _BridgeThread(TrioThread):
         loop = _running_loop()
         task = asyncio.current_task(loop)
         seconds_left = anyio_seconds_left()
-        may_be_cancelled = seconds_left <= 0 or task in self.bodies or (task and task.cancelling())
+        may_be_in_body = task in self.bodies or _ENCLOSING_SCOPES.get()
+        may_be_cancelled = seconds_left <= 0 or may_be_in_body or (task and task.cancelling())
         if may_be_cancelled:
             await self.checkpoint_if_cancelled(task)
         operation = Operation(self, partial(_call_on_behalf_of, loop, seconds_left, function))
@@ -546,12 +555,23 @@ class _Scope(HeldScope):
             self.result()  # raises the error that has ended the scope
         if can_be_lost:
             self._cancellation = open_cancellation()
+            _ENCLOSING_SCOPES.set(tuple(ref(scope) for scope in (*_enclosing_scopes(), self)))
         self._in_body = True
         self.thread.bodies.setdefault(self._owner, []).append(self)
         return self.value
 
+    def has_body_on_this_loop(self) -> bool:
+        """Return False also in a thread or a forked process that has inherited the body's context."""
+        return self._loop is asyncio._get_running_loop() and self._can_body_run()
+
     async def wait_for_cancellation(self) -> None:
-        """In the body of a lost scope: raise its cancellation, unless an AnyIO shield protects the caller."""
+        """In the body of a lost scope: raise its cancellation, unless that does not reach the caller."""
+        if asyncio.current_task() is not self._owner:
+            # A new task, as of ``wait_for``, runs before the body's cancellation reaches it. That takes at
+            # most one pause. A task that is shielded, or that the body does not await, then continues.
+            await self.thread.until(lambda: self.lost or self.is_done(), self)
+            await asyncio.sleep(PAUSE_SECONDS)
+            return
         while self._in_body and not self._cancellation.is_shielded():  # noqa: ASYNC110 - another task may exit
             await asyncio.sleep(PAUSE_SECONDS)
 

@@ -804,6 +804,49 @@ def test_cleanup_in_a_lost_scope_starts_nothing(is_child: bool) -> None:
     bridged(test)()
 
 
+async def run_in_task_group(call: Any) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(call)
+
+
+@pytest.mark.parametrize("is_cleanup", [False, True])
+@pytest.mark.parametrize(
+    "run_in_task",
+    [partial(asyncio.wait_for, timeout=TIMEOUT), asyncio.gather, asyncio.create_task, run_in_task_group],
+    ids=["wait_for", "gather", "create_task", "TaskGroup"],
+)
+def test_new_task_of_a_lost_scope_starts_nothing(run_in_task: Any, is_cleanup: bool) -> None:
+    async def test(service: Service, proxy: Any) -> None:
+        def let_trio_run(iterations: int) -> None:
+            wait_for_trio(service)
+            if iterations:
+                asyncio.get_running_loop().call_soon(let_trio_run, iterations - 1)
+
+        with pytest.raises(Lost):
+            async with proxy.scope():
+                service.lose()
+                if is_cleanup:
+                    with suppress(asyncio.CancelledError):
+                        await asyncio.sleep(TIMEOUT)
+                let_trio_run(3)
+                await run_in_task(proxy.increment())
+        await asyncio.sleep(2 * PAUSE_SECONDS)
+        assert service.count == 0
+
+    bridged(test)()
+
+
+@only_with_anyio
+@bridged
+async def test_shielded_cleanup_of_a_lost_scope_can_call_in_a_new_task(service: Service, proxy: Any) -> None:
+    with pytest.raises(Lost):
+        async with proxy.scope():
+            service.lose()
+            with anyio.CancelScope(shield=True):
+                await asyncio.create_task(proxy.increment())
+    assert service.count == 1
+
+
 @bridged
 async def test_calls_share_a_trio_task_but_no_context_variables(service: Service, proxy: Any) -> None:
     variable = ContextVar("variable", default=0)
