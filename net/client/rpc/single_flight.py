@@ -48,6 +48,18 @@ class SingleFlight:
             flight = _Flight()
             self._tasks.start_soon(_run_flight, flight, operation)
             self._flights[key] = flight
+        try:
+            await self._wait_for(key, flight)
+        except trio.Cancelled:
+            if flight.scope.cancel_called:  # no task of a block, such as a subscription, may outlive it
+                with trio.CancelScope(shield=True):
+                    await flight.ended.wait()
+            raise
+        if flight.error is not None:
+            raise copy(flight.error) from flight.error.__cause__
+        return cast("T", flight.result)
+
+    async def _wait_for(self, key: Hashable, flight: _Flight) -> None:
         flight.caller_count += 1
         try:
             await flight.ended.wait()
@@ -56,9 +68,6 @@ class SingleFlight:
             if not flight.caller_count and self._flights.get(key) is flight:
                 del self._flights[key]
                 flight.scope.cancel()
-        if flight.error is not None:
-            raise copy(flight.error) from flight.error.__cause__
-        return cast("T", flight.result)
 
 
 async def _run_flight(flight: _Flight, operation: Callable[[], Awaitable[object]]) -> None:
