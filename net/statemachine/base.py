@@ -164,10 +164,12 @@ class StateMachine(metaclass=_MachineClass):
     ) -> None:
         """Schedule a command of this state machine, as in ``self.set_timer("job/7", 30, self.retry, 7)``.
 
-        The command is applied exactly once, when the replicated time has advanced by ``delay`` >= 0 seconds,
+        The command is applied exactly once, when the replicated time has advanced by ``delay`` seconds,
         also across restarts and leader changes. If it raises ``tercet.Rejected``, it is rolled back and the
         timer ends. After any other failure, it is retried with backoff, and then suspended until an operator
         retries or cancels it. This replaces a timer with the same ``name``.
+
+        A negative delay counts as zero. NaN or an infinite delay raises ``ValueError``.
         """
         self._current().set_timer(name, delay, method, args, kwargs)
 

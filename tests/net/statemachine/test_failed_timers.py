@@ -53,6 +53,18 @@ def change(harness: Harness, action: Action, *names: str) -> list[Any]:
     return harness.request(Calls("jobs", "", list(names)), action=action)
 
 
+@pytest.mark.parametrize("delay", [-0.5, -1e12])
+def test_negative_delay_counts_as_zero(delay: float) -> None:
+    harness = Harness(Jobs)
+    assert harness.call("later", "a", delay) is None
+    assert harness.call("read") == ["a"]
+
+    jobs = Jobs()
+    jobs.later("a", delay)
+    jobs.advance_time(0)
+    assert (jobs.read(), jobs.now()) == (["a"], 0)
+
+
 def test_failing_timer_backs_off_is_suspended_and_runs_after_a_retry() -> None:
     harness = Harness(Jobs)
     harness.call("set_problem", "bug"), harness.call("later", "a", 1), harness.call("later", "far", 10**6)

@@ -94,7 +94,7 @@ REJECTED: dict[str, Callable[[Any], Any]] = {
     "changed event": lambda m: m.emit(Holder({"a": (1,)})),
     "timer of a query": lambda m: m.set_timer("t", 1, m.dump),
     "timer arguments": lambda m: m.set_timer("t", 1, m.run, 7),
-    "timer delay": lambda m: m.set_timer("t", -1, m.fill),
+    "timer delay": lambda m: m.set_timer("t", float("nan"), m.fill),
     "timer name": lambda m: m.set_timer(7, 1, m.fill),
     "name of a cancelled timer": lambda m: m.cancel_timer(7),
     "deleted attribute": lambda m: delattr(m, "other"),
