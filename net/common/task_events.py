@@ -11,7 +11,7 @@ IS_IN_SPREAD_TASK: Final = ContextVar("is_in_spread_task", default=False)
 
 
 class Reason(StrEnum):
-    """Why a task has ended, or a key has moved. docs/spread.md explains each value."""
+    """Why a task has ended, or a key has moved. docs/reference/spread.md explains each value."""
 
     RETURNED = "returned"
     FAILED = "failed"

@@ -49,7 +49,7 @@ class Placement:
         failing: For each key that nodes decline after repeated failures, the exception's name by node.
         stopping: For each key whose task is slow to end, the reason why it was cancelled.
         moves: For each key that has come from another node, that node's name and the reason. It is history,
-            so ``==`` ignores it. docs/spread.md lists the reasons.
+            so ``==`` ignores it. docs/reference/spread.md lists the reasons.
     """
 
     nodes: list[str]
