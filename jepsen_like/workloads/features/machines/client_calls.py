@@ -28,6 +28,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.conflict import Conflict
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.errors import SessionExpired
+from tercet.net.common.tasks import in_background
 from tercet.net.statemachine import sessions
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.objects import ObjectId
@@ -290,10 +291,18 @@ class _CallModel:
         self.possible_run_counts[token] = _MAY_HAVE_RUN
         seconds = self.rng.choice(timeouts)
         self.unfinished_tokens.add(token)
-        # A scope without a deadline never cancels the call.
-        timeout = trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds)
-        with timeout as scope:
-            await self._call_and_check_outcome(token)
+        # Only calls with equal deadlines share a batch, so most are cancelled by another task instead.
+        clock = self.feature.clock
+        has_deadline = self.rng.random() < 0.25
+
+        async def cancel_later() -> None:
+            if seconds is not None:
+                await clock.sleep(seconds)
+                scope.cancel()
+
+        with clock.timeout(seconds) if has_deadline and seconds is not None else trio.CancelScope() as scope:
+            async with in_background(cancel_later):
+                await self._call_and_check_outcome(token)
         self.unfinished_tokens.remove(token)
         if scope.cancelled_caught and self._is_certainly_unsent(token):
             # The call was cancelled while it still waited for its batch. The client must drop such a call,
