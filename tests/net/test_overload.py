@@ -264,6 +264,36 @@ def test_callers_with_short_deadlines_leave_a_failed_member(fault: str) -> None:
     with_orders(test)
 
 
+@pytest.mark.costly
+def test_long_round_trip_is_no_backlog_of_the_socket() -> None:
+    async def test(env: ClusterEnv) -> None:
+        for link in env.sim.network.links(["n1"], ["app"]):
+            link.extra_latency += 800_000_000
+        async with env.connect(timeout=1) as db:
+            await db._client.connection()
+            assert not any(await offer(lambda _: db.put("key", "v" * 400), 400, rate=150, burst=40))
+
+    with_cluster(test)
+
+
+@pytest.mark.costly
+def test_cancelling_a_thousand_calls_keeps_the_connection() -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            await db.put("key", "")
+            connection = db._client.current_connection
+            env.sim.host("n1").disk.sync_latency_ns = 400_000_000
+            async with trio.open_nursery() as nursery:
+                for _ in range(1000):
+                    nursery.start_soon(db.put, "key", "value")
+                await trio.sleep(0.05)
+                nursery.cancel_scope.cancel()
+            await db.put("key", "")
+            assert db._client.current_connection is connection
+
+    with_cluster(test)
+
+
 def test_puts_leave_a_frozen_member_after_half_of_the_timeout() -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)

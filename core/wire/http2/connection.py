@@ -151,6 +151,8 @@ class ServerConnection(Sender):
         )
         self._delay_pings: list[float] = []  # when each unacknowledged one was sent
         self._next_delay_ping_at = 0.0
+        self._first_received_at: float | None = None
+        self._round_trip_seconds = 0.0  # from the acknowledgment of SETTINGS, and of any faster PING
         self._routes = routes
         self._decoder = HeaderDecoder(_DEFAULT_TABLE_BYTES, limits.max_header_list_bytes)
         #: Cache of the head and the timeout of each header block, valid while the dynamic table is unchanged.
@@ -178,6 +180,8 @@ class ServerConnection(Sender):
                 the socket.
         """
         self._now = now
+        if self._first_received_at is None:
+            self._first_received_at = now
         if not self.closed:
             if self._unparsed:
                 data = self._unparsed + data
@@ -759,7 +763,7 @@ class ServerConnection(Sender):
             if payload == _DRAIN_PING and self.draining:  # the client has received the first GOAWAY
                 self.finish_drain()
             elif payload == _DELAY_PING and self._delay_pings:
-                del self._delay_pings[0]
+                self._round_trip_seconds = min(self._round_trip_seconds, self._now - self._delay_pings.pop(0))
             return
         self._write(FRAME.pack(0, 8, FrameType.PING, Flag.ACK, 0) + payload)
         is_tolerated = self._pings.ping(self._now, self.responses, len(self.streams))
@@ -809,6 +813,8 @@ class ServerConnection(Sender):
         if flags & Flag.ACK:
             if payload:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgment with a payload")
+            assert self._first_received_at is not None
+            self._round_trip_seconds = self._round_trip_seconds or self._now - self._first_received_at
             self._charge_unproductive_frame()
             return
         if len(payload) % _SETTING.size:
@@ -885,13 +891,14 @@ class ServerConnection(Sender):
 
         The acknowledgment of a PING queues behind the client's earlier requests. Whatever precedes it was
         therefore sent before the client saw that PING. The result is 0 if every PING is acknowledged.
+        It omits the round trip, because a distant client is no overload.
         """
         pings = self._delay_pings
         if self._now >= self._next_delay_ping_at and len(pings) < _DELAY_PINGS_MAX and not self.closed:
             self._next_delay_ping_at = self._now + _DELAY_PING_SECONDS
             pings.append(self._now)
             self._write(FRAME.pack(0, 8, FrameType.PING, 0, 0) + _DELAY_PING)
-        return self._now - pings[0] if pings else 0.0
+        return max(0.0, self._now - pings[0] - self._round_trip_seconds) if pings else 0.0
 
     def ping(self) -> None:
         """Send a keepalive PING. Any data received later shows that the client is alive."""

@@ -24,7 +24,8 @@ class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
     max_unread_bytes: int = 8 << 20  # blocked bytes above which large responses are deferred
     nuisance_burst: int = 2000  # unproductive frames: empty DATA, PING, SETTINGS, PRIORITY, stray
     nuisance_rate: float = 500.0
-    reset_burst: int = 500  # canceled or rejected streams (rapid reset attack)
+    #: Canceled or rejected streams (rapid reset attack). A program may cancel 1,000 tasks with two each.
+    reset_burst: int = 2048
     reset_rate: float = 200.0
     ping_min_seconds: float = 5.0  # etcd's --grpc-keepalive-min-time
     ping_idle_seconds: float = 7200.0  # the same without open streams, as in grpc-go

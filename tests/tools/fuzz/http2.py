@@ -147,7 +147,7 @@ def _rapid_reset(rng: random.Random) -> list[bytes]:
     encoder = Encoder()
     pieces = [PREFACE, settings_frame(())]
     block = b""
-    for number in range(rng.choice((20, 300, 700))):
+    for number in range(rng.choice((20, 300, 2200))):
         stream_id = 2 * number + 1
         if number < 2:  # from the second block on, all fields come from the HPACK table
             block = _header_block(rng, encoder, "/etcdserverpb.Watch/Watch")[:_PAYLOAD_BYTES]
