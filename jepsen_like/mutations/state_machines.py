@@ -11,7 +11,7 @@ from tercet.core.command import ApplyResult
 from tercet.core.errors import TercetError
 from tercet.core.machine_rows import MachineRows, Writes
 from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
-from tercet.net.client.rpc.batcher import _Batch
+from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.state_machines import NamedSubscription, Subscription
 from tercet.net.node.node import Node
@@ -88,7 +88,7 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
 
 
 async def _send_without_session(
-    self: CommandSender, command: tuple[str, str], arguments: str, session_id: int, sequence: int,
+    self: CommandSender, command: Target, arguments: str, session_id: int, sequence: int,
     deadline: float, unknown_outcome: TercetError | None, batch: bool,
 ) -> Any:  # fmt: skip
     """Send the retry of a command with an unknown outcome without its session."""

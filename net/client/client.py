@@ -691,12 +691,15 @@ class Client:
         Raises:
             Rejected: The call is invalid or was not sent, or the method raised ``Rejected``. A subclass keeps
                 its class and attributes. The state is unchanged.
+            Unavailable: Among other causes, a class in the method's signature was converted between the
+                version of the caller's class and the active one. The state is unchanged.
             Conflict: ``held`` was lost. The state is unchanged.
             StateMachineError: The method raised another exception. The state is unchanged. The text of that
                 exception needs permission to read the state.
             OutcomeUnknown: No attempt got a response in time. The command is applied at most once.
                 Also raised if it was applied, but another release has returned a result of another type.
-            SessionExpired: The command has run before, but its outcome is no longer stored.
+            SessionExpired: The command has run before, but its outcome is no longer stored, or needs a
+                conversion that the caller's class has dropped.
             TypeError: An argument would reach the method as another value. Nothing was sent.
         """
         return await call_machine(

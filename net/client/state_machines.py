@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
+from contextvars import ContextVar
+from functools import lru_cache, partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
 import msgspec
 import trio
 
-from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.connections.backoff import Backoff
@@ -23,23 +25,32 @@ from tercet.net.statemachine.arguments import (
     json_decoder_for,
 )
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.conversion import Converter
 from tercet.net.statemachine.declare import Method
+from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, typed_error_of
 from tercet.net.statemachine.models import create_decoder
+from tercet.net.statemachine.schema import Migration, event_label, last_version
 from tercet.net.statemachine.subscriptions import check_name, pseudo_method_name
+from tercet.net.statemachine.versions import OldResult, describe_mismatch
 
 from .conflict import Conflict
 from .encoding import decode
 from .lease import LeaseLost, check_ttl
 from .observe import is_transient
 from .recipes.mutex import LockHandle, WaitQueue
+from .rpc.batcher import Target
 from .rpc.client import RpcClient
-from .rpc.errors import Unreachable, rpc_error
+from .rpc.errors import SessionExpired, Unreachable, rpc_error
 
 E = TypeVar("E")
 
 EVENTS: Final = "/tercetpb.Machines/Events"
 SUBSCRIPTION: Final = "/tercetpb.Machines/Subscription"
+
+_DEFAULT_LOGGER: Final = logging.getLogger("tercet.subscription")
+#: A campaign sets a silent one: a log record reads the time, which only ``tercet.simulate`` replaces.
+LOGGER: Final = ContextVar("subscription_logger", default=_DEFAULT_LOGGER)
 
 
 async def call_machine(
@@ -83,6 +94,10 @@ async def call_machine(
     if isinstance(outcome, str):
         return _decode_result(method, outcome)
 
+    if outcome.cause == rpc.CallFailure.OTHER_VERSION:
+        raise Unavailable(outcome.message)
+    if outcome.cause == rpc.CallFailure.OLD_RESULT and isinstance(method, Method):
+        return _convert_result(method, msgspec.json.decode(outcome.exception, type=OldResult))
     if held is not None and outcome.cause == rpc.CallFailure.NOT_HELD:
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     # The class of an error that the method has raised may be found in the method's module.
@@ -102,9 +117,17 @@ def _send_typed(
     """Encode the arguments by their declared types. Return the call, which gives JSON or a failure."""
     # The cluster compares the arguments of calls with one idempotency key, so their encoding must be stable.
     arguments = encode_arguments(method.function, args, named, sort_sets=is_keyed)
+    target = _target_of(method.owner, method.name)
     if method.is_query:
-        return client.commands.query((method.machine, method.name), arguments, options)
-    return client.commands.call((method.machine, method.name), arguments, options)
+        return client.commands.query(target, arguments, options)
+    return client.commands.call(target, arguments, options)
+
+
+@lru_cache(1024)
+def _target_of(machine: Any, method: str) -> Target:
+    definition = definition_of(machine)
+    converted_at = last_version(definition.conversions_of.get(method, ()))
+    return Target(definition.name, method, definition.schema.version, converted_at)
 
 
 def _send_by_name(
@@ -124,9 +147,9 @@ def _send_by_name(
     arguments = encode(named or args).decode()
     if options is not None and options.serializable:
         # The cluster rejects a command with this option, so a retry needs no session.
-        return client.commands.query((machine, method), arguments, options)
+        return client.commands.query(Target(machine, method), arguments, options)
     # Without a key or a lock, the method may be a query. A batch would give that a needless log entry.
-    return client.commands.call((machine, method), arguments, options, batch=options is not None)
+    return client.commands.call(Target(machine, method), arguments, options, batch=options is not None)
 
 
 def _decode_result(method: Method[..., Any] | str, result_json: str) -> Any:
@@ -138,6 +161,30 @@ def _decode_result(method: Method[..., Any] | str, result_json: str) -> Any:
         return decode_result(result_json)
     except msgspec.ValidationError as problem:
         raise _unreadable_result(method, problem) from None
+
+
+def _convert_result(method: Method[..., Any], old: OldResult) -> Any:
+    """Return a result of an earlier version as the method's declared type.
+
+    Raises:
+        SessionExpired: The caller's class has dropped a conversion that the result needs.
+        OutcomeUnknown: A conversion has failed.
+    """
+    definition = definition_of(method.owner)
+    for version, name in old.conversions:
+        if (version, name) not in definition.conversions_of.get(method.name, ()):
+            raise SessionExpired(
+                f"{method.machine}.{method.name} was applied under version {old.version}, but this program "
+                f"lacks the conversion {name} to version {version}: read the state to learn its result"
+            )
+    shape = definition.shape(definition.methods[method.name].result_type)
+    migration = Migration(definition.schema.version, shape.with_conversions_after(old.version))
+    converter = Converter([migration], definition.conversions, is_json=True)
+    try:
+        result = converter.apply(old.version, msgspec.json.decode(old.result))
+    except TypeError as problem:
+        raise _unreadable_result(method, problem) from problem
+    return _decode_result(method, msgspec.json.encode(result).decode())
 
 
 def _unreadable_result(method: Method[..., Any], problem: Exception) -> TercetError:
@@ -241,6 +288,8 @@ class Subscription(Generic[E]):
             raise ValueError(f"since must be the number of an event, or 0 for all events, got {since}")
         self._client = client
         self._machine = machine if isinstance(machine, str) else machine.machine_name
+        self._definition = None if isinstance(machine, str) else definition_of(machine)
+        self._has_warned = False  # that it waits for its version
         self._decoders = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
         self._after = since  # the number of the last event that was fetched
         self._fetched: deque[tuple[int, rpc.MachineEvent]] = deque()
@@ -272,10 +321,14 @@ class Subscription(Generic[E]):
     async def __anext__(self) -> tuple[int, E]:
         """Return the next event and its number.
 
+        If this program converts the event's class to a version that is not active yet, this waits for that
+        version, and logs one warning to ``tercet.subscription``.
+
         Raises:
             EventsLost: The next event is no longer retained.
             Rejected: The state machine is unknown, the user may not read its events, or the next event
-                cannot be converted or decoded. The position then stays before that event.
+                cannot be converted or decoded. Or a version after this program's has converted its class.
+                The position then stays before that event.
         """
         await trio.lowlevel.checkpoint()
         backoff = Backoff(self._client.world)
@@ -321,9 +374,36 @@ class Subscription(Generic[E]):
         if not response.first <= next_number <= response.last + 1:
             raise EventsLost(self._machine, after, response.first, response.last)
         for number, event in enumerate(response.events, next_number):
-            if event.type in self._decoders:
-                self._fetched.append((number, event))
+            if event.type not in self._decoders:
+                continue
+            if error := self._version_error(number, event, response.version):
+                self._after = number - 1
+                if self._fetched:
+                    return  # the events before it are delivered first
+                if isinstance(error, Unavailable) and not self._has_warned:
+                    self._has_warned = True
+                    LOGGER.get().warning("a subscription waits: %s", str(error))
+                raise error
+            self._fetched.append((number, event))
         self._after = after + len(response.events)
+
+    def _version_error(self, number: int, event: rpc.MachineEvent, active_version: int) -> Rejected | None:
+        """Return the error if an event would cross a conversion; None if it can be delivered.
+
+        The active version only rises, so the error is transient (``Unavailable``) for a newer subscriber.
+        """
+        own = self._definition
+        if own is None or active_version in (0, own.schema.version):
+            return None
+        own_conversions = own.conversions_of.get(event_label(event.type), ())
+        converted_at = max(event.converted_at, last_version(own_conversions))
+        if converted_at <= min(own.schema.version, active_version):
+            return None
+        text = (
+            f"event {number} of {self._machine} has the class {event.type}, which version {converted_at} "
+            f"converts. {describe_mismatch(own.schema.version, active_version)}"
+        )
+        return Unavailable(text) if own.schema.version > active_version else Rejected(text)
 
     async def _poll(self, after: int | None) -> rpc.EventsResponse:
         # Wait for half of the timeout, but at most 10 s.

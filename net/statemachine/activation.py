@@ -16,7 +16,7 @@ from .codec import Codec, encode
 from .compatibility import contents_of, merged_commands, merged_events
 from .conversion import Converter, split_stamp
 from .layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
-from .schema import Contents, Migration, Plan, Schema, Stored
+from .schema import Contents, Migration, Plan, Schema, Stored, merge_conversions
 from .shape import TABLE, Shape, as_plain
 from .table_keys import decode_key
 from .transaction import Outcome, Transaction
@@ -73,6 +73,7 @@ class Activation(Transaction):
     def _new_active_schema(self, plan: Plan) -> Schema:
         """Return the schema to store: the types that the new class declares, and what old values need."""
         declared_schema = self.scope.definition.schema
+        conversions_of = self.scope.definition.conversions_of
         previous_schema = self.previous_schema
         # For each field: the name of its rows, its stored type, and the conversions that its values need.
         stored = dict(plan.new_fields)
@@ -84,6 +85,7 @@ class Activation(Transaction):
                 past_conversions=(),
                 stored_events=declared_schema.events,
                 stored_commands=declared_schema.commands,
+                conversions_of=conversions_of,
             )
 
         contents = contents_of(self.scope.rows, self.scope.definition.name, previous_schema)
@@ -98,6 +100,7 @@ class Activation(Transaction):
             # later class must be able to read these.
             stored_events=merged_events(declared_schema, previous_schema, contents),
             stored_commands=merged_commands(declared_schema, previous_schema, contents),
+            conversions_of=merge_conversions(previous_schema.known_conversions(), conversions_of),
         )
 
     def _restart_changed_rewrites(self, schema: Schema) -> list[Write]:

@@ -121,6 +121,7 @@ class StateMachine(metaclass=_MachineClass):
         for value in vars(cls).values():
             if isinstance(value, Method):
                 value.machine = cls.machine_name
+                value.owner = cls
         _declare_fields(cls)
 
         # If an annotation names a type that the module defines later, the first use validates the class.

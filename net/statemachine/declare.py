@@ -48,6 +48,7 @@ class Method(Generic[P, R]):
         self.function = function
         self.name = function.__name__
         self.machine = ""  # the name of the state machine; its class sets this
+        self.owner: Any = None  # that class, whose version a call names
         self.__doc__ = function.__doc__
 
         @wraps(function)
@@ -76,11 +77,12 @@ class Method(Generic[P, R]):
             if is_inside_call:
                 return MethodType(self.function, instance)  # one method calls another directly
             return MethodType(self._call_standalone, instance)
-        if owner.machine_name == self.machine:
+        if owner is self.owner:
             return self
-        # ``db.call(Subclass.method)`` must reach the state machine of the subclass.
+        # ``db.call(Subclass.method)`` must reach the state machine of the subclass, and name its version.
         inherited = copy(self)
         inherited.machine = owner.machine_name
+        inherited.owner = owner
         return inherited
 
     def __repr__(self) -> str:

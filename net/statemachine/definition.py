@@ -36,7 +36,7 @@ from .declare import Field, Method, declared_conversions
 from .errors import InvalidCall
 from .fingerprints import class_fingerprint, fingerprint_of
 from .models import create_decoder, has_models, type_info
-from .schema import Schema, Stored
+from .schema import Conversions, Schema, Stored, conversions_in, merge_conversions
 from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
@@ -79,7 +79,8 @@ class Function:
             parameter.kind is not Parameter.KEYWORD_ONLY for parameter in parameters
         )
         self._create_argument_decoders(parameters)
-        self._prepare_result_checks(hints.get("return", Any))
+        self.result_type = hints.get("return", Any)
+        self._prepare_result_checks(self.result_type)
         #: The signature as in source code, such as ``(n: int) -> int``.
         self.signature = _format_signature(parameters, hints)
 
@@ -328,6 +329,7 @@ class Definition:
         "_former_names",
         "active",
         "conversions",
+        "conversions_of",
         "description",
         "events",
         "fingerprint",
@@ -381,6 +383,21 @@ class Definition:
         self.schema = self._declared_schema()
         #: The schema in the cluster, which also tells how each field is stored. ``bind`` replaces it.
         self.active = self.schema
+        #: The conversions of the classes in each method's signature, by its name, and in each event class, by
+        #: its ``event_label``. ``bind`` adds those that earlier classes had.
+        self.conversions_of = merge_conversions(self.schema.known_conversions(), self._method_conversions())
+
+    def _method_conversions(self) -> dict[str, Conversions]:
+        if not self.conversions:
+            return {}
+        return {
+            name: conversions_in(*map(self.shape, (method.result_type, *method.parameter_types.values())))
+            for name, method in self.methods.items()
+        }
+
+    def shape(self, annotation: Any) -> Shape:
+        """Return the shape of a type, with the conversions that this class declares."""
+        return shape_of(annotation, self._conversions_by_class)
 
     def _add_member(self, name: str, value: Any) -> None:
         """Register a class attribute if it is a command, a query, a field or a conversion."""
@@ -410,7 +427,7 @@ class Definition:
             fields=self.shapes(),
             conversions=tuple(sorted(conversions)),
             formerly=self._former_names,
-            events={name: shape_of(kind, self._conversions_by_class) for name, kind in self.events.items()},
+            events={name: self.shape(kind) for name, kind in self.events.items()},
             commands=self._argument_shapes(),
         )
 
@@ -497,6 +514,7 @@ class Definition:
         """
         bound = copy(self)
         bound.active = active
+        bound.conversions_of = merge_conversions(active.conversions_of, self.conversions_of)
         bound.stored_forms = {}
         bound.scalars = {
             name: bound._bind_scalar(scalar, active.stored[name]) for name, scalar in self.scalars.items()

@@ -26,9 +26,12 @@ import msgspec
 
 from tercet.core.rpc_errors import Status
 
+from .definition import Definition
 from .errors import Failure, outcome_size
 from .layout import PendingRows
+from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
+from .versions import stored_result_for
 
 #: A key expires this much replicated time after its first use.
 RETENTION_SECONDS: Final = 86_400  # Fixed: part of the API.
@@ -69,6 +72,7 @@ class _Record(msgspec.Struct, array_like=True):
     method: str
     arguments: bytes  # their hash
     outcome: bytes | Failure | None  # None: dropped
+    version: int = 0  # of the class that has run the command; 0: unknown
 
 
 class KeyedCall:
@@ -92,10 +96,11 @@ class IdempotencyKeys:
         self._records_group = machine + _RECORDS
         self._index_group = machine + _INDEX
 
-    def find(self, call: KeyedCall) -> bytes | Failure | None:
+    def find(self, call: KeyedCall, group: Calls, active: Definition) -> bytes | Failure | None:
         """Return the stored outcome for the idempotency key of a call; None if the key is new.
 
         The result is a failure if the key was used for another call, or if its outcome is no longer stored.
+        So it is if the stored result has another form in the version that the call's ``group`` names.
         """
         record_key = self._rows[self._index_group].get(call.index_key)
         if record_key is None:
@@ -106,18 +111,23 @@ class IdempotencyKeys:
         is_same_call = record.method == call.method and record.arguments == call.arguments_hash
         if not is_same_call:
             return _key_reuse_failure(call, record)
+        if isinstance(record.outcome, bytes):
+            return stored_result_for(active, group, record.outcome, record.version)
         return DROPPED if record.outcome is None else record.outcome
 
-    def record(self, call: KeyedCall, outcome: bytes | Failure, now: float) -> int:
+    def record(self, call: KeyedCall, outcome: bytes | Failure, now: float, version: int) -> int:
         """Store the outcome of a call with a new key, and return the number of bytes written.
 
         Only a result or a ``Rejected`` of the method uses up the key. Any other failure, such as a full
         database or a bug, has had no effect, and the same call may succeed later.
+
+        Args:
+            version: The version of the class that has run the call.
         """
         if isinstance(outcome, Failure) and not outcome.is_deliberate_rejection:
             return 0
         usage = self._load_usage(call.user_hash)
-        record = _Record(call.index_key, now, call.method, call.arguments_hash, outcome=None)
+        record = _Record(call.index_key, now, call.method, call.arguments_hash, outcome=None, version=version)
         outcome_bytes = outcome_size(outcome)
         # An outcome that is too large is not stored. The key still keeps the command from running again.
         if outcome_bytes <= ROW_BYTES_MAX:

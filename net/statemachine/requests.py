@@ -62,6 +62,8 @@ class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_pending: int = 0
     #: Empty until the apply version ``BATCHED_OPTIONS`` is active, because an older leader would ignore it.
     options: list[Options] = []
+    version: int = 0
+    converted_at: int = 0
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):

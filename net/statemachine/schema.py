@@ -10,7 +10,7 @@ alternatives (``shape``).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -18,13 +18,16 @@ from msgspec.structs import replace
 from tercet.core.group import Group
 
 from .layout import EVENTS, SCHEMAS, TIMERS, is_field
-from .shape import INT_KEY, TABLE, UNION, Shape
+from .shape import INT_KEY, TABLE, UNION, VERSION_MAX, Shape
 
 #: The changes of a type that need no conversion, as pairs of the stored and the declared kind.
 _WIDENINGS: Final = (("int", "float"),)
 _STAMP_MAX: Final = 2**32 - 1
 #: The levels of a shape in an imported schema. A stored value has at most ``codec.NESTING_MAX`` levels.
 _DEPTH_MAX: Final = 150
+
+#: The version and the name of each conversion, in ascending order.
+Conversions: TypeAlias = tuple[tuple[int, str], ...]
 
 
 class Migration(msgspec.Struct, frozen=True, array_like=True):
@@ -62,16 +65,18 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
 
     version: int
     fields: dict[str, Shape]
-    conversions: tuple[tuple[int, str], ...] = ()  # the version and the name of each
+    conversions: Conversions = ()
     formerly: dict[str, str] = {}  # the former name of each renamed field
     events: dict[str, Shape] = {}  # by the name of the class
     commands: dict[str, Shape] = {}  # the parameters of each, because a timer may store its arguments
     stored: dict[str, Stored] = {}
-    past_conversions: tuple[tuple[int, str], ...] = ()  # of the classes that were active before
+    past_conversions: Conversions = ()  # of the classes that were active before
     # Like ``events`` and ``commands``, plus what the events and timers of earlier classes may have.
     stored_events: dict[str, Shape] = {}
     stored_commands: dict[str, Shape] = {}
     exported: Contents | None = None  # only in an export, so that an import is checked before it has rows
+    #: ``Definition.conversions_of`` for all classes so far, because a class may drop its conversions.
+    conversions_of: dict[str, Conversions] = {}
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Schema) and self._declared_attributes() == other._declared_attributes()
@@ -83,6 +88,12 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     def __ne__(self, other: object) -> bool:
         return not self == other
 
+    def known_conversions(self) -> dict[str, Conversions]:
+        """Return ``conversions_of``, plus those of the events and commands: an earlier build omits it."""
+        shapes = self.commands | {event_label(name): shape for name, shape in self.events.items()}
+        declared = {name: conversions_in(shape) for name, shape in shapes.items()}
+        return merge_conversions(self.conversions_of, declared)
+
     def is_complete(self) -> bool:
         """Return whether this schema is valid as an active schema, as it is after every activation.
 
@@ -91,6 +102,9 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         """
         if self._deepest_nesting() > _DEPTH_MAX:
             return False  # comparing it with a class would exceed the recursion limit on every member
+        for conversions in self.known_conversions().values():
+            if not 0 < last_version(conversions) <= VERSION_MAX:
+                return False
         for name, stored in self.stored.items():
             if not _is_valid_stored_entry(name, stored):
                 return False
@@ -116,6 +130,30 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
             yield stored.shape
             for migration in stored.migrations:
                 yield migration.shape
+
+
+def event_label(class_name: str) -> str:
+    """Return the key of an event class in ``conversions_of``, which no method can have."""
+    return f"@{class_name}"
+
+
+def conversions_in(*shapes: Shape) -> Conversions:
+    """Return the conversions of all classes in ``shapes``, at every nesting level."""
+    parts = [part for shape in shapes for part in shape.nested()]
+    return tuple(sorted({conversion for part in parts for conversion in part.conversions.items()}))
+
+
+def last_version(conversions: Conversions) -> int:
+    """Return the highest version among ``conversions``; 0 if there are none."""
+    return conversions[-1][0] if conversions else 0
+
+
+def merge_conversions(
+    first: Mapping[str, Conversions], second: Mapping[str, Conversions]
+) -> dict[str, Conversions]:
+    """Return the union of the conversions for each name that has any."""
+    merged = {name: {*first.get(name, ()), *second.get(name, ())} for name in (*first, *second)}
+    return {name: tuple(sorted(conversions)) for name, conversions in merged.items() if conversions}
 
 
 def _is_valid_stored_entry(name: str, stored: Stored) -> bool:

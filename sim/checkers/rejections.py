@@ -67,12 +67,12 @@ class RejectionChecker:
         async def observed_send(
             sender: CommandSender, command: Any, text: str, *args: Any, **named: Any
         ) -> Any:
-            with self._counting_call("Call", (*command, text)):
+            with self._counting_call("Call", (command.machine, command.method, text)):
                 outcome = await send(sender, command, text, *args, **named)
             if not isinstance(outcome, str):  # a failure, which the sender returns instead of raising it
                 error = rpc_error(outcome.code, outcome.message)
                 if isinstance(error, Rejected):
-                    self._record_rejection("Call", (*command, text), error)
+                    self._record_rejection("Call", (command.machine, command.method, text), error)
             return outcome
 
         async def observed_query(
@@ -80,7 +80,7 @@ class RejectionChecker:
         ) -> Any:
             # The leader may evaluate the retry of a query in an entry. Count the query, so that this entry is
             # not taken for the effect of an equal call that was rejected.
-            self._unrejected_calls[(*method, text)] += 1
+            self._unrejected_calls[method.machine, method.method, text] += 1
             return await query(sender, method, text, *args, **named)
 
         with (

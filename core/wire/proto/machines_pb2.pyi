@@ -32,6 +32,8 @@ class CallRequest(_message.Message):
     INLINE_FAILURE_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CONVERTED_AT_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     """e.g. "counter" """
     method: _builtins.str
@@ -44,6 +46,10 @@ class CallRequest(_message.Message):
     """Report a failure of the method in CallResponse.failure, with details, instead of as a gRPC status."""
     idempotency_key: _builtins.str
     """For commands: at most 256 bytes. A later call of this user with the same key gets the stored outcome."""
+    version: _builtins.int
+    """The version of the caller's class; 0: the call is not checked. See CallFailure.OTHER_VERSION."""
+    converted_at: _builtins.int
+    """The last version to which the caller's class converts a class in the method's signature; 0: none."""
     @_builtins.property
     def session(self) -> Global___Session:
         """For commands: apply the call at most once."""
@@ -63,10 +69,12 @@ class CallRequest(_message.Message):
         inline_failure: _builtins.bool = ...,
         held: Global___Held | None = ...,
         idempotency_key: _builtins.str = ...,
+        version: _builtins.int = ...,
+        converted_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "held", b"held", "idempotency_key", b"idempotency_key", "inline_failure", b"inline_failure", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "converted_at", b"converted_at", "held", b"held", "idempotency_key", b"idempotency_key", "inline_failure", b"inline_failure", "machine", b"machine", "method", b"method", "serializable", b"serializable", "session", b"session", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -204,8 +212,14 @@ class Calls(_message.Message):
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CONVERTED_AT_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     method: _builtins.str
+    version: _builtins.int
+    """as in a CallRequest"""
+    converted_at: _builtins.int
+    """as in a CallRequest"""
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of each call, as in a CallRequest"""
@@ -224,10 +238,12 @@ class Calls(_message.Message):
         arguments: _abc.Iterable[_builtins.str] | None = ...,
         session: Global___Session | None = ...,
         options: _abc.Iterable[Global___CallRequest] | None = ...,
+        version: _builtins.int = ...,
+        converted_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "machine", b"machine", "method", b"method", "options", b"options", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "converted_at", b"converted_at", "machine", b"machine", "method", b"method", "options", b"options", "session", b"session", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -307,6 +323,10 @@ class CallFailure(_message.Message):
         """an earlier attempt was applied, but its result is no longer stored"""
         NOT_HELD: CallFailure._Cause.ValueType  # 4
         """the lock in CallRequest.held was lost"""
+        OTHER_VERSION: CallFailure._Cause.ValueType  # 5
+        """a class in the signature was converted between the caller's version and the active one"""
+        OLD_RESULT: CallFailure._Cause.ValueType  # 6
+        """the idempotency key has a result of an earlier version, which the caller must convert"""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     REJECTED: CallFailure.Cause.ValueType  # 0
@@ -319,6 +339,10 @@ class CallFailure(_message.Message):
     """an earlier attempt was applied, but its result is no longer stored"""
     NOT_HELD: CallFailure.Cause.ValueType  # 4
     """the lock in CallRequest.held was lost"""
+    OTHER_VERSION: CallFailure.Cause.ValueType  # 5
+    """a class in the signature was converted between the caller's version and the active one"""
+    OLD_RESULT: CallFailure.Cause.ValueType  # 6
+    """the idempotency key has a result of an earlier version, which the caller must convert"""
 
     POSITION_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
@@ -332,7 +356,9 @@ class CallFailure(_message.Message):
     message: _builtins.str
     cause: Global___CallFailure.Cause.ValueType
     exception: _builtins.str
-    """JSON: the classes and attributes of a subclass of tercet.Rejected; else empty"""
+    """JSON: the classes and attributes of a subclass of tercet.Rejected. For OLD_RESULT: the result, its version and
+    the conversions that it needs. Otherwise empty.
+    """
     def __init__(
         self,
         *,
@@ -413,10 +439,13 @@ class EventsResponse(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     first: _builtins.int
     """the number of the oldest retained event; last + 1 if there is none"""
     last: _builtins.int
     """the number of the newest event; 0 if there is none"""
+    version: _builtins.int
+    """the active version, whose form the events have; 0: unknown"""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -430,10 +459,11 @@ class EventsResponse(_message.Message):
         first: _builtins.int = ...,
         last: _builtins.int = ...,
         events: _abc.Iterable[Global___MachineEvent] | None = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "first", b"first", "header", b"header", "last", b"last"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "first", b"first", "header", b"header", "last", b"last", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -531,22 +561,26 @@ class MachineEvent(_message.Message):
     TYPE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    CONVERTED_AT_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """the name of its class"""
     data: _builtins.str
     """JSON"""
     error: _builtins.str
     """why it cannot be converted to the active version, in place of the data"""
+    converted_at: _builtins.int
+    """the last version that has converted its class, or a class in it; 0: none"""
     def __init__(
         self,
         *,
         type: _builtins.str = ...,
         data: _builtins.str = ...,
         error: _builtins.str = ...,
+        converted_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "error", b"error", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["converted_at", b"converted_at", "data", b"data", "error", b"error", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

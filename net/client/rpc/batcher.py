@@ -19,7 +19,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 from google.protobuf.message import DecodeError
@@ -62,6 +62,26 @@ _PER_CALL_CODES: Final = (
 _NO_OPTIONS: Final = rpc.CallRequest()
 
 Metadata = tuple[tuple[str, str], ...]
+
+
+class Target(NamedTuple):
+    """A method as its caller knows it. The fields are those of ``tercetpb.CallRequest``."""
+
+    machine: str
+    method: str
+    version: int = 0
+    converted_at: int = 0
+
+    def request(self, arguments: str) -> rpc.CallRequest:
+        """Return the request for one call with these JSON ``arguments``."""
+        return rpc.CallRequest(
+            machine=self.machine,
+            method=self.method,
+            arguments=arguments,
+            inline_failure=True,
+            version=self.version,
+            converted_at=self.converted_at,
+        )
 
 
 class _Call(Protocol):
@@ -113,8 +133,8 @@ class _Batch:
         """Create an empty batch, whose first caller enforces ``deadline``."""
         self._session = session
         self.session_id = session_id  # of all calls; 0: none
-        #: The arguments of each call, by (machine, method) and then by sequence number.
-        self.calls: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
+        #: The arguments of each call, by command and then by sequence number.
+        self.calls: defaultdict[Target, dict[int, str]] = defaultdict(dict)
         self.call_count = 0  # including the calls that were cancelled
         self.size = 0  # of the arguments, the options and the expected results, in bytes
         self.result_bytes = 0  # per call, in the response
@@ -129,13 +149,13 @@ class _Batch:
         self.results: dict[int, str | rpc.CallFailure] = {}  # by sequence number
         self._request: _Call | None = None
 
-    def join(self, command: tuple[str, str], sequence: int, arguments: str, metadata: Metadata) -> None:
+    def join(self, command: Target, sequence: int, arguments: str, metadata: Metadata) -> None:
         """Add a call."""
         self.call_count += 1
         self.calls[command][sequence] = arguments
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
 
-    def leave(self, command: tuple[str, str], sequence: int) -> None:
+    def leave(self, command: Target, sequence: int) -> None:
         """Remove a cancelled call. If the request has not been sent yet, it omits the call.
 
         If it has been sent, the last call that leaves cancels it.
@@ -170,9 +190,9 @@ class _Batch:
 
     def _call_request(self) -> rpc.CallRequest:
         """Return the request for a batch with exactly one call."""
-        [(machine, method)] = self.calls
-        [(sequence, arguments)] = self.calls[machine, method].items()
-        message = rpc.CallRequest(machine=machine, method=method, arguments=arguments, inline_failure=True)
+        [command] = self.calls
+        [(sequence, arguments)] = self.calls[command].items()
+        message = command.request(arguments)
         if options := self._session.pending[sequence]:
             message.MergeFrom(options)
         self._session.identify(message.session, self.session_id, [sequence])
@@ -184,9 +204,9 @@ class _Batch:
         options = self._session.pending
         has_options = any(any(map(options.get, sequences)) for sequences in self.calls.values())
         groups = message.calls_with_options if has_options else message.calls
-        for (machine, method), arguments_by_sequence in self.calls.items():
+        for command, arguments_by_sequence in self.calls.items():
             arguments = list(arguments_by_sequence.values())
-            group = groups.add(machine=machine, method=method, arguments=arguments)
+            group = groups.add(**command._asdict(), arguments=arguments)
             if has_options:
                 group.options.extend([options[sequence] or _NO_OPTIONS for sequence in arguments_by_sequence])
             self._session.identify(group.session, self.session_id, list(arguments_by_sequence))
@@ -263,7 +283,7 @@ class CallBatcher:
 
     async def call(
         self,
-        command: tuple[str, str],
+        command: Target,
         arguments: str,
         metadata: Metadata,
         timeout: float,
@@ -276,7 +296,7 @@ class CallBatcher:
         The first caller of a batch waits briefly for others to join, sends it, and enforces its deadline.
 
         Args:
-            command: The names of the state machine and the method.
+            command: The method to call.
             arguments: The JSON arguments, as in a ``CallRequest``.
             metadata: The request metadata, including the auth token.
             timeout: The timeout in seconds. Only calls with equal timeouts share a batch.

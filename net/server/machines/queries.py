@@ -39,6 +39,7 @@ from ...statemachine.layout import SCHEMAS, Rows, Time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...statemachine.schema import Schema
 from ...statemachine.transaction import Scope, Transaction
+from ...statemachine.versions import version_failure
 from ...world import World
 from ..parts import MemberParts
 
@@ -266,6 +267,10 @@ class Queries:
             calls = query.request.groups[0]
             _, definition = self._bound_classes[calls.machine]
             assert definition is not None
+            if refusal := version_failure(definition, calls):
+                query.outcome = refusal
+                log.record_metrics(calls.machine, calls.method, 1, 1, 0.0)
+                continue
             scope = Scope(definition, rows, Time())
             function = definition.methods[calls.method]
             call = Transaction(scope, function, calls.arguments[0])

@@ -8,9 +8,10 @@ that has lost its quorum fails the request instead of reporting that nothing has
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
 from tercet.core.auth.authorize import check_call
@@ -24,6 +25,7 @@ from tercet.net.node.node import Node
 from tercet.net.statemachine.layout import EVENTS, SCHEMAS, EventLog
 from tercet.net.statemachine.operations import unavailability_error
 from tercet.net.statemachine.rewrite import deliverable_events
+from tercet.net.statemachine.schema import Conversions, Schema, event_label, last_version
 from tercet.net.world import Clock
 
 from ..fanout import Fanout
@@ -121,6 +123,12 @@ def _is_converting(machine: Machine, name: str, after: int) -> bool:
     return bool(events) and not deliverable_events(machine.custom.groups, name, events)
 
 
+@lru_cache(64)
+def _version_and_conversions(schema_row: bytes) -> tuple[int, dict[str, Conversions]]:
+    schema = msgspec.msgpack.decode(schema_row, type=Schema)
+    return schema.version, schema.known_conversions()
+
+
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
     """Return the next events. One that cannot be delivered has an error instead of its data."""
     # An import, renaming or deletion may have begun during the wait.
@@ -129,7 +137,13 @@ def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
     log = _log_of(machine, request.machine)
     response = rpc.EventsResponse(first=log.first, last=log.last)
     events = [] if request.only_last else log.after(request.after)
-    for event, problem in deliverable_events(machine.custom.groups, request.machine, events):
-        response.events.add(type=event.type, data="" if problem else event.data, error=problem)
+    groups = machine.custom.groups
+    if events:
+        # Subscribers of several versions may share this response, so each compares the versions itself.
+        response.version, conversions_of = _version_and_conversions(groups[SCHEMAS][request.machine.encode()])
+        for event, problem in deliverable_events(groups, request.machine, events):
+            converted_at = last_version(conversions_of.get(event_label(event.type), ()))
+            data = "" if problem else event.data
+            response.events.add(type=event.type, data=data, error=problem, converted_at=converted_at)
     yield from ()  # ``EventLog.after`` bounds the response, so one step suffices
     return Reply(machine.revision, [response.SerializeToString()])

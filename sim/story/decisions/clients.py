@@ -9,7 +9,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.client.observe import Observer
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
 from tercet.net.client.recipes.ownership import OwnedKey
-from tercet.net.client.rpc.batcher import _Batch
+from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.retry import RetryState
@@ -194,7 +194,7 @@ def _key_loss(log: DecisionLog, owned: OwnedKey) -> None:
 
 def _batch_objects(batch: _Batch) -> list[ObjectId]:
     sessions = [ObjectId.session(batch.session_id)] if batch.session_id else []
-    return [*sessions, *(ObjectId.machine(machine) for machine, _method in batch.calls)]
+    return [*sessions, *(ObjectId.machine(command.machine) for command in batch.calls)]
 
 
 @_CLIENT.describes(_Batch, "share_deadline")
@@ -217,7 +217,7 @@ def _batch_handover(log: DecisionLog, batch: _Batch) -> Description:
 def _command_retry(
     log: DecisionLog,
     sender: CommandSender,
-    command: tuple[str, str],
+    command: Target,
     arguments: str,
     session_id: int,
     sequence: int,
@@ -226,7 +226,7 @@ def _command_retry(
     batch: bool,
 ) -> Description:
     """Describe a command that the client sends again after an attempt with an unknown outcome."""
-    machine, method = command
+    machine, method, *_ = command
     objects = [ObjectId.machine(machine)]
     if session_id:
         objects.append(ObjectId.session(session_id))

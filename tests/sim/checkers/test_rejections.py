@@ -10,6 +10,7 @@ import pytest
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
 from tercet.jepsen_like.workloads.features.machines.upgrades import Tally
+from tercet.net.client.rpc.batcher import Target
 from tercet.net.client.rpc.channel import GrpcChannel
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import ConnectionLost
@@ -73,8 +74,8 @@ class _EqualQueries:
         async with context.client(request_timeout=2.0) as client:
             await call_machine(client, Tally.add, (), {})  # waits until the class is active
             with pytest.raises(Rejected):
-                await client.commands.call(("tally", "counted"), "[]", batch=False)
-            await client.commands.query(("tally", "counted"), "[]")
+                await client.commands.call(Target("tally", "counted"), "[]", batch=False)
+            await client.commands.query(Target("tally", "counted"), "[]")
 
 
 @pytest.mark.costly

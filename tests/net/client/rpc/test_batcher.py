@@ -9,7 +9,7 @@ import trio
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.rpc.batcher import CallBatcher, ClientSession
+from tercet.net.client.rpc.batcher import CallBatcher, ClientSession, Target
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
 from tercet.net.client.rpc.response import framed
@@ -69,7 +69,7 @@ def test_request_is_cancelled_when_all_its_callers_time_out() -> None:
 
         async def call() -> None:
             with pytest.raises(RequestTimedOut):
-                await batcher.call(("counter", "add"), "[]", (), 0.01, session, 0, session.begin())
+                await batcher.call(Target("counter", "add"), "[]", (), 0.01, session, 0, session.begin())
 
         async with trio.open_nursery() as callers:
             for _ in range(3):
@@ -88,7 +88,7 @@ def test_malformed_response_fails_each_call_but_not_the_connection(response: byt
 
         async def call() -> None:
             with pytest.raises(RpcError) as raised:
-                await batcher.call(("counter", "add"), "[]", (), 5.0, session, 0, session.begin())
+                await batcher.call(Target("counter", "add"), "[]", (), 5.0, session, 0, session.begin())
             messages.append(raised.value.message)
 
         async with trio.open_nursery() as callers:
