@@ -18,7 +18,7 @@ from time import monotonic, process_time, thread_time
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from tercet.net.real.user_code import raise_in_thread
+from tercet.net.real.user_code import is_in_debugger, raise_in_thread
 
 from ...engine import escape_guard
 from ...engine.origins import LAUNCHER_FUNCTIONS, is_simulator_or_trio, is_user_code
@@ -209,7 +209,7 @@ class _Watchdog:
 
     def _stop_unless_debugging(self) -> None:
         """Raise ``RunStopped``, unless the user is in a debugger."""
-        if not _is_in_debugger(self._running_stack()):
+        if not is_in_debugger(self._running_stack()):
             raise RunStopped
 
     def _running_stack(self) -> list[_StackEntry]:
@@ -230,7 +230,7 @@ class _Watchdog:
         engine = self._kernel.sim.engine
         thread = self._kernel.running_thread  # None if a Trio task hangs
         frames = self._running_stack()
-        if _is_in_debugger(frames):
+        if is_in_debugger(frames):
             return
         if self._loop.is_stopping:  # a replay, which has no time limit, might not hang
             self._loop.abandon()
@@ -265,11 +265,6 @@ class _Watchdog:
         else:
             self._progress_at_last_interrupt = self._progress()
             raise_in_thread(self._kernel.sim.engine.loop_thread, ProgramHung)
-
-
-def _is_in_debugger(frames: list[_StackEntry]) -> bool:
-    # ``bdb`` is the module of the standard library on which ``pdb`` is built.
-    return any(_module_name(frame) == "bdb" for frame, _ in frames)
 
 
 def _is_in_read_only_loop(thread: HostThread | None) -> bool:

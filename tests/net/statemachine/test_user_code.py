@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import bdb
 import os
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -117,6 +119,21 @@ async def test_call_that_catches_every_interrupt_stops_using_the_cpu() -> None:
     before = count[0]
     await trio.sleep(0.05)
     assert count[0] == before
+
+
+@pytest.mark.costly
+async def test_call_is_interrupted_only_after_it_has_left_the_debugger() -> None:
+    class SlowUser(bdb.Bdb):
+        def user_line(self, frame: FrameType) -> None:
+            time.sleep(2 * user_code.WALL_FACTOR * LIMIT)
+            self.set_continue()
+
+    def stop_and_spin() -> None:
+        SlowUser().set_trace()
+        spin()
+
+    (outcome,) = await run(new_runner(), Call(stop_and_spin))
+    assert "spin" in outcome.stack and "in user_line" not in outcome.stack
 
 
 async def test_cancellation_interrupts_the_running_call() -> None:
