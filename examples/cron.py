@@ -69,8 +69,7 @@ async def run_job(db: tercet.Client, job: str, failures: int) -> None:
 
 async def main(job: str, failures: str) -> None:
     """Run a one-member cluster inside this program."""
-    any_port = "http://127.0.0.1:0"
-    async with tercet.member("cron", machines=[Cron], listen_peer_urls=any_port, listen_client_urls=[]) as db:
+    async with tercet.member("cron", machines=[Cron], listen_peer_urls=[], listen_client_urls=[]) as db:
         await run_job(db, job, int(failures))
 
 

@@ -111,7 +111,8 @@ def member(
         password: The user's password.
         flags: etcd's flags, as in ``tercet --help-flags``, for example ``data_dir="n1.data"``. A flag with
             several values accepts a list. The peer URLs default to this member's entry in
-            ``initial_cluster``. ``listen_client_urls=[]`` opens no client port. Without ``log_outputs``, the
+            ``initial_cluster``. ``listen_client_urls=[]`` opens no client port. For a member that runs
+            alone, as in a test, ``listen_peer_urls=[]`` opens no peer port. Without ``log_outputs``, the
             member logs to the logger ``tercet.member``, whose level is the default of ``log_level``.
             Without ``auto_compaction_retention``, it retains 5 minutes of history, or less if it uses more
             than half of its quota.
@@ -236,6 +237,11 @@ def _create_member(
     config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)))
     if _flag_text(flags.get("listen_client_urls")) == "":  # on a command line, this selects the default
         config = replace(config, listen_client_urls=(), advertise_client_urls=())
+    if _flag_text(flags.get("listen_peer_urls")) == "":
+        uses_discovery = config.discovery or config.discovery_endpoints or config.discovery_srv
+        if len(config.peers) > 1 or len(config.initial_cluster) > 1 or uses_discovery:
+            raise ValueError("listen_peer_urls=[] is only for a member that runs alone: peers need that port")
+        config = replace(config, listen_peer_urls=())
     if flags.get("auto_compaction_retention") is None and flags.get("config_file") is None:
         if config.auto_compaction_mode == "revision":
             raise ValueError(

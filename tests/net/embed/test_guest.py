@@ -134,6 +134,30 @@ def test_fork_waits_for_a_thread_that_opens_a_descriptor(start: Start) -> None:
     assert start(RACING).communicate(timeout=TIMEOUT)[0].endswith("True\n")
 
 
+@pytest.mark.costly
+async def test_members_without_ports_run_side_by_side() -> None:
+    async with (
+        tercet.member("a", listen_peer_urls=[], listen_client_urls=[], timeout=TIMEOUT) as first,
+        tercet.member("b", listen_peer_urls=[], listen_client_urls=[], timeout=TIMEOUT) as second,
+    ):
+        await first.put("k", "v")
+        assert await second.get("k") is None
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [
+        {"peers": {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002"}},
+        {"initial_cluster": "a=http://127.0.0.1:7001,b=http://127.0.0.1:7002"},
+        {"discovery_srv": "example.test"},
+    ],
+)
+async def test_member_with_peers_needs_a_peer_port(cluster: dict[str, Any]) -> None:
+    with trio.fail_after(TIMEOUT), pytest.raises(ValueError, match="only for a member that runs alone"):
+        async with tercet.member("a", listen_peer_urls=[], **cluster):
+            pass
+
+
 WORKER = """
 import anyio, os, sys, tercet
 
