@@ -55,6 +55,7 @@ nav:
       - Embed a member: embed.md
       - Spread work: spread.md
       - Retries, errors and events: state-machine-features.md
+      - Recipes for a service: state-machine-recipes.md
       - Inspection, maintenance, metrics and backups: state-machine-operations.md
       - A booking service, from test to restore: examples/booking.md
       - Python client: client.md

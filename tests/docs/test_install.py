@@ -29,6 +29,7 @@ EXTRAS: dict[str, str | None] = {
     "docs/snapshots.md": None,
     "docs/state-machine-features.md": None,
     "docs/state-machine-operations.md": None,
+    "docs/state-machine-recipes.md": None,
     "docs/state-machines.md": "testing",
     "docs/statefulset.md": None,
     "docs/sync-client.md": None,

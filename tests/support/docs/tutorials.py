@@ -13,8 +13,8 @@ hypothesis.settings.load_profile("short")
 """
 
 
-def write_files(guide: str, directory: Path, patches: int) -> None:
-    """Write the Python files of a guide, with the first ``patches`` of its patches applied."""
+def read_files(guide: str, patches: int) -> dict[str, str]:
+    """Return the Python files of a guide by name, with the first ``patches`` of its patches applied."""
     files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", guide, re.DOTALL))
     for patch in re.findall(r"```diff\n(.*?)```", guide, re.DOTALL)[:patches]:
         parts = re.split(r"^--- (\S+)\n", patch, flags=re.MULTILINE)
@@ -24,5 +24,10 @@ def write_files(guide: str, directory: Path, patches: int) -> None:
             )
             assert files[name].count(old) == 1, hunk
             files[name] = files[name].replace(old, new)
-    for name, text in files.items():
+    return files
+
+
+def write_files(guide: str, directory: Path, patches: int) -> None:
+    """Write the result of ``read_files`` to a directory."""
+    for name, text in read_files(guide, patches).items():
         (directory / name).write_text(text)
