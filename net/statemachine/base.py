@@ -143,6 +143,9 @@ class StateMachine(metaclass=_MachineClass):
         read the stored value, this method must assign the field. A field that the class has removed is
         deleted. In both cases, ``former_value`` returns the old value. If this method raises, nothing changes
         and the previous version stays active.
+
+        It does not run for a new state machine, whatever its version, because there is no state to migrate.
+        Set a first timer in a command that every node calls at its start, and that a field makes idempotent.
         """
 
     def former_value(self, field: str) -> Any:

@@ -168,3 +168,17 @@ def test_upgrade_runs_in_a_full_database() -> None:
     harness.room = 0
     assert not harness.deploy(machine(list[int], 2, upgrade=upgrade))
     assert harness.evaluator.serves("seats")
+
+
+def test_upgrade_does_not_run_for_a_new_state_machine() -> None:
+    class Fresh(tercet.StateMachine, version=3):
+        upgrades: int = 0
+
+        def upgrade(self, version: int) -> None:
+            self.upgrades += 1
+
+        @tercet.query
+        def read(self) -> int:
+            return self.upgrades
+
+    assert Harness(Fresh).call("read") == 0
