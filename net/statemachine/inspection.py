@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, get_origin
 
 import msgspec
 
@@ -169,14 +169,27 @@ def _add_requested_field(
 def _prefix_range(schema: Schema, request: rpc.InspectRequest) -> _KeyRange:
     """Return the row keys that ``request.prefix`` selects. Raises ``RpcRejected`` if it fits no key."""
     if not request.field or schema.stored[request.field].shape.kind != TABLE:
-        raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix needs a field that is a table with tuple keys")
+        raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix needs a field that is a table")
+    shape = schema.stored[request.field].shape.parts["key"]
+    prefix = request.prefix[:_PREFIX_CHARACTERS_MAX]
     try:
-        parts = msgspec.json.decode(request.prefix[:_PREFIX_CHARACTERS_MAX], type=list)
-        kind = key_type_of(schema.stored[request.field].shape.parts["key"], len(parts))
+        kind = key_type_of(shape)
+        if get_origin(kind) is not tuple:
+            row_key = KeyCodec(kind, request.field).encode_for_insert(_parse_key(prefix, kind))
+            return row_key, row_key + b"\0"
+        parts = msgspec.json.decode(prefix, type=list)
+        kind = key_type_of(shape, len(parts))
         return KeyCodec(kind, request.field).prefix_range(msgspec.convert(parts, kind, strict=False))
     except (msgspec.DecodeError, TypeError, ValueError, RecursionError) as problem:
-        text = f'a prefix is a JSON array with the first parts of a tuple key, such as ["ann"]: {problem}'
+        text = f'a prefix is a whole key, or the first parts of a tuple key, such as ["ann"]: {problem}'
         raise RpcRejected(Status.INVALID_ARGUMENT, text) from None
+
+
+def _parse_key(text: str, kind: Any) -> Any:
+    """Parse a key that is not a tuple. The quotes of a JSON string are optional, as a shell removes them."""
+    if text.startswith('"'):
+        text = msgspec.json.decode(text, type=str)
+    return msgspec.convert(text, kind, strict=False)
 
 
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:

@@ -161,7 +161,10 @@ def test_work_per_step_does_not_grow_with_the_rows(selection: dict[str, str]) ->
         ({"machine": "m/timers"}, Status.NOT_FOUND),
         ({"field": "x"}, Status.NOT_FOUND),
         *(({"field": field, "prefix": "[1]"}, Status.INVALID_ARGUMENT) for field in ("", "n", "d")),
-        *(({"field": "d", "prefix": text}, Status.INVALID_ARGUMENT) for text in ("ann", "1", "[" * 9999)),
+        *(
+            ({"field": "d", "prefix": text}, Status.INVALID_ARGUMENT)
+            for text in ("ann", "1.5", '"1', "9" * 30, "[" * 9999)
+        ),
         ({"part": 9}, Status.INVALID_ARGUMENT),
         ({"part": "TIMERS", "field": "d"}, Status.INVALID_ARGUMENT),
         *(({**one, "after": "²/z"}, Status.INVALID_ARGUMENT) for one in PARTS.values()),
@@ -246,12 +249,12 @@ class Seat(NamedTuple):
     number: int
 
 
-@pytest.mark.parametrize(
+for_each_key_type = pytest.mark.parametrize(
     ("kind", "parts"),
     [
-        (str, ["a", "a\0", "ab"]),
+        (str, ["", '"', "17", "a", "a\0", "ab"]),
         (bytes, [b"", b"\xff"]),
-        (Annotated[int, msgspec.Meta(ge=0)], [1, 2]),
+        (Annotated[int, msgspec.Meta(ge=0)], [1, 2, 2**63 - 2, 2**63 - 1]),
         (float, [1.0, float("inf")]),
         (bool, [False, True]),
         (UUID, [UUID(int=1), UUID(int=2)]),
@@ -263,6 +266,31 @@ class Seat(NamedTuple):
         (tuple[int, ...], [(), (1,), (1, 2)]),
     ],
 )
+
+
+def select_keys(kind: Any, keys: list[Any], prefix: str) -> list[str]:
+    fields = {"d": table_shape(kind, shape_of(int))}
+    schema = Schema(1, fields, stored=Plan(Schema(1, fields), None).new_fields)
+    items = {KeyCodec(kind, "d").encode_for_insert(key): encode(0) for key in keys}
+    groups = {SCHEMAS: Group({b"m": encode(schema)}), "m.d": Group(items)}
+    response = finish(inspect(groups, InspectRequest(machine="m", field="d", prefix=prefix)))
+    return [item.key for item in response.items]
+
+
+@for_each_key_type
+def test_shown_key_selects_its_item(kind: Any, parts: list[Any]) -> None:
+    shown = select_keys(kind, parts, prefix="")
+    for position, key in enumerate(shown):
+        starts_later_keys = kind == tuple[int, ...]
+        assert select_keys(kind, parts, key) == (shown[position:] if starts_later_keys else [key])
+
+
+@pytest.mark.parametrize("key", ["ann", "17", "null", "[1]", UUID(int=1), date.max])
+def test_whole_key_needs_no_quotes(key: Any) -> None:
+    assert select_keys(type(key), [key], prefix=str(key)) == [f'"{key}"']
+
+
+@for_each_key_type
 def test_start_of_a_shown_key_selects_its_items_in_pages(kind: Any, parts: list[Any]) -> None:
     fields = {"d": table_shape(tuple[kind, int], shape_of(int))}
     schema = Schema(1, fields, stored=Plan(Schema(1, fields), None).new_fields)

@@ -33,7 +33,10 @@ MACHINE: Final = Command(
                 "one ends with '...(cut)'.\n\n"
                 "$ machine show counter\n$ machine show counter votes --limit 10"
             ),
-            flags=(*_PAGING, text_flag("prefix", 'only the tuple keys with these first parts, as ["ann"]')),
+            flags=(
+                *_PAGING,
+                text_flag("prefix", 'a whole key, as 17, or the first parts of tuple keys, as ["ann"]'),
+            ),
             is_ours=True,
         ),
         Command(
