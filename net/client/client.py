@@ -694,6 +694,7 @@ class Client:
             Unavailable: Among other causes, a class in the method's signature was converted between the
                 version of the caller's class and the active one. The state is unchanged.
             Conflict: ``held`` was lost. The state is unchanged.
+            IdempotencyKeyReused: The key belongs to another call. The state is unchanged.
             StateMachineError: The method raised another exception. The state is unchanged. The text of that
                 exception needs permission to read the state.
             OutcomeUnknown: No attempt got a response in time. The command is applied at most once.

@@ -57,6 +57,23 @@ class StateMachineError(RpcRejected):
     """
 
 
+class IdempotencyKeyReused(RpcRejected):
+    """An earlier call has used this idempotency key with another command or other arguments.
+
+    This call was not run. The message states whether the first one was applied. Repeat that call exactly to
+    get its outcome: with a new key, the command could be applied twice.
+
+    Example::
+
+        try:
+            await db.call("shop.buy", "tea", idempotency_key="order-17")
+        except tercet.IdempotencyKeyReused as error:
+            print("HTTP status 422:", error)
+        except tercet.Rejected as error:
+            print("rejected:", error)
+    """
+
+
 class _Exception(msgspec.Struct):
     """The JSON form of a declared error."""
 
@@ -254,6 +271,8 @@ def typed_error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
     """
     if failure.cause == rpc.CallFailure.UNEXPECTED:
         return StateMachineError(Status.FAILED_PRECONDITION, failure.message)
+    if failure.cause == rpc.CallFailure.KEY_REUSED:
+        return IdempotencyKeyReused(Status.INVALID_ARGUMENT, failure.message)
     # Only a subclass of ``Rejected`` that the method has raised is sent with its class and attributes.
     if not failure.exception:
         return None

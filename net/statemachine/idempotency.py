@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 
 from tercet.core.rpc_errors import Status
+from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .definition import Definition
 from .errors import Failure, outcome_size
@@ -313,4 +314,5 @@ def _key_reuse_failure(call: KeyedCall, record: _Record) -> Failure:
         Status.INVALID_ARGUMENT,
         f"the idempotency key {call.key!r} was already used with {difference}, and that first call "
         f"{first_result}. This call was not run. To get the first outcome, repeat the first call exactly",
+        rpc.CallFailure.KEY_REUSED,
     )

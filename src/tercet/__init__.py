@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from tercet.net.embed.embedded import MemberStopped, member
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import command, convert, field, query
-    from tercet.net.statemachine.errors import StateMachineError
+    from tercet.net.statemachine.errors import IdempotencyKeyReused, StateMachineError
     from tercet.net.statemachine.table import Table
     from tercet.sim.faults.kind import Fault
     from tercet.sim.search.simulate import simulate
@@ -72,6 +72,7 @@ __all__ = [
     "Health",
     "HealthCheck",
     "History",
+    "IdempotencyKeyReused",
     "Job",
     "Key",
     "KeyValue",
@@ -145,7 +146,7 @@ _EXPORTS = {
     ),
     "net.client.leadership": ("Leadership",),
     "net.client.state_machines": ("EventsLost", "NamedSubscription", "Subscription"),
-    "net.statemachine.errors": ("StateMachineError",),
+    "net.statemachine.errors": ("IdempotencyKeyReused", "StateMachineError"),
     "net.client.connect": ("connect",),
     "net.client.conflict": ("Conflict",),
     "net.client.client": ("Client",),

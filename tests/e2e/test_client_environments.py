@@ -327,6 +327,7 @@ class SoldOut(tercet.Rejected):
 ERRORS = [
     EMPTY_KEY,
     tercet.StateMachineError(Status.FAILED_PRECONDITION, "a bug"),
+    tercet.IdempotencyKeyReused(Status.INVALID_ARGUMENT, "already used"),
     V2Error(Reason.RAFT_INTERNAL, "/a", 3),
     tercet.Compacted(7),
     tercet.ClusterRestored("revision 9 is gone"),

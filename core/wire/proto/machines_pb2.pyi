@@ -327,6 +327,8 @@ class CallFailure(_message.Message):
         """a class in the signature was converted between the caller's version and the active one"""
         OLD_RESULT: CallFailure._Cause.ValueType  # 6
         """the idempotency key has a result of an earlier version, which the caller must convert"""
+        KEY_REUSED: CallFailure._Cause.ValueType  # 7
+        """the idempotency key was used with another command or other arguments"""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     REJECTED: CallFailure.Cause.ValueType  # 0
@@ -343,6 +345,8 @@ class CallFailure(_message.Message):
     """a class in the signature was converted between the caller's version and the active one"""
     OLD_RESULT: CallFailure.Cause.ValueType  # 6
     """the idempotency key has a result of an earlier version, which the caller must convert"""
+    KEY_REUSED: CallFailure.Cause.ValueType  # 7
+    """the idempotency key was used with another command or other arguments"""
 
     POSITION_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
@@ -734,7 +738,7 @@ class InspectRequest(_message.Message):
     after: _builtins.str
     """InspectResponse.next of the previous page; empty: the first page"""
     prefix: _builtins.str
-    """with a table: a JSON array with the first parts of its tuple keys; empty: all items"""
+    """with a table: a whole key, or the first parts of a tuple key, as JSON; empty: all items"""
     def __init__(
         self,
         *,

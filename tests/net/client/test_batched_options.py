@@ -105,6 +105,7 @@ def test_each_call_has_its_own_key_and_lock(method: Any, version: int, requests:
                 conflict, future, reused, stored, duplicate, *new = await take_together(db, calls, method)
                 assert isinstance(conflict, tercet.Conflict)
                 assert "future revision" in str(future)
+                assert isinstance(reused, tercet.IdempotencyKeyReused)
                 assert "already used with other arguments" in str(reused)
                 assert (stored, duplicate) == (before, new[0])
                 assert sorted(new) == [before + 1, before + 2, before + 3, before + 4]

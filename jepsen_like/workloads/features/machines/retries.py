@@ -26,6 +26,7 @@ from tercet.net.client.rpc.errors import SessionExpired
 from tercet.net.statemachine import idempotency, sessions
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.errors import IdempotencyKeyReused, typed_error_of
 from tercet.net.statemachine.table import Table
 from tercet.sim.objects import ObjectId
 
@@ -474,6 +475,7 @@ async def _check_key_after_failure(feature: FeatureClient, auth_before: AuthStat
     elif not response.result:
         # The key is taken, and the cluster has rejected the second call for its different arguments.
         feature.check(response.failure.code == Status.INVALID_ARGUMENT, text)
+        feature.check(isinstance(typed_error_of(response.failure, module=""), IdempotencyKeyReused), text)
     else:
         # The second call has run although the key was taken. That is legal only if the key has expired.
         key_age = _enter_result_in(response).run.time - began_at
