@@ -591,6 +591,7 @@ class Probe(Protocol):
         """Write a structured log line. ``level`` is debug, info, warn, error or fatal.
 
         Warnings and errors are limited in rate by their ``message``, so values belong in ``fields``.
+        The field ``exc_info`` is not written: it is an exception for ``logging``, or None.
         """
 
     @property

@@ -17,7 +17,7 @@ from ..common import portable
 from ..common.response_memory import ResponseMemory
 from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig
-from ..telemetry.log import LEVELS
+from ..telemetry.log import LEVELS, LineWithException
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
@@ -88,13 +88,23 @@ def member_world(
 
 def _pass_to_logging(name: str, lines: str) -> None:
     """Log the JSON lines of member ``name``. A handler may block, so the thread of ``LogQueue`` calls it."""
+    exc_info = None
+    if isinstance(lines, LineWithException):
+        # ``logging`` would ignore a bare exception that is false, such as one with a length of 0.
+        exc_info = (type(lines.exception), lines.exception, lines.exception.__traceback__)
     for line in lines.split("\n")[:-1]:
         fields = json.loads(line)
         level = logging.DEBUG + 10 * LEVELS.get(fields.pop("level"), LEVELS["error"])
-        message = fields.pop("msg")
-        details = "".join(f" {key}={value!r}" for key, value in fields.items() if key not in ("ts", "caller"))
+        # An error tracker groups records by their template, so each message needs its own.
+        template = "%s: " + fields.pop("msg").replace("%", "%%") + "%s"
+        shown = {key: value for key, value in fields.items() if key not in ("ts", "caller")}
+        if exc_info is not None and "error" in shown:
+            shown["error"] = shown["error"].rpartition("\n")[2]  # the handler formats the traceback
+        details = "".join(f" {key}={value!r}" for key, value in shown.items())
         with suppress(Exception):  # a broken handler must not end the thread
-            LOGGER.log(level, "%s: %s%s", name, message, details, extra={"member": name, "fields": fields})
+            LOGGER.log(
+                level, template, name, details, exc_info=exc_info, extra={"member": name, "fields": fields}
+            )
 
 
 def _user_code_runner(config: MemberConfig, directory: Path, *, owns_process: bool) -> ThreadedUserCode:

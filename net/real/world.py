@@ -500,11 +500,13 @@ class RealProbe:
         self._observe = metrics.observe
 
     def log(self, level: str, message: str, /, **fields: object) -> None:
+        exception = fields.pop("exc_info", None)  # the limiter would find no two exceptions equal
+        assert exception is None or isinstance(exception, BaseException)
         # The limiter also counts the lines of a disabled level, so that callers stop building their fields.
         if self.limiter.try_admit(level, message, fields) and self._log.enabled(level):
             caller = sys._getframe(1)
             location = f"{caller.f_globals.get('__name__', '')}:{caller.f_lineno}"
-            self._log.log(level, message, fields, location)
+            self._log.log(level, message, fields, location, exception)
 
     def set_log_level(self, level: str) -> None:
         """Set the minimum log level to one of ``log.LEVELS``."""

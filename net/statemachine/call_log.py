@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from tercet.core.rpc_errors import Status
 
@@ -14,6 +14,15 @@ from .transaction import Outcome, Transaction
 
 #: Work for ``World.user_code``.
 UserCodeJob: TypeAlias = Generator[Transaction, Outcome | Interrupted, None]
+
+_METHOD_FAILED: Final = "a state machine method failed"
+
+
+class _ErrorLine(NamedTuple):
+    level: str
+    message: str
+    fields: dict[str, str]
+    bug: BaseException | None
 
 
 def unknown_method(definition: Definition, method: str) -> Failure:
@@ -29,7 +38,7 @@ class CallLog:
     def __init__(self) -> None:
         #: The arguments of each ``record_metrics``: state machine, method, calls, errors and seconds.
         self._call_metrics: list[tuple[str, str, int, int, float]] = []
-        self._failure_log_fields: list[dict[str, Any]] = []  # one dict for each log line
+        self._errors: list[_ErrorLine] = []
         #: Ordinary fields that have become large, as ``shop.orders``, with their sizes in bytes.
         self.large_fields: list[tuple[str, int]] = []
         self.disk_error: OSError | None = None  # of the call record (``crash_guard``)
@@ -38,10 +47,20 @@ class CallLog:
         """Record calls of a method that exists."""
         self._call_metrics.append((machine, method, calls, errors, seconds))
 
-    def record_error(self, call: str, error: str) -> None:
-        """Record an error of the method ``call``, which has the form ``counter.add``."""
+    def record_error(
+        self, message: str, call: str, error: str, *, level: str = "error", bug: BaseException | None = None
+    ) -> None:
+        """Record a line with a constant ``message`` about the method ``call``, such as ``counter.add``."""
         machine, _, method = call.partition(".")
-        self._failure_log_fields.append({"machine": machine, "method": method, "error": error})
+        self._errors.append(
+            _ErrorLine(level, message, {"machine": machine, "method": method, "error": error}, bug)
+        )
+
+    def record_bug(self, call: Transaction, outcome: Outcome) -> None:
+        """Record the unexpected exception of a call, if its outcome describes one."""
+        if outcome.trace:
+            self.record_error(_METHOD_FAILED, call.name, outcome.trace, bug=call.bug)
+        call.bug = None  # its traceback refers to the call, which would be a cycle
 
     def log_and_return_failure(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
         """Return the failure of a call; None if it has succeeded.
@@ -50,10 +69,9 @@ class CallLog:
         not.
         """
         if isinstance(outcome, Interrupted):
-            self.record_error(call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
+            self.record_error(_METHOD_FAILED, call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
             return unexpected_failure(f"{call.name} {outcome.reason}")
-        if outcome.trace:  # only a bug has a traceback
-            self.record_error(call.name, outcome.trace)
+        self.record_bug(call, outcome)
         return outcome.failure
 
     def publish(self, probe: Probe) -> None:
@@ -69,5 +87,6 @@ class CallLog:
         if self.disk_error is not None:
             text = "cannot record the running calls, so one may stop this member repeatedly: check the disk"
             probe.log("warn", text, error=str(self.disk_error))
-        for fields in self._failure_log_fields:
-            probe.log("error", "a state machine method failed", **fields)
+        for line in self._errors:
+            probe.log(line.level, line.message, **line.fields, exc_info=line.bug)
+        self._errors.clear()  # an idle member keeps its last job's log, but must not keep the exceptions

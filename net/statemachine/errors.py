@@ -11,7 +11,9 @@ The text of such an exception may quote stored values. A caller that may not rea
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from pathlib import PurePath
 from traceback import walk_tb
 from typing import Any, Final, NamedTuple, TypeAlias, TypeGuard, get_type_hints
@@ -176,6 +178,29 @@ def describe_exception(problem: BaseException, function: Callable[..., Any]) -> 
         text += f" (its arguments and attributes must be JSON values: {reason})"
         return _describe_bug(problem, function, text)
     return ExceptionReport(Failure(Status.FAILED_PRECONDITION, _sanitized(text), exception=exception_json))
+
+
+def release_locals(problem: BaseException) -> None:
+    """Delete the local variables of the finished functions in an exception and in those that it wraps.
+
+    The log keeps an exception after its call. The finalizers of these variables must run within the call's
+    time limit, and a log handler must not read a ``Table`` whose rows the next call is changing.
+    """
+    pending: list[BaseException | None] = [problem]
+    visited_ids = set()
+    while pending:
+        error = pending.pop()
+        if error is None or id(error) in visited_ids:
+            continue
+        visited_ids.add(id(error))
+        pending += (error.__cause__, error.__context__)
+        if isinstance(error, BaseExceptionGroup):
+            pending += error.exceptions
+        for frame, _ in walk_tb(error.__traceback__):
+            # ``traceback.clear_frames`` would also close a suspended generator that the program still uses.
+            if not frame.f_code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR):
+                with suppress(RuntimeError):  # the function is still running
+                    frame.clear()
 
 
 def _text_of(problem: BaseException) -> str:

@@ -322,6 +322,7 @@ class RewriteBatch(Transaction):
         writes: list[Write] = []
         written_bytes = 0
         failure_count = 0
+        first_error = ""  # set only by the batch with the first failure of the pass
         scanned_rows = 0
         next_key = None  # stays None if the batch reaches the last row
         for key, row in rows:
@@ -341,8 +342,8 @@ class RewriteBatch(Transaction):
                 is_first_failure_of_pass = position.failed + failure_count == 0
                 if is_first_failure_of_pass:  # the next pass will start here
                     rows_before = position.visited + scanned_rows
-                    error = self._describe_failure(key, row, problem)
-                    position = replace(position, first_failed=(key, rows_before), error=error)
+                    first_error = self._describe_failure(key, row, problem)
+                    position = replace(position, first_failed=(key, rows_before), error=first_error)
                 failure_count += 1
                 if not is_deliberate_rejection(problem):
                     self.report_bug(problem)
@@ -354,7 +355,7 @@ class RewriteBatch(Transaction):
             visited=position.visited + scanned_rows,
             failed=position.failed + failure_count,
         )
-        return Outcome(result=encode(position), writes=writes, size=written_bytes)
+        return Outcome(result=encode(position), writes=writes, size=written_bytes, trace=first_error)
 
     def _admit(self, key: bytes) -> bool:
         """Record that the value with this key is converted next. Return False if it is given up."""

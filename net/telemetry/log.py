@@ -17,6 +17,12 @@ LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "dpanic": 4, "panic": 5,
 _RESERVED_FIELDS = ("level", "ts", "caller", "msg")
 
 
+class LineWithException(str):
+    """A formatted line that also carries its exception, for an output that passes it to ``logging``."""
+
+    exception: BaseException
+
+
 class JsonLog:
     """Format and filter log lines.
 
@@ -55,11 +61,19 @@ class JsonLog:
         """Return whether this level is written, so that callers can skip building a line."""
         return LEVELS.get(level, LEVELS["error"]) >= self._severity_min
 
-    def log(self, level: str, message: str, fields: dict[str, object], caller: str = "") -> None:
+    def log(
+        self,
+        level: str,
+        message: str,
+        fields: dict[str, object],
+        caller: str = "",
+        exception: BaseException | None = None,
+    ) -> None:
         """Write one line unless its level is below the threshold.
 
         Args:
             caller: The source location as ``module:line``, or "" to omit it.
+            exception: Makes the line a ``LineWithException``, with the same text.
         """
         if not self.enabled(level):
             return
@@ -70,7 +84,11 @@ class JsonLog:
             for name, value in fields.items()
         }
         format_line = _console_line if self._console else _json_line
-        self._write(format_line(time, level, caller, message, readable))
+        line = format_line(time, level, caller, message, readable)
+        if exception is not None:
+            line = LineWithException(line)
+            line.exception = exception
+        self._write(line)
 
 
 def _console_line(time: str, level: str, caller: str, message: str, fields: dict[str, object]) -> str:

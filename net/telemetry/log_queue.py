@@ -17,12 +17,17 @@ from typing import Final
 
 from tercet.net.common.portable import after_fork
 
+from .log import LineWithException
+
 QUEUE_CHARACTERS_MAX: Final = 4 << 20
 #: The longest wait of ``flush_logs``, so that a blocked output cannot prevent an exit.
 FLUSH_SECONDS: Final = 5.0  # Fixed: a blocked output must not prevent the exit.
 #: Lines are joined up to this size, because the thread must compete for the GIL after each write. Linux does
 #: not interleave such a write to a pipe with those of other processes (PIPE_BUF).
 _WRITE_CHARACTERS: Final = 4096
+#: An exception counts as this much text, because it keeps other objects alive. This exceeds
+#: ``_WRITE_CHARACTERS``, so its line is never joined with another, which would lose the exception.
+_EXCEPTION_CHARACTERS: Final = 64 << 10
 _IDLE_SECONDS: Final = 1.0  # Fixed: it ends only an unused thread.
 
 _queues_with_thread: set[LogQueue] = set()
@@ -52,10 +57,10 @@ class LogQueue:
         """Queue a line, including its newline, without waiting for the output."""
         with self._changed:
             self._lines.append(line)
-            self._queued_characters += len(line)
+            self._queued_characters += _size(line)
             # The new line stays, even if it alone exceeds the limit.
             while self._queued_characters > QUEUE_CHARACTERS_MAX and len(self._lines) > 1:
-                self._queued_characters -= len(self._lines.popleft())
+                self._queued_characters -= _size(self._lines.popleft())
                 self.dropped += 1
             self._changed.notify_all()
             self._start_thread()
@@ -94,10 +99,16 @@ class LogQueue:
     def _take_batch(self) -> str:
         """Remove and join the oldest lines: one, and more while they fit. The caller holds the lock."""
         text = self._lines.popleft()
-        while self._lines and len(text) + len(self._lines[0]) <= _WRITE_CHARACTERS:
+        while self._lines and _size(text) + _size(self._lines[0]) <= _WRITE_CHARACTERS:
             text += self._lines.popleft()
-        self._queued_characters -= len(text)
+        self._queued_characters -= _size(text)
         return text
+
+
+def _size(text: str) -> int:
+    if isinstance(text, LineWithException):
+        return len(text) + _EXCEPTION_CHARACTERS
+    return len(text)
 
 
 @atexit.register

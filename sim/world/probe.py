@@ -43,6 +43,7 @@ class SimProbe:
     def log(self, level: str, message: str, /, **fields: object) -> None:
         if self._process.alive and level != "debug":
             host = self._process.host
+            fields.pop("exc_info", None)  # a simulated member does not use ``logging``
             if self.limiter.try_admit(level, message, fields):
                 self._write(level, message, fields)
             # The member survives the exception of a request handler, but a test must not pass over it.

@@ -17,6 +17,7 @@ from .entry import EntryBuilder
 #: A batch of values that has failed, or that needs space in a full database, is retried after this many
 #: seconds.
 _RETRY_SECONDS: Final = 1.0
+_NOT_CONVERTED: Final = "stored values of a state machine remain unconverted"
 
 
 class RewriteRunner:
@@ -47,7 +48,7 @@ class RewriteRunner:
         outcome = yield call
         if call.is_given_up:
             error = rewriter.give_up(call)
-            batch.log.record_error(call.name, error)
+            batch.log.record_error(_NOT_CONVERTED, call.name, error)
         else:
             self._finish_rewrite_batch(batch, rewriter, call, outcome, started_at)
 
@@ -71,16 +72,18 @@ class RewriteRunner:
             assert failure is not None
             # Replace the failure by a successful outcome that leaves the value unconverted and moves on.
             outcome = call.skip_value(failure.message)
+        elif isinstance(outcome, Outcome) and outcome.failure is None:
+            batch.log.record_bug(call, outcome)  # a conversion that only raises does not fail the call
 
         failure = self._entry.add_call(batch, call, outcome)
         if failure is not None:  # the call has failed, or the database is full; nothing was written
             rewriter.retry_with_one_value(at=self._entry.time.elapsed + _RETRY_SECONDS)
             return
         assert isinstance(outcome, Outcome)
-        # A conversion that only raises does not fail the call. Such errors are reported after the last value.
+        # The number of values whose conversion has raised is reported after the last value.
         conversion_error = rewriter.record_success(call, outcome, seconds=self._clock() - started_at)
         if conversion_error:
-            batch.log.record_error(call.name, conversion_error)
+            batch.log.record_error(_NOT_CONVERTED, call.name, conversion_error)
 
 
 def _has_run_and_failed(outcome: Outcome | Interrupted) -> bool:
