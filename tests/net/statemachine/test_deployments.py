@@ -103,6 +103,28 @@ def test_guide_tests_pass_as_printed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.costly
+def test_guide_changes_a_stored_class_without_rejected_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    load_guide(GUIDE.read_text(), monkeypatch).test_both_versions_can_call()
+
+
+@pytest.mark.costly
+def test_guide_can_introduce_the_class_for_callers_in_version_2(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = GUIDE.read_text()
+    version_1 = text[text.index("class Catalog(") : text.index("class ProductV2")]
+    guide = load_guide(text.replace(version_1, version_1.replace("Offer", "Product")), monkeypatch)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=600) as db:
+            await db.call(guide.CatalogV2.put, "tea", guide.Offer(1.5))
+            await world.deploy(guide.CatalogV2)
+            await db.call(guide.Catalog.put, "jam", guide.Product(2.5))
+            assert await db.call(guide.Catalog.get, "tea") == guide.Product(1.5)
+            assert await db.call(guide.CatalogV2.get, "jam") == guide.Offer(2.5)
+
+    tercet.SimulatedWorld(1, members=3, machines=[guide.Catalog]).run(test)
+
+
+@pytest.mark.costly
 def test_guide_rolls_back_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
     load_guide(GUIDE.read_text(), monkeypatch).test_rollback_keeps_the_orders()
 
