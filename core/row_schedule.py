@@ -1,6 +1,6 @@
 """Decide when the rows of ``Client.spread`` run on one node. Time and jitter enter as arguments.
 
-Rows belong to *buckets*, which a node opens when it has claimed them. A listed key is a bucket with one row.
+Rows belong to buckets, which a node opens when it has claimed them. A listed key is a bucket with one row.
 Each row of an open bucket waits, or has one run. Rows start in the order in which they become due, because
 the order of the keys alone would let low keys starve the others.
 
