@@ -518,7 +518,7 @@ def _parse_key_record(row: rpc.MachineRow) -> _KeyRecord:
 
     The row's value is an ``idempotency._Record``, encoded as an array.
     """
-    index_key, _time, _method, _arguments, outcome = msgpack.decode(row.value)
+    index_key, _time, _method, _arguments, outcome, *_ = msgpack.decode(row.value)
     if outcome is None:  # the cluster has discarded the outcome, or never stored it, because of a size limit
         outcome_size = 0
     elif isinstance(outcome, bytes):  # the command's result, as JSON
