@@ -6,6 +6,7 @@ control of process-wide state: signals, the garbage collector and the exit statu
 
 from __future__ import annotations
 
+import errno
 import logging
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
@@ -336,6 +337,9 @@ class _EmbeddedMember:
                 await run_member(self.world, self.config, task_status=self)
         except (OSError, TercetError) as problem:
             steps = recovery_steps(problem, self.world.disk, self.config, command, self._args)
+            is_alone = len(self.config.peers) <= 1 and len(self.config.initial_cluster) <= 1
+            if is_alone and isinstance(problem, OSError) and problem.errno == errno.EADDRINUSE:
+                steps = "In a test, a member needs no port: pass listen_peer_urls=[], listen_client_urls=[]."
             raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
         finally:
             if isinstance(self.world.probe, RealProbe):  # the program may read the log file next

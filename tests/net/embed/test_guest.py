@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -142,6 +143,14 @@ async def test_members_without_ports_run_side_by_side() -> None:
     ):
         await first.put("k", "v")
         assert await second.get("k") is None
+
+
+async def test_lone_member_whose_port_is_taken_says_how_to_run_without_one() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        url = f"http://127.0.0.1:{taken.getsockname()[1]}"
+        with pytest.raises(tercet.MemberStopped, match=r"pass listen_peer_urls=\[\]"):
+            async with tercet.member("a", listen_peer_urls=url, listen_client_urls=[]):
+                pass
 
 
 @pytest.mark.parametrize(
