@@ -7,6 +7,7 @@ task that has missed its wake-up during a fault is reported, however long that f
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
@@ -26,6 +27,8 @@ from .base import Anomaly, FeatureClient, Indeterminate, OpenClient
 
 T = TypeVar("T")
 
+#: Replaces the loggers of the client library, because a log record reads the real time.
+SILENT_LOGGER: Final = logging.Logger("silent", logging.CRITICAL)
 #: After healing, a step may take the sum of these seconds. That is enough to detect a dead connection and
 #: for an abandoned lease to expire, and less than a waiter's ``RECHECK_SECONDS``.
 _STALL_SECONDS: Final = (3.0, 9.0, 3.0)

@@ -8,7 +8,6 @@ runs. If no fault or earlier decline has interfered, the step must have cancelle
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, nullcontext
@@ -28,7 +27,7 @@ from tercet.sim.objects import ObjectId
 from ...clients.faulty_proxy import CallFault
 from ...workload import feature_workload
 from ..base import FeatureClient, OpenClient
-from ..client_group import ClientGroup, Follower, open_group
+from ..client_group import SILENT_LOGGER, ClientGroup, Follower, open_group
 from .spread_tasks import Chores, TaskRun, Tasks
 
 _TTL: Final = 2
@@ -38,7 +37,6 @@ _LIMITS: Final = (2, _KEYS, _KEYS)
 _GRACE_SECONDS: Final = (0.0, 0.3)
 _FAILURES_MAX: Final = 3  # of one key in a row, before it must move
 _CALL_FAULTS: Final = [fault for fault in CallFault if fault is not CallFault.OUTAGE]
-_SILENT_LOGGER: Final = logging.Logger("silent", logging.CRITICAL)
 _workload = partial(feature_workload, checks="one task for each key", gateway=False, bursts=("slow-backend",))
 
 
@@ -59,7 +57,7 @@ async def run_spread(feature: FeatureClient) -> None:
     """Check a new block."""
     if feature.recorder.shared.get(feature.kind):  # the last block has done the work of a final iteration
         return
-    LOGGER.set(_SILENT_LOGGER)
+    LOGGER.set(SILENT_LOGGER)
     async with open_group(feature, size=3) as group:
         block = _Block(group, is_table=feature.kind == "spread-table")
         await block.run()

@@ -3,11 +3,12 @@
 Members restart one by one with the next version of the class (``Workload.upgrade``). The old method
 runs until a majority is upgraded, and only the new one runs afterward. No response may mix the
 counts of the two versions. Calls run continuously on two clients, so some are in flight when the
-version changes.
+version changes. Meanwhile, ``prices`` checks that no value crosses a conversion.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -21,8 +22,11 @@ from tercet.sim.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
+from ..client_group import open_group
+from .prices import Till, TillClient, TillNext
 
-_CALLS_MIN: Final = 3  # per iteration
+_ROUNDS: Final = 5  # per iteration; enough for a row task to start
+_CALLS_MIN: Final = 3  # per round
 _CALLS_MAX: Final = 7
 _PAUSE_MS_MAX: Final = 240  # after a call
 
@@ -88,21 +92,45 @@ class _ReceivedResults(msgspec.Struct):
     "upgrades",
     checks="atomic upgrade",
     pause_ms=50,
-    summary="A new state machine version takes effect atomically on all members, under load.",
+    summary=(
+        "A new state machine version takes effect atomically on all members, under load. No caller, "
+        "subscriber or row task gets a value of another version, and a rejected command has no effect."
+    ),
+    gateway=False,
+    knobs={"spread.buckets": (5,)},
     hosts=2,
     # The members start with the class in ``options``. This fault restarts them one by one, and each then runs
     # the class in ``upgrade``.
     faults={"rolling-restart": 0},
-    options={"machines": (definition_of(Tally),)},
-    upgrade={"machines": (definition_of(TallyNext),)},
+    options={"machines": (definition_of(Tally), definition_of(Till))},
+    upgrade={"machines": (definition_of(TallyNext), definition_of(TillNext))},
 )
 async def run_upgrades(feature: FeatureClient) -> None:
+    """Keep clients of both versions running, while checking the counter."""
+    feature.involve(ObjectId.machine(Tally.machine_name))
+    if feature.is_final:
+        await _count_and_check(feature)
+        return
+    # The first host has version 1, and the other has version 2.
+    releases = feature.recorder.shared.setdefault("g/upgrades/releases", {})
+    host = feature.context.number % feature.context.count
+    release = releases.setdefault(host, TillNext if releases else Till)
+    async with open_group(feature, size=0) as group:
+        TillClient(group, release).start()
+        for _ in range(_ROUNDS):
+            if feature.context.stop.is_set():
+                break
+            with suppress(Indeterminate):
+                await _count_and_check(feature)
+            await group.pause()
+
+
+async def _count_and_check(feature: FeatureClient) -> None:
     """Call the counter repeatedly, then verify the totals.
 
     Meanwhile, the counter's class is upgraded from version 1 to 2. This tests that version 1 serves no call
     once version 2 has served one, and that the upgrade loses no counted call.
     """
-    feature.involve(ObjectId.machine(Tally.machine_name))
     # All clients and iterations of the run share this record.
     received: _ReceivedResults = feature.recorder.shared.setdefault("g/upgrades", _ReceivedResults())
     for _ in range(feature.rng.randint(_CALLS_MIN, _CALLS_MAX)):
