@@ -47,13 +47,13 @@ def version_failure(active: Definition, calls: Calls) -> Failure | None:
     converted_at = max(calls.converted_at, last_version(active.conversions_of.get(calls.method, ())))
     if converted_at <= min(calls.version, active_version):
         return None
-    return _refusal(active, calls, converted_at, "was not run")
+    return _rejection(active, calls, converted_at, "was not run")
 
 
 def stored_result_for(active: Definition, calls: Calls, result: bytes, version: int) -> bytes | Failure:
     """Return the outcome of a retry among ``calls``, whose idempotency key has a ``result`` of ``version``.
 
-    If a conversion lies in between, an older caller is refused, and a newer one gets an ``OldResult``.
+    If a conversion lies in between, an older caller is rejected, and a newer one gets an ``OldResult``.
     """
     if not version or calls.version in (0, version):
         return result
@@ -65,13 +65,13 @@ def stored_result_for(active: Definition, calls: Calls, result: bytes, version: 
         return result
     if calls.version < version:
         fact = "was applied earlier with this idempotency key, and was not run again"
-        return _refusal(active, calls, last_version(crossed), fact)
+        return _rejection(active, calls, last_version(crossed), fact)
     old_result = msgspec.json.encode(OldResult(version, crossed, result.decode())).decode()
     text = f"the command was applied under version {version}, so its result needs a conversion"
     return Failure(Status.ABORTED, text, rpc.CallFailure.OLD_RESULT, old_result)
 
 
-def _refusal(active: Definition, calls: Calls, converted_at: int, fact: str) -> Failure:
+def _rejection(active: Definition, calls: Calls, converted_at: int, fact: str) -> Failure:
     text = (
         f"{active.name}.{calls.method[:100]} {fact}: version {converted_at} converts a class in its "
         f"signature. {describe_mismatch(calls.version, active.schema.version)}"

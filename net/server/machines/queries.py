@@ -267,8 +267,8 @@ class Queries:
             calls = query.request.groups[0]
             _, definition = self._bound_classes[calls.machine]
             assert definition is not None
-            if refusal := version_failure(definition, calls):
-                query.outcome = refusal
+            if mismatch := version_failure(definition, calls):
+                query.outcome = mismatch
                 log.record_metrics(calls.machine, calls.method, 1, 1, 0.0)
                 continue
             scope = Scope(definition, rows, Time())

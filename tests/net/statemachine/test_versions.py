@@ -79,7 +79,7 @@ async def deploy(world: Any, release: type[Euros]) -> None:
     await trio.sleep(2)  # for the rewrite
 
 
-async def assert_refused(db: tercet.Client, caller: type[Euros], active: type[Euros], message: str) -> None:
+async def assert_rejected(db: tercet.Client, caller: type[Euros], active: type[Euros], message: str) -> None:
     """Check each kind of call of ``caller``, in one batch with a command of ``active``."""
 
     async def call(method: Any, arguments: list[Order], options: dict[str, Any]) -> None:
@@ -96,18 +96,18 @@ async def assert_refused(db: tercet.Client, caller: type[Euros], active: type[Eu
         nursery.start_soon(call, caller.buy, [], {"idempotency_key": f"key {count}"})
         nursery.start_soon(lambda: db.call(active.buy))
     await call(caller.buy, [], {})
-    await db.call(active.buy, idempotency_key=f"key {count}")  # the refusal has not used the key
+    await db.call(active.buy, idempotency_key=f"key {count}")  # the rejection has not used the key
     assert len(await db.call("shop.read")) == count + 2
     assert db._client.current_connection is connection
 
 
 @simulated
-async def test_call_across_a_conversion_is_refused_without_effect(world: Any) -> None:
+async def test_call_across_a_conversion_is_rejected_without_effect(world: Any) -> None:
     async with tercet.connect() as db:
-        await assert_refused(db, Cents, Euros, "has version 2, but version 1 is active: deploy version 2")
+        await assert_rejected(db, Cents, Euros, "has version 2, but version 1 is active: deploy version 2")
         for release in (Cents, CentsWithoutConversion):
             await deploy(world, release)
-            await assert_refused(db, Euros, Cents, "has version 1, but version 2 is active: update")
+            await assert_rejected(db, Euros, Cents, "has version 1, but version 2 is active: update")
 
 
 @simulated
@@ -124,7 +124,7 @@ async def test_call_of_another_version_runs_without_a_conversion_in_between(worl
 
 
 @simulated
-async def test_delayed_attempt_of_a_refused_command_does_not_run_after_the_deployment(world: Any) -> None:
+async def test_delayed_attempt_of_a_rejected_command_does_not_run_after_the_deployment(world: Any) -> None:
     async with tercet.connect() as db:
         await db.call(Euros.count)
         request = rpc.CallRequest(
