@@ -68,13 +68,17 @@ CALLBACK_CLEANUP_SECONDS: Final = 0.25  # Fixed: it bounds the delay of a cancel
 #: On Trio: the loop of the asyncio task for which the current task works.
 _CALLER_LOOP: ContextVar[asyncio.AbstractEventLoop] = ContextVar("caller_loop")
 #: On asyncio: the scopes that can be lost, and that this task or the tasks that created it have entered.
-_ENCLOSING_SCOPES: ContextVar[tuple[ref[_Scope], ...]] = ContextVar("enclosing_scopes", default=())
+_ENCLOSING_SCOPES: ContextVar[tuple[ref[_Scope | _ClaimScope], ...]] = ContextVar("scopes", default=())
 
 
-def _enclosing_scopes() -> list[_Scope]:
+def _enclosing_scopes() -> list[_Scope | _ClaimScope]:
     """Return those of ``_ENCLOSING_SCOPES`` whose bodies still run on this loop."""
     scopes = [reference() for reference in _ENCLOSING_SCOPES.get()]
     return [scope for scope in scopes if scope is not None and scope.has_body_on_this_loop()]
+
+
+def _add_enclosing_scope(scope: _Scope | _ClaimScope) -> None:
+    _ENCLOSING_SCOPES.set(tuple(ref(each) for each in (*_enclosing_scopes(), scope)))
 
 
 def _running_loop() -> asyncio.AbstractEventLoop:
@@ -328,6 +332,9 @@ class _BridgeThread(TrioThread):
         async def call() -> Any:
             nonlocal cancellation
             cancellation = open_cancellation()
+            if claim is not None:
+                scope = _ClaimScope(claim, cancellation)  # only this variable keeps it alive
+                _add_enclosing_scope(scope)
             try:
                 return await function(*arguments)
             finally:
@@ -387,8 +394,8 @@ class _BridgeThread(TrioThread):
         except asyncio.CancelledError as error:
             if claim is None:
                 raise
-            if task.cancelling():
-                return None  # other code has cancelled it, which must not end the block
+            if task.cancelling() or claim.lost:
+                return None  # ``_ClaimScope`` or other code has cancelled it, which must not end the block
             # It has awaited a cancelled future. Counted as a return, that would repeat without a traceback.
             raise RuntimeError("the task has raised CancelledError, but was not cancelled") from error
 
@@ -515,6 +522,30 @@ class AsyncioProxy:
         await self._scope.leave(error)
 
 
+class _ClaimScope:
+    """The current task, which runs under a claim of ``spread``. Calls check it as they check a ``_Scope``."""
+
+    def __init__(self, claim: Run, cancellation: RepeatedCancellation) -> None:
+        owner = asyncio.current_task()
+        assert owner is not None
+        self._owner = owner
+        self._claim = claim
+        self._cancellation = cancellation
+
+    def has_body_on_this_loop(self) -> bool:
+        return self._owner.get_loop() is asyncio._get_running_loop() and not self._owner.done()
+
+    def is_known_lost(self) -> bool:
+        """Return False while the key only moves, because the task's cleanup may then write."""
+        return self._claim.lost and not self._claim.exclusive_seconds()
+
+    async def wait_for_cancellation(self) -> None:
+        """Raise the task's cancellation, unless that does not reach the caller."""
+        # After a pause of the process, the task can resume before Trio has noticed the loss.
+        self._owner.get_loop().call_soon(self._cancellation.start)
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
 class _Scope(HeldScope):
     """A scope whose body runs in the asyncio task that entered it."""
 
@@ -555,7 +586,7 @@ class _Scope(HeldScope):
             self.result()  # raises the error that has ended the scope
         if can_be_lost:
             self._cancellation = open_cancellation()
-            _ENCLOSING_SCOPES.set(tuple(ref(scope) for scope in (*_enclosing_scopes(), self)))
+            _add_enclosing_scope(self)
         self._in_body = True
         self.thread.bodies.setdefault(self._owner, []).append(self)
         return self.value

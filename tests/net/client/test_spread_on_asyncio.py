@@ -86,6 +86,52 @@ def test_loss_during_a_cleanup_interrupts_it() -> None:
     run(scenario)
 
 
+async def with_a_timeout(work: Work) -> None:
+    await asyncio.wait_for(work(), 60)
+
+
+async def in_a_shield(work: Work) -> None:
+    with anyio.CancelScope(shield=True):
+        await with_a_timeout(work)
+
+
+@pytest.mark.parametrize("has_anyio", [False, True])
+@pytest.mark.parametrize("is_cleanup", [False, True])
+def test_task_of_a_lost_lease_sends_only_shielded_calls(is_cleanup: bool, has_anyio: bool) -> None:
+    async def scenario(db: tercet.Client) -> None:
+        async def task(call: Any, ended: asyncio.Event, key: str, held: tercet.LockHandle) -> None:
+            if ended.is_set():
+                return
+            try:
+                with suppress(asyncio.CancelledError):
+                    await db._rpc.lease_revoke(held.lease.id)
+                    if is_cleanup:
+                        await asyncio.sleep(60)
+                time.sleep(TTL)  # noqa: ASYNC251 - the loss is known before the loop can deliver it
+                asyncio.get_running_loop().call_soon(let_trio_run, 3)
+                await call(partial(db.put, call.__name__, "stale"))
+            finally:
+                ended.set()
+
+        def let_trio_run(iterations: int) -> None:
+            time.sleep(0.01)
+            if iterations:
+                asyncio.get_running_loop().call_soon(let_trio_run, iterations - 1)
+
+        sent = []
+        shielded = [in_a_shield] if has_anyio else []
+        for call in [directly, with_a_timeout, in_a_group, *shielded]:
+            ended = asyncio.Event()
+            async with db.spread("work", ["a"], task, call, ended, ttl=TTL):
+                await ended.wait()
+                await asyncio.sleep(0.5)
+            if await db.get(call.__name__):
+                sent.append(call)
+        assert sent == shielded
+
+    run(scenario, has_anyio)
+
+
 @pytest.mark.parametrize("has_anyio", [False, True])
 def test_tasks_of_a_lost_lease_share_their_scans(has_anyio: bool) -> None:
     keys = list(map(str, range(60)))
