@@ -405,8 +405,10 @@ class _CallModel:
 
         The query randomly names its method by object or by string, and is sometimes only serializable.
         """
-        # In a third of the cases, the proxy drops the response, so that the client must retry the query.
-        self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
+        # In a third of the cases, the proxy may lose the response, so that the client must retry the query.
+        # It also closes the connection, because the client does not repeat a query that may only be slow.
+        self.proxy.ignored_method = ""
+        self.proxy.losses_left = self.rng.choice((0, 0, 1))
         tokens = list(self.possible_run_counts)
         is_serializable = self.rng.random() < 0.3
         method_or_name: Any = self.rng.choice((Journal.count, "journal.count"))
