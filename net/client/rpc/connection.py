@@ -34,7 +34,7 @@ from .batcher import Metadata
 from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
-from .hedge import COMMAND_PATHS, Hedge, SentRequest
+from .hedge import COMMAND_PATHS, LOST_AFTER_PROBES, Hedge, SentRequest
 from .identity import STATUS_PATH, cluster_id_of
 
 PENDING_BYTES_MAX: Final = 64 << 20
@@ -430,6 +430,12 @@ class GrpcConnection(GrpcChannel):
             await clock.sleep(max(0.0, request.started_at + self.command_probe_seconds - clock.monotonic()))
             if oldest.ended or not request.is_of_session:
                 self._commands.pop(oldest, None)
+                continue
+            lost_at = request.started_at + LOST_AFTER_PROBES * self.command_probe_seconds
+            if lost_at < clock.monotonic() + self.command_probe_seconds:
+                await clock.sleep(max(0.0, lost_at - clock.monotonic()))
+                if self._commands.pop(oldest, None) and not oldest.has_data:
+                    self._move(oldest)
                 continue
             # If the leader has a backlog, a copy would only add to it.
             if await self._serves_linearizable_read(request.metadata) or oldest.ended:

@@ -27,6 +27,9 @@ from .retry import WRITES
 #: The share of the client's timeout after which a command makes the client test its member with a
 #: linearizable read. If that takes as long again, the member may be cut off from the leader.
 COMMAND_PROBE_FRACTION: Final = 0.2
+#: After this many such intervals, a member has started or rejected a command (``deadlines.WAIT_SHARE``).
+#: A proxy may then have lost the response, so the command is hedged even if its member is healthy.
+LOST_AFTER_PROBES: Final = 4
 COMMAND_PATHS: Final = frozenset({CALL, CALL_MANY, OPEN_SESSION})
 
 

@@ -251,6 +251,23 @@ def test_rejection_of_a_first_attempt_is_indefinite_once_its_copy_is_sent(
     with_clients(test, timeout=5)
 
 
+def test_command_is_repeated_if_only_its_response_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    submit = Router.submit
+
+    def lose_one_response(router: Router, call: Any, request: Any, done: Done) -> None:
+        monkeypatch.setattr(Router, "submit", submit)
+        submit(router, call, request, lambda _: None)
+
+    async def test(clients: Clients) -> None:
+        await clients.db.call(Bell.ring)
+        monkeypatch.setattr(Router, "submit", lose_one_response)
+        await clients.db.call(Bell.ring)
+        async with clients.db.subscribe(Bell, Rang) as rings:
+            assert rings.position == 2
+
+    with_clients(test, timeout=5)
+
+
 def test_slow_read_stays_on_a_member_that_responds_to_pings() -> None:
     async def test(clients: Clients) -> None:
         sim = clients.env.sim
