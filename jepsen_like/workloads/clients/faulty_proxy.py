@@ -162,6 +162,7 @@ class FaultyProxy:
         #: The next response of this method is dropped, and its connection stays open; "": none. Its trailers
         #: are dropped too, so the member must not use HPACK's dynamic table. Tercet does not, but etcd does.
         self.ignored_method = ""
+        self.keeps_ignoring = False  # the later responses of that method are dropped too
         self.on_call: Callable[[], None] = lambda: None  # called for each call that the client starts
         self.requests: list[bytearray] = []  # the body of each call so far, forwarded or not
         self._report_fault = report_fault  # receives a description of each fault
@@ -551,7 +552,8 @@ class _Link(ReceiveLoop):
         if is_data and frame.stream in self._open_methods and frame.stream not in self._ignored_streams:
             method = self._open_methods[frame.stream]
             if method == proxy.ignored_method:
-                proxy.ignored_method = ""
+                if not proxy.keeps_ignoring:
+                    proxy.ignored_method = ""
                 proxy._report_fault(f"drops the response to {method}, and keeps the connection open")
                 self._ignored_streams.add(frame.stream)
             elif proxy.losses_left and proxy.rng.random() < _LOSS_RATES.get(method, _LOSS_RATE):

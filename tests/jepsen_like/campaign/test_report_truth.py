@@ -125,7 +125,11 @@ def checked_report(outcome: RunResult, record: Record, truth: Truth, directory: 
     assert describe_size(outcome).endswith(("proxy fault", "proxy faults")) == bool(dropped)
     text = "\n".join(describe_run(directory, outcome, record))
     assert page_lines(page) == terminal_lines(text)
-    story, _, further = text.partition("Further faults:")
+    # The times of a kind of fault cannot be counted if the report has visibly shortened their line.
+    shortened = re.findall(r"^  (.+), at [\d., ]+\.\.\.$", text, re.MULTILINE)
+    faults = [fault for fault in faults if fault.description not in shortened]
+    whole_lines = [line for line in text.splitlines() if not any(kind in line for kind in shortened)]
+    story, _, further = "\n".join(whole_lines).partition("Further faults:")
     listed = story.count("  fault: ") + len(re.findall(r"(?:, at|(?<=\d),) \d+\.\d{3}", further))
     assert listed == sum(fault.at <= timeline.violations()[0].at for fault in faults)
     return text

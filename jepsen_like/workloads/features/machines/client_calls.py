@@ -210,6 +210,8 @@ class _CallModel:
         """End the proxy's earlier faults, and start this one if it affects responses."""
         self.proxy.losses_left = 0
         self.proxy.ignored_method = ""
+        # If its hedge gets no response either, only the deadline of a batch ends its calls.
+        self.proxy.keeps_ignoring = fault == "no response" and self.rng.random() < 0.5
         if fault == "lost responses":
             self.proxy.losses_left = 3
         elif fault == "no response":
