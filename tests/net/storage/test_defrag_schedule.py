@@ -159,9 +159,11 @@ def test_member_waits_for_a_paced_compaction() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
             await fill(sim, client)
-            await free(client, 30)
+            deleted_at = (await client.delete(b"00", range_end=b"30")).header.revision
             for _ in range(100):
                 revision = (await client.put(b"last", b"")).header.revision
+            # The member may defragment between the two compactions, so nothing else happens there.
+            await client.compact(deleted_at + 1, physical=True)
             await client.compact(revision)
         await sim.sleep(5)
         assert cluster.nodes["n1"].machine.purging
