@@ -44,6 +44,8 @@ NOT_PENDING_WORK = {
     "TableKeyService": "_feeds",
     "TrafficMonitor": "_samples",
     # The next request updates these.
+    "ApplyLag": "_is_late",
+    "CallLog": "_errors",
     "CrashGuard": "_committed _deposed _first_rejected_at _is_loaded",
     "DefragTurns": "_has_failed_survey",
     "Fanout": "_budget",
