@@ -11,6 +11,7 @@ Invariants:
 - The leader makes one change at a time, which takes effect only in the membership that it has checked.
 - A voter is removed only at its own request, or for an empty node with its name.
 - Data runs only at the address that the membership stores, because a move and a clone look the same.
+  Without a quorum to store a new one, a move is a recovery, whose new incarnation keeps clones apart.
 
 Source: Ongaro's thesis, sections 4.2.1 (catching up) and 4.4 (system integration).
 """
@@ -29,6 +30,10 @@ from .raft.types import Entry
 #: A member can be replaced once the leader has had no connection to it for this many peer timeouts.
 ABSENT_TIMEOUTS: Final = 5
 PEERS_MAX: Final = 64  # nodes in one list
+#: As in an election, the newest log of a majority has all committed entries.
+LOSES_NO_WRITE: Final = (
+    "The recovery loses no write, unless the data is an older copy, or a node was already recovered"
+)
 
 
 class NodeReport(Struct, frozen=True):
@@ -64,6 +69,11 @@ class NodeReport(Struct, frozen=True):
 
     def voter_ids(self) -> set[int]:
         return {member.id for member in self.members if not member.is_learner}
+
+    def is_quorum(self, nodes: Iterable[NodeReport]) -> bool:
+        """Return whether ``nodes`` include a majority of the voters in this node's membership."""
+        voter_ids = self.voter_ids()
+        return _is_majority(len(voter_ids & {node.member_id for node in nodes}), voter_ids)
 
     def shares_history(self, other: NodeReport) -> bool:
         """Return whether both nodes are of one cluster, and not known to be of different incarnations."""
@@ -194,17 +204,54 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
     # If only another node reports that this member is alone, the cluster has shrunk since this copy was made.
     if stored is None or len(own.members) == len(newest.members) == 1:
         return Restart()
-    update = f"run 'tercetctl member update {stored.id:x} --peer-urls={own.url}'"
     if not has_address(stored.peer_urls, own.url):
         return Wait(
-            f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. If {own.name} has moved, "
-            f"and will never run there again, {update}. That needs a quorum, so first start enough nodes at "
-            "their stored addresses. If all nodes have moved or are copies, stop them, "
-            "run 'tercetutl recover' on the newest data, and move that of the others aside"
+            f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. To separate a copy, run "
+            "'tercetutl recover --skip-peer-check' on it. Otherwise correct peers or, if "
+            f"{own.name} has moved and will never run there again, {_advise_move(own, nodes, reports)}"
         )
     if own.url.startswith("http:") and all(url.startswith("https:") for url in stored.peer_urls):
-        return Wait(f"{own.name} now runs without TLS: restore its tls= or its certificates, or {update}")
+        return Wait(
+            f"{own.name} now runs without TLS: restore its tls= or its certificates, or "
+            f"{_advise_move(own, nodes, reports)}"
+        )
     return Restart()
+
+
+def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports) -> str:
+    """Return the next step for a node with a new URL. ``nodes`` are the reports of its history."""
+    if any(node.has_leader for node in nodes):
+        return f"run 'tercetctl member update {own.member_id:x} --peer-urls={own.url}'"
+    for node in _listed_nodes(own, reports):
+        if not node.rivals and compare(own.claim, node.claim, by_clock=True) is Relation.SUCCESSOR:
+            return (
+                f"move this data aside and restart it, because {node.name} was recovered or restored without "
+                f"it. Keep the data: it may have acknowledged writes that {node.name} lacks"
+            )
+
+    survivors = (own, *nodes)
+    newest = max(survivors, key=lambda node: (node.position, node.name))
+    if newest.is_quorum(node for node in nodes if node.is_running):
+        return "wait until the running voters have elected a leader; if that lasts, see their logs"
+    for node in nodes:
+        # A node with an outdated list cannot find the newest survivor, so ``recover`` would accept its data.
+        if node.peers != own.peers:
+            return f"correct the lists, and restart, so that all have equal peers: {_difference(own, node)}"
+    loss = "The recovery may lose acknowledged writes, because no majority responds with its data"
+    if newest.is_quorum(survivors):
+        loss = LOSES_NO_WRITE
+    recovery = (
+        f"start all other nodes that still exist. If there is still no leader, stop {newest.name}, run "
+        f"'tercetutl recover' on the newest data, which is its own, and start it. {loss}"
+    )
+    return "; ".join([recovery, *address_problems(own, reports)])
+
+
+def can_vote(node: NodeReport, others: Iterable[NodeReport] = ()) -> bool:
+    """Return whether a node with data takes part in Raft, or would do so after a start beside ``others``."""
+    if node.is_running or not node.peers:
+        return True
+    return decide_restart(node, {other.url: other for other in others}) == Restart()
 
 
 def find_rivals(own: NodeReport, reports: Reports) -> tuple[str, ...]:

@@ -69,6 +69,7 @@ from .server.services import Services
 from .server.v2.router import V2Router
 from .startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
 from .startup.migrate import adopt_etcd_directory
+from .startup.peers_file import StoredPeers, write_peers
 from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
@@ -213,6 +214,7 @@ def _record_start(world: World, config: MemberConfig, start: BootstrapResult) ->
     has_flag = config.force_new_cluster
     # Any exclusion that is left does not apply to this data.
     update_identity(world.disk, config.data_dir, join=join, exclusion=None, has_used_force_flag=has_flag)
+    write_peers(world.disk, config.data_dir, StoredPeers(config.name, dict(config.peers)))
     return join is not None
 
 

@@ -22,7 +22,7 @@ import trio
 from tercet.core.errors import Corruption, Rejected
 from tercet.core.force_new_cluster import ForceNewClusterError, force_new_cluster, with_incarnation
 from tercet.core.incarnation import NO_INCARNATION, Claim, Relation, compare
-from tercet.core.lifecycle import NodeReport
+from tercet.core.lifecycle import LOSES_NO_WRITE, NodeReport, can_vote
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import Identity
 from tercet.core.wire.peer import PeerProtocolError
@@ -32,6 +32,7 @@ from ..config.member_config import MemberConfig
 from ..connections.dial import Dialer
 from ..node.incarnation_guard import new_incarnation_id
 from ..startup.identity_file import Cause, read_identity, update_identity
+from ..startup.peers_file import read_peers
 from ..startup.placeholder import has_etcd_database
 from ..startup.recovery import committer_config, load_log
 from ..startup.replay import REPLAY_BYTES
@@ -105,11 +106,16 @@ async def open_survivor(world: World, config: MemberConfig, resources: ExitStack
         cluster_id=identity.cluster_id,
         claim=Claim(machine.incarnation, is_committed=bool(machine.incarnation.id)),
         members=machine.members.all(),
+        members_index=machine.applied_index,
         last_term=machine.applied_term,
         last_index=machine.applied_index,
         revision=machine.store.revision,
         rivals=stored.rivals,
     )
+    last_start = read_peers(world.disk, data_dir)
+    if last_start is not None and not config.force_new_cluster:  # a tool lacks the member's settings
+        url = last_start.peers[last_start.name]
+        report = msgspec.structs.replace(report, name=last_start.name, peers=last_start.peers, url=url)
     exclusion = ""
     # A record of missing data no longer applies, because the WAL is back.
     if stored.exclusion is not None and stored.exclusion.cause != Cause.MISSING_DATA:
@@ -170,8 +176,8 @@ class Survey:
     skipped: Sequence[str] = ()  # a sentence for each unusable directory
     #: The responses of the members that run, by member ID.
     running: dict[int, NodeReport] = field(default_factory=dict)
-    #: By member ID: why a member that may be running has sent no report.
-    unverified: dict[int, str] = field(default_factory=dict)
+    #: By name: why a member that may be running has sent no report.
+    unverified: dict[str, str] = field(default_factory=dict)
 
     @property
     def newest(self) -> Survivor:
@@ -180,35 +186,42 @@ class Survey:
 
     def name_of(self, member_id: int) -> str:
         """Return a member's name, or its ID if it has never started."""
-        names = {member.id: member.name for member in self.newest.report.members}
+        names = {peer.member_id: peer.name for peer in self.running.values()}  # some may have joined later
+        names |= {member.id: member.name for member in self.newest.report.members}
         return names.get(member_id) or f"{member_id:x}"
 
     async def ask_peers(self, world: World, dialer: Dialer, seconds: float, *, retry: bool = False) -> None:
-        """Query all members concurrently. One that has not responded after ``seconds`` counts as stopped.
+        """Query the stored and the listed addresses. A node that is silent for ``seconds`` counts as stopped.
 
         With ``retry``, a member that refuses the connection is queried again until that time is over.
         """
+        own = self.newest.report
+        addresses = [(self.name_of(member.id), url) for member in own.members for url in member.peer_urls]
+        # At its own listed address, a copy with --force-new-cluster would take itself for the original.
+        addresses += [(name, url) for name, url in own.peers.items() if name != own.name]
 
-        async def ask(member_id: int, url: str) -> None:
-            await self._request_report(dialer, member_id, url)
-            while retry and member_id not in self.running:
+        async def ask(name: str, url: str) -> None:
+            await self._request_report(dialer, name, url)
+            while retry and not self._has_responded(name):
                 await world.clock.sleep(_RETRY_SECONDS)
-                await self._request_report(dialer, member_id, url)
+                await self._request_report(dialer, name, url)
 
         with world.clock.timeout(seconds):
             async with trio.open_nursery() as nursery:
-                for member in self.newest.report.members:
-                    for url in member.peer_urls:
-                        nursery.start_soon(ask, member.id, url)
+                for name, url in dict.fromkeys(addresses):
+                    nursery.start_soon(ask, name, url)
 
-    async def _request_report(self, dialer: Dialer, member_id: int, url: str) -> None:
+    def _has_responded(self, name: str) -> bool:
+        return name in map(self.name_of, self.running)
+
+    async def _request_report(self, dialer: Dialer, name: str, url: str) -> None:
         """Request a member's report once. Record it, or the reason why the member may be running."""
         own = self.newest.report
         try:
             peer = await fetch_report(await dialer.dial(url), own.member_id)
         except _HANDSHAKE_ERRORS as error:
             if read_url(url).secure:
-                self.unverified[member_id] = (
+                self.unverified[name] = (
                     f"the TLS connection failed ({url}: {error}). "
                     "Pass the peer certificates to 'tercetutl recover' with --cacert, --cert and --key"
                 )
@@ -216,9 +229,10 @@ class Survey:
             pass  # the member is down, or another program has its address
         else:
             if isinstance(peer, str):
-                self.unverified[member_id] = f"it has sent no report: {peer}"
+                self.unverified[name] = f"it has sent no report: {peer}"
             elif peer.cluster_id == own.cluster_id and not peer.rivals:
-                self.running[peer.member_id] = peer
+                if can_vote(peer) or peer.member_id not in self.running:  # a copy must not hide its original
+                    self.running[peer.member_id] = peer
 
     def table(self) -> list[str]:
         """Return the lines of a table with the data of each member, followed by the unusable directories."""
@@ -262,17 +276,21 @@ class Survey:
             raise RecoveryRejected(
                 f"{name} has the newest data. Stop {name}, and recover it instead of {own_name}"
             )
-        for member_id, reason in sorted(self.unverified.items()):
-            if member_id not in self.running:
-                raise RecoveryRejected(f"{self.name_of(member_id)} may be running, but {reason}")
+        for name, reason in sorted(self.unverified.items()):
+            if not self._has_responded(name):
+                raise RecoveryRejected(f"{name} may be running, but {reason}")
+
+    def _intact_nodes(self) -> list[NodeReport]:
+        stopped = [survivor.report for survivor in self.survivors if not survivor.exclusion]
+        return [*stopped, *self.running.values()]
 
     def _check_quorum_is_lost(self) -> None:
         """Raise ``RecoveryRejected`` if the voters that run or could start are still a majority."""
         voter_ids = self.newest.report.voter_ids()
         if voter_ids == {self.newest.report.member_id}:
             return  # an interrupted recovery may be repeated
-        startable_ids = {survivor.report.member_id for survivor in self.survivors if not survivor.exclusion}
-        available_ids = voter_ids & (startable_ids | self.running.keys())
+        nodes = self._intact_nodes()
+        available_ids = voter_ids & {node.member_id for node in nodes if can_vote(node, nodes)}
         if len(available_ids) > len(voter_ids) // 2:
             names = ", ".join(sorted(map(self.name_of, available_ids)))
             raise RecoveryRejected(
@@ -285,12 +303,17 @@ class Survey:
         newest = self.newest
         name = self.name_of(newest.report.member_id)
         revision = newest.report.revision
-        lines = [
-            f"{name} has the newest data of the survivors: revision {revision}.",
-            f"May be lost: any change that only the other members had, such as writes after revision "
-            f"{revision}. Those revisions will be used again, so restart the programs that watch keys "
-            "or hold locks.",
-        ]
+        lines = [f"{name} has the newest data of the survivors: revision {revision}."]
+        compared = [node for node in self._intact_nodes() if node.shares_history(newest.report)]
+        # A sole voter may be the result of an interrupted recovery, which has lost writes.
+        if len(newest.report.voter_ids()) > 1 and newest.report.is_quorum(compared):
+            lines.append(f"They are a majority of the voters. {LOSES_NO_WRITE}.")
+        else:
+            lines.append(
+                f"May be lost: any change that only the other members had, such as writes after revision "
+                f"{revision}. Those revisions will be used again, so restart the programs that watch keys "
+                "or hold locks."
+            )
         if newest.exclusion:
             lines.append(
                 f"Warning: a snapshot may be better, because {name} stopped with: {newest.exclusion}."

@@ -224,10 +224,10 @@ class Deployment:
             f"--initial-cluster {node.name}={node.url} --initial-advertise-peer-urls {node.url} {flags}"
         )
 
-    async def recover(self, node: Node) -> None:
-        """Stop a node, and make it the only member."""
+    async def recover(self, node: Node) -> str:
+        """Stop a node, make it the only member, and return the output."""
         await self.stop(node)
-        await self.world.host(node.host).run("tercetutl recover /data/state")
+        return await self.world.host(node.host).run("tercetutl recover /data/state")
 
     async def copy(self, node: Node) -> Node:
         """Stop a node, and return one with the same data on a new host."""

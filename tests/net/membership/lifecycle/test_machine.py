@@ -42,7 +42,7 @@ SAMPLE_SECONDS = 0.25
 RESTART_SECONDS = 2  # between two starts by the service manager
 FORCE = {"force_new_cluster": True}
 OUTCOMES: Counter[str] = Counter()
-REMEDY = "stop one|stop all nodes|aside|member remove|replace or remove|correct the lists"
+REMEDY = "stop one|stop all nodes|aside|member update|member remove|replace or remove|correct the lists"
 
 #: The founder and the newest node are the most interesting ones.
 indexes = st.sampled_from((0, -1, 1, 2, 3, 0, -1))

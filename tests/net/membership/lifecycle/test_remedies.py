@@ -279,9 +279,10 @@ async def test_majority_at_other_addresses_runs_again_at_the_stored_ones(site: D
     _, b, c = await site.found("abc")
     moved = [await site.copy(node) for node in (b, c)]
     await site.start(*moved)
-    await site.expect(moved[0], "That needs a quorum, so first start enough nodes at their stored addresses")
+    await site.expect(moved[0], "correct peers or")
     await site.start(c)
     await site.next_write()
+    await site.expect(moved[0], "tercetctl member update")
     await run_command(site, quoted_command(site, moved[0]), through=c)
     site.nodes["b"] = moved[0]
     await site.converge_without_loss()
