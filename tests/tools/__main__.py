@@ -32,6 +32,7 @@ _SEARCHES: Final = {
     "simulate-zoo": ("zoo.simulate_search:main", "Let tercet.simulate find the bugs of small systems."),
     "stories": ("zoo.grading:stories", "Grade the stories of planted bugs."),
     "coverage": ("branch_coverage:main", "Report the branches that the default campaign reaches."),
+    "mutate": ("mutate.command:main", "Report the changes to one statement that fail no test."),
     "lab-matrix": ("lab_matrix:main", "Run the lab on known mistakes and correct solutions."),
     "lab-mutants": ("lab_mutants:main", "Run the lab on every mutant of its solutions."),
 }

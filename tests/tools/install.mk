@@ -185,6 +185,13 @@ $(VENV)/hypothesis/.installed: pyproject.toml | $(VENV)/.dev-installed
 		hypothesis==$(NEWEST_HYPOTHESIS)
 	@touch $@
 
+# `mutate` imports only mutmut's operators, which are not a documented interface.
+$(VENV)/mutmut/.installed: tests/tools/install.mk | $(VENV)/.dev-installed
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --target $(@D)/site-packages \
+		mutmut==3.10.0 libcst==1.10.0
+	@touch $@
+
 # The compiler has its own environment, so that an update of constraints.txt does not change its output.
 $(VENV)/protoc/.installed: tests/tools/generate/requirements.txt
 	$(PYTHON) -m venv --clear $(@D)

@@ -1,0 +1,1 @@
+"""Mutation testing of the product. ``command.py`` is the entry point."""

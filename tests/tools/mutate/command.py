@@ -1,0 +1,162 @@
+"""``python -m tests.tools mutate``: mutation testing (DeMillo, Lipton and Sayward, 1978)."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from ..programs import VENV, Arguments, make
+from .coverage_map import CoverageMap, store
+from .runner import Runner
+from .source import Mutant, Source, digest
+from .verdict import Result, check_mutant
+from tests.support.paths import ROOT
+
+#: The code in which a wrong statement puts data at stake.
+SCOPE: Final = (
+    "core/raft core/wal core/mvcc core/lease net/storage net/background/lease_expiry.py"
+    " net/client/rpc/client.py net/client/rpc/commands.py net/client/rpc/retry.py net/client/retry_queue.py"
+    " net/client/transaction.py net/client/rpc/lease.py net/client/lease.py"
+    " net/client/rpc/watch.py net/client/watch.py net/client/observe.py net/client/recipes"
+)
+#: Patterns of its tests.
+TESTS: Final = (
+    "tests/core/raft tests/core/wal tests/core/mvcc tests/core/lease tests/core/test_*.py tests/net/storage"
+    " tests/net/background tests/net/client/rpc tests/net/client/test_*.py tests/net/server/services"
+    " tests/net/node tests/net/startup"
+)
+_PACKAGES: Final = ("core/", "net/", "sim/", "jepsen_like/", "reports/")
+_RESULTS_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+def _modules_in(paths: Iterable[str]) -> list[str]:
+    modules = set()
+    for path in map(Path, paths):
+        for file in path.rglob("*.py") if path.is_dir() else [path]:
+            module = os.path.relpath(file.resolve(), ROOT)
+            if not module.startswith(_PACKAGES) or file.suffix != ".py":
+                raise click.UsageError(f"{file} is not a module in one of {', '.join(_PACKAGES)}")
+            modules.add(module)
+    return sorted(modules)
+
+
+def _changed_lines(commit: str, path: str) -> set[int]:
+    diff = subprocess.run(
+        ["git", "diff", "--no-color", "-U0", commit, "--", path], capture_output=True, text=True
+    )
+    if diff.returncode:
+        raise click.UsageError(diff.stderr.strip())
+    hunks = re.findall(r"^@@ \S+ \+(\d+),?(\d*)", diff.stdout, re.MULTILINE)
+    return {int(start) + offset for start, count in hunks for offset in range(int(count or 1))}
+
+
+def _mutants(source: Source, cache: Path) -> list[Mutant]:
+    operators = Path(__file__).with_name("operators.py").read_bytes()
+    cached = cache / f"mutants-{digest(source.path, source.digest, operators)}"
+    if not cached.exists():
+        if find_spec("mutmut") is None:
+            make(f"{VENV}/mutmut/.installed")
+            sys.path.append(str(ROOT / VENV / "mutmut/site-packages"))
+        from .operators import mutants_of
+
+        store(cached, list(mutants_of(source)))
+    return msgspec.msgpack.decode(cached.read_bytes(), type=list[Mutant])
+
+
+def _read(path: Path | None) -> dict[str, Result]:
+    if path is None or not path.exists():
+        return {}
+    return {
+        result.mutant.id: result for result in msgspec.json.Decoder(Result).decode_lines(path.read_bytes())
+    }
+
+
+def _report(results: Sequence[Result]) -> None:
+    survivors = [result for result in results if not result.killed_by]
+    for result in sorted(survivors, key=lambda result: (result.mutant.path, result.mutant.line)):
+        click.echo(f"{result.summary()}\n- {result.mutant.before}\n+ {result.mutant.after}\n")
+    seconds = sum(result.cpu_seconds for result in results)
+    click.echo(
+        f"{len(survivors)} of {len(results)} mutants survived; their tests took {seconds:.0f} CPU seconds"
+    )
+
+
+@click.command(context_settings={"show_default": True})
+@click.argument("paths", nargs=-1, type=click.Path(exists=True))
+@click.option("--diff", metavar="COMMIT", help="Only the statements that have changed since COMMIT.")
+@click.option("--survivors", type=_RESULTS_FILE, help="Only the survivors in these earlier results.")
+@click.option("--exclude", type=_RESULTS_FILE, help="Omit the mutants in these earlier results.")
+@click.option("--sample", type=click.IntRange(min=1), help="Draw this many of the mutants at random.")
+@click.option("--seed", default=1, help="The seed of the sample.")
+@click.option("--tests", multiple=True, metavar="PATH", help="Replace the default tests. Repeatable.")
+@click.option("--cpu-seconds", type=click.FloatRange(min=1), default=12, help="For the tests of one mutant.")
+@click.option("--results", type=click.Path(dir_okay=False, path_type=Path),
+              help="Append the results as JSON lines, and skip the mutants that the file has.")  # fmt: skip
+@click.option("--cache", type=click.Path(file_okay=False, path_type=Path), default="build/mutate",
+              help="The directory that records which tests execute each statement.")  # fmt: skip
+def main(
+    paths: Arguments,
+    diff: str | None,
+    survivors: Path | None,
+    exclude: Path | None,
+    sample: int | None,
+    seed: int,
+    tests: Arguments,
+    cpu_seconds: float,
+    results: Path | None,
+    cache: Path,
+) -> None:
+    """Change one statement at a time in PATHS, and print the changes that fail no test.
+
+    The default is Raft, the WAL, the store, leases, and the client's retries, watches and recipes.
+    For other modules, name their tests with --tests.
+    """
+    cache.mkdir(parents=True, exist_ok=True)
+    scope = _modules_in(SCOPE.split())
+    selected = _modules_in(paths) if paths else scope
+    # The map always covers the default scope, so that a run on another of its modules can use the cache.
+    sources = {path: Source(path) for path in sorted({*scope, *selected})}
+    mutants: list[Mutant] = []
+    for path in selected:
+        source = sources[path]
+        if diff is None:
+            mutants += _mutants(source, cache)
+        elif changed := _changed_lines(diff, path):
+            mutants += [mutant for mutant in _mutants(source, cache) if changed & source.lines_of(mutant)]
+    if survivors:
+        surviving = {mutant_id for mutant_id, result in _read(survivors).items() if not result.killed_by}
+        mutants = [mutant for mutant in mutants if mutant.id in surviving]
+    excluded = _read(exclude)
+    mutants = [mutant for mutant in mutants if mutant.id not in excluded]
+    click.echo(f"{len(mutants)} mutants match", err=True)
+    if sample:
+        mutants = sorted(mutants, key=lambda mutant: digest(seed, mutant.id))[:sample]
+    finished = _read(results)
+    pending = [mutant for mutant in mutants if mutant.id not in finished]
+
+    def run_pending(runner: Runner) -> None:
+        """Store each result immediately, so that an interrupted run can resume."""
+        coverage = CoverageMap(runner, list(sources.values()), cache)
+        for number, mutant in enumerate(pending, 1):
+            source = sources[mutant.path]
+            candidates = coverage.tests_of(source, mutant.function, mutant.statement)
+            result = check_mutant(runner, source, mutant, candidates, cpu_seconds)
+            finished[mutant.id] = result
+            click.echo(f"[{number}/{len(pending)}] {result.summary()}", err=True)
+            if results:
+                with results.open("ab") as file:
+                    file.write(msgspec.json.encode(result) + b"\n")
+
+    if pending:
+        default_tests = [str(path) for pattern in TESTS.split() for path in sorted(ROOT.glob(pattern))]
+        Runner(run_pending).main(tests or default_tests)
+    _report([finished[mutant.id] for mutant in mutants])
