@@ -254,6 +254,19 @@ def can_vote(node: NodeReport, others: Iterable[NodeReport] = ()) -> bool:
     return decide_restart(node, {other.url: other for other in others}) == Restart()
 
 
+def is_copy(own: NodeReport, reports: Reports) -> bool:
+    """Return whether a starting node finds that its member already runs at its address.
+
+    A clone of a host has the stored address if that is a name, which still resolves to the original.
+    """
+    node = reports.get(own.url)
+    if not isinstance(node, NodeReport) or node.member_id != own.member_id:
+        return False
+    # Unless other voters accept the running node, it may be the stale one of the two.
+    is_accepted = node.has_leader and len(node.voter_ids()) > 1
+    return is_accepted and compare(own.claim, node.claim) is Relation.SAME
+
+
 def find_rivals(own: NodeReport, reports: Reports) -> tuple[str, ...]:
     """Return the listed nodes beside which a sole voter must not start, because they have another history.
 
@@ -262,17 +275,18 @@ def find_rivals(own: NodeReport, reports: Reports) -> tuple[str, ...]:
     if own.voter_ids() != {own.member_id}:
         return ()
     rivals = own.peers.keys() & own.rivals
-    nodes = [node for node in _listed_nodes(own, reports) if node.name != own.name]
-    for node in nodes:
+    for node in _listed_nodes(own, reports):
+        if node.name == own.name:
+            continue
         relation = compare(own.claim, node.claim, by_clock=True)
         # Only if this disk is from before the cluster grew can a member have applied more than its log has.
         is_ahead = node.is_running and node.members_index > own.last_index
-        responding = node.voter_ids() & {other.member_id for other in nodes if other.shares_history(node)}
-        # After a restore on one node, all start together. The others would elect before they notice it.
-        may_elect = _is_majority(len(responding), node.voter_ids()) and relation is not Relation.PREDECESSOR
+        may_lag = relation is Relation.UNDECIDED and own.claim.is_committed
+        # Any other node counts even without a quorum, because the rest of its majority may be rebooting.
+        is_behind = node.cluster_id == own.cluster_id and (may_lag or relation is Relation.PREDECESSOR)
         if not node.cluster_id or (relation is Relation.SAME and not is_ahead):
             rivals.discard(node.name)
-        elif not node.rivals and (node.has_leader or may_elect or node.cluster_id != own.cluster_id):
+        elif not node.rivals and (node.has_leader or not is_behind):
             rivals.add(node.name)
     return tuple(sorted(rivals))
 

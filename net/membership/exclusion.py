@@ -5,6 +5,9 @@ before although its data directory is empty, it was removed, or it was supersede
 start might reach no peer that knows, for example when all hosts boot together. It would then vote, and could
 elect a leader that lacks acknowledged entries. So the member stores the diagnosis in its identity file.
 
+The copy of a running member (``core.lifecycle.is_copy``) counts as inconsistent data, because it lacks that
+member's later votes and entries.
+
 A record applies to one member ID. It ends when the member is replaced, which gives it a new ID, or when an
 operator makes it the only member (``net.membership.survivors``).
 

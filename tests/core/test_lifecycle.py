@@ -96,6 +96,39 @@ def test_rival_stays_until_it_is_empty_has_this_history_or_is_not_listed() -> No
         assert lifecycle.find_rivals(own, {"b": report}) == ()
 
 
+def test_node_without_a_leader_is_a_rival_unless_it_is_succeeded_or_only_lags() -> None:
+    def is_rival(own_claim: Claim, claim: Claim) -> bool:
+        own = replace(running(A), claim=own_claim, members=(MemberView(1, "a", ("a",)),))
+        return bool(lifecycle.find_rivals(own, {"b": replace(running(B), claim=claim)}))
+
+    founded = Claim(Incarnation(1), is_committed=True)
+    recovered = Claim(founded.incarnation.recovered(2, now=1), is_committed=True)
+    backup = Claim(Incarnation(origin=7))
+    restored = Claim(Incarnation(3, origin=7, created_at=1), is_committed=True)
+    assert is_rival(backup, founded)
+    assert is_rival(backup, restored)  # the same snapshot is restored a second time
+    assert is_rival(founded, recovered)
+    assert not is_rival(recovered, founded)
+    assert not is_rival(restored, founded)
+    assert not is_rival(founded, Claim())
+
+
+def test_node_is_a_copy_only_if_other_voters_confirm_its_member_at_its_address() -> None:
+    members = (MemberView(1, "a", ("a",)), MemberView(2, "b", ("b",)))
+    original = running(A, members=members, has_leader=True)
+    own = replace(original, is_running=False, has_leader=False)
+    assert lifecycle.is_copy(own, {"a": original})
+    for report in (
+        own,
+        "no response",
+        replace(original, has_leader=False),
+        replace(original, member_id=2),
+        replace(original, members=members[:1]),
+        running(original, incarnation=2),
+    ):
+        assert not lifecycle.is_copy(own, {"a": report})
+
+
 def test_node_that_waits_or_does_not_list_a_member_cannot_supersede_it() -> None:
     reports = {"b": running(B, 2, rivals=("a",)), "c": running(C, 2, peers={"c": "c"})}
     assert not lifecycle.competing_claims(running(A), reports)

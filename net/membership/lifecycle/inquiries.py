@@ -85,21 +85,24 @@ class Inquirer:
     async def query_all(self, own: NodeReport, seconds: float = math.inf) -> dict[str, NodeReport | str]:
         """Query the listed peers and the stored members.
 
-        It returns after ``seconds``, or once a member with a leader confirms one of several voters.
+        It returns after ``seconds``, or once a member with a leader confirms one of several voters. Even
+        then it waits for the query of this node's own address, which ``lifecycle.is_copy`` needs.
         """
         urls = [*own.peers.values(), *(url for member in own.members for url in member.peer_urls)]
         pending = list(dict.fromkeys(urls))[:_URLS_MAX]
         reports: dict[str, NodeReport | str] = dict.fromkeys(pending, "no response")
+        is_confirmed = False
 
         async def query(url: str) -> None:
             """Record one report, and end the nursery if no further one is needed."""
+            nonlocal is_confirmed
             node = reports[url] = await self.query(url)
             pending.remove(url)
             if isinstance(node, NodeReport) and node.has_leader and node.shares_history(own):
                 stored = node.member(own.member_id)
                 if stored is not None and own.url in stored.peer_urls and len(own.voter_ids()) > 1:
-                    nursery.cancel_scope.cancel()
-            if not pending:
+                    is_confirmed = True
+            if not pending or (is_confirmed and own.url not in pending):
                 nursery.cancel_scope.cancel()
 
         with self._world.clock.timeout(seconds):

@@ -33,12 +33,13 @@ from ...peers.server import serve_before_start
 from ...server.gateway.errors import ErrorFormat, GatewayFailure
 from ...server.http.connection import make_router_handler, only_http
 from ...server.http.handlers import TEXT, Request, Response
-from ...startup.identity_file import Join, Stage, read_identity, update_identity
+from ...startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
 from ...startup.recovery import BootstrapResult, RecoveredState, has_log
 from ...storage.wal import create_and_lock
 from ...tls.listener import HANDSHAKE_SECONDS
 from ...world import World
 from ..bootstrap import BootstrapError, identity_on_disk
+from ..exclusion import record_exclusion
 from ..peer_members import empty_report
 from .inquiries import Inquirer, with_data
 
@@ -191,6 +192,8 @@ class _StartingNode:
         self._inquirer = Inquirer(world, config, own.member_id, note)
         self._senders = deque([own.member_id], maxlen=lifecycle.PEERS_MAX)
         self._has_new_sender = False
+        #: By the URL of a node: where it listed this node when its latest inquiry arrived.
+        self._dialed_urls: dict[str, str] = {}
         self._has_decided = False
         self._is_waiting = trio.Event()
 
@@ -242,6 +245,11 @@ class _StartingNode:
     def _decide_empty(self) -> Decision:
         if has_log(self._world, self.config.wal_directory):  # a volume was mounted late
             return Stop(_HAS_APPEARED)
+        own = self._own
+        # Behind NAT, a node may be unable to dial itself. Its address is no typo if all others reach it.
+        is_reached = all(self._dialed_urls.get(url) == own.url for url in self.reports if url != own.url)
+        if is_reached and isinstance(self.reports.get(own.url), str):
+            self.reports[own.url] = own
         for url, node in self.reports.items():
             if isinstance(node, str):
                 continue
@@ -258,11 +266,21 @@ class _StartingNode:
 
     def _decide_restart(self) -> Decision:
         environment = self._world.environment
+        checks_address = Safeguard.STORED_ADDRESS.is_enabled(environment)
+        if checks_address and lifecycle.is_copy(self._own, self.reports):
+            reason = (
+                f"this data is a copy: its member was already running at {self._own.url}. To replace that "
+                "member, stop the original, and move this data aside. For a separate cluster, list only its "
+                "own addresses in peers, and run 'tercetutl recover --skip-peer-check' on this data"
+            )
+            # Without the record, a restart would succeed during the original's next outage.
+            exclusion = Exclusion(self._own.member_id, Cause.INCONSISTENT_DATA, reason)
+            record_exclusion(self._world, self.config.data_dir, exclusion)
+            return Stop(reason)
         checks_history = Safeguard.OTHER_HISTORY.is_enabled(environment)
         rivals = lifecycle.find_rivals(self._own, self.reports) if checks_history else ()
         update_identity(self._world.disk, self.config.data_dir, rivals=rivals)
         self._own = msgspec.structs.replace(self._own, rivals=rivals)
-        checks_address = Safeguard.STORED_ADDRESS.is_enabled(environment)
         return lifecycle.decide_restart(self._own, self.reports, checks_address=checks_address)
 
     async def _respond(self, inquiry: Inquiry) -> InquiryResponse | HelloReject:
@@ -271,6 +289,9 @@ class _StartingNode:
         if inquiry.sender not in self._senders:
             self._senders.append(inquiry.sender)
             self._has_new_sender = True
+        for url, node in self.reports.items():
+            if isinstance(node, NodeReport) and node.member_id == inquiry.sender:
+                self._dialed_urls[url] = node.peers.get(self._own.name, "")
         return InquiryResponse(msgspec.msgpack.encode(self._own))
 
     async def _serve_probes(self, nursery: trio.Nursery) -> None:

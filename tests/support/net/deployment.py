@@ -45,6 +45,7 @@ class Node:
     error: Exception | None = None  # of the block
     started_at: float = 0.0  # of its latest process
     was_voter: bool = False  # it has entered the block with its present data
+    is_behind_nat: bool = False
 
     @property
     def url(self) -> str:
@@ -149,6 +150,13 @@ class Deployment:
         for name in names:
             self.nodes[name].peers = self.addresses()
         return [self.nodes[name] for name in names]
+
+    def put_behind_nat(self, *nodes: Node) -> None:
+        """Drop the packets that each node sends to its own address."""
+        for node in nodes:
+            node.is_behind_nat = True
+            host = self.world._sim.host(node.host)
+            self.world._sim.network.link(host, host).cut += 1
 
     async def found(self, names: str) -> list[Node]:
         nodes = self.add(names)

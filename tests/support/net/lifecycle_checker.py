@@ -19,6 +19,7 @@ REMOVED = re.compile("removed from the cluster(?!: the cluster was re)")
 SUPERSEDED = re.compile("(recovered|restored) without")
 #: Without faults, a waiting node queries each of its peers within this time.
 _INQUIRY_SECONDS = 1.5
+_NAT_INQUIRY_SECONDS = 5.5  # each of two rounds also waits for the dial of the node's own address
 
 
 class LifecycleChecker:
@@ -75,9 +76,11 @@ class LifecycleChecker:
     def has_lost_quorum(self, lost_ids: Collection[int]) -> bool:
         """Return whether these are half of an incarnation's voters, in fact or as far as survivors know."""
         starts = [start for start in self.site.starts if start.state.configuration.voters]
-        starts.sort(key=lambda start: start.state.applied_index)
-        survivors = [start for start in starts if start.member_id not in lost_ids]
+        # A survivor that crashes right after it has applied a removal no longer knows that it is committed.
+        latest = {(start.member_id, _successor_id(start)): start for start in starts}
+        survivors = [start for start in latest.values() if start.member_id not in lost_ids]
         for group in (starts, survivors):
+            group.sort(key=lambda start: start.state.applied_index)
             newest = {(start.cluster_id, _successor_id(start)): start for start in group}
             for start in newest.values():
                 voters = start.state.configuration.voters
@@ -114,9 +117,10 @@ class LifecycleChecker:
 
     def _record_witness(self, node: Node) -> None:
         if node.member is None and node.program is not None and not node.has_exited:
+            inquiry_seconds = _NAT_INQUIRY_SECONDS if node.is_behind_nat else _INQUIRY_SECONDS
             for other, since in self._serving_since.items():
                 seconds = self.site.world.now - max(since, node.started_at)
-                if node.lists(other) and seconds > _INQUIRY_SECONDS:
+                if node.lists(other) and seconds > inquiry_seconds:
                     self._witnesses[node] = node.started_at
 
     def _check_founding(self, node: Node) -> None:

@@ -118,3 +118,43 @@ async def test_developer_stops_all_nodes_deletes_their_data_and_starts_again(
                 shutil.rmtree(f"{name}.etcd")
 
     await site.world.host("laptop").run(develop)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@simulated
+async def test_restored_node_waits_for_a_survivor_without_a_quorum(site: Deployment, is_lost: bool) -> None:
+    """The third node is rebooting, or ``is_lost``, in which case the operator insists on the backup."""
+    a, b, c = await site.found("abc")
+    backup = await site.back_up(a)
+    await site.next_write()
+    await site.stop(c)
+    await site.restore(a, backup)
+    await site.until(lambda: not site.is_serving(b))
+    await site.start(a)
+    await site.expect(a, "another history on b.")
+    if is_lost:
+        await site.wipe(b, c)
+        await site.start(b, c)
+        await site.converge()
+    else:
+        await site.start(c)
+        await site.next_write()
+        assert a.member is None
+        await site.wipe(a)
+        await site.start(a)
+        await site.converge_without_loss()
+
+
+@simulated
+async def test_sole_voter_does_not_wait_for_its_learner_with_an_empty_log(site: Deployment) -> None:
+    (a,) = await site.found("a")
+    (b,) = site.add("b")
+    await site.start(a, b, update=True)
+    await site.until(lambda: a.db and len(site.members(a)) == 2)
+    has_joined = trio.Event()
+    site.on_start = lambda member: has_joined.set()
+    await has_joined.wait()
+    await site.stop(a)
+    assert not b.member.state.log.last_index
+    await site.start(a)
+    await site.converge_without_loss()

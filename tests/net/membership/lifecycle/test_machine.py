@@ -101,10 +101,15 @@ class LifecycleMachine(ClusterMachine):
         short_log = {"snapshot_count": 5, "snapshot_catchup_entries": 2} if world_seed % 2 else {}
         self.site = Deployment(self.world, **short_log)
         self.checker = LifecycleChecker(self.site)
-        self.run(lambda: self.launch(self.new_nodes(size), fault, pause if fault else 3))
+        self.has_nat = world_seed % 7 == 2
+        founding_seconds = 12 if self.has_nat else 3
+        self.run(lambda: self.launch(self.new_nodes(size), fault, pause if fault else founding_seconds))
 
     def new_nodes(self, count: int) -> list[Node]:
-        return self.site.add("".join(next(self.names) for _ in range(count)))
+        nodes = self.site.add("".join(next(self.names) for _ in range(count)))
+        if self.has_nat:
+            self.site.put_behind_nat(*nodes)
+        return nodes
 
     def select(self, group: list[int]) -> list[Node]:
         nodes = list(self.site.nodes.values())
@@ -252,6 +257,24 @@ class LifecycleMachine(ClusterMachine):
             OUTCOMES["restored"] += 1
             await self.start_successor(node, others, pause)
 
+    @rule(index=indexes, pause=pauses)
+    @simulated
+    async def restore_in_outage(self, index: int, pause: float) -> None:
+        """Restore a node while only one other runs."""
+        site = self.site
+        if self.has_restored or len(site.nodes) == 1 or not self.is_healthy():
+            return
+        self.has_restored = self.has_rivals = True
+        node, survivor = self.select([index, index + 1])
+        rebooting = [other for other in site.nodes.values() if other not in (node, survivor)]
+        await site.restore(node, await site.back_up(site.leader()))
+        OUTCOMES["restored in an outage"] += 1
+        await site.stop(*rebooting)
+        await self.watch(pause)
+        await self.launch([node], None, 3, update=True)
+        assert node.member is None, "a backup runs alongside a survivor"
+        await site.start(*rebooting)
+
     @rule(index=indexes, moves=st.booleans(), others=fates, pause=pauses)
     @simulated
     async def force_recovery(self, index: int, moves: bool, others: str, pause: float) -> None:
@@ -311,6 +334,23 @@ class LifecycleMachine(ClusterMachine):
             await self.launch([copy, companion], ("partition", None, 5000, 0), pause)
         else:
             await self.launch_strays([copy], pause)
+
+    @rule(index=indexes)
+    @simulated
+    async def clone_with_settings(self, index: int) -> None:
+        """Start a copy whose own address leads to the original. Only a working original exposes it."""
+        site = self.site
+        if len(site.strays) >= STRAYS_MAX or len(site.nodes) == 1 or not self.is_healthy():
+            return
+        (original,) = self.select([index])
+        copy = await site.copy(original)
+        copy.peers = original.peers
+        await self.launch([original], None, 5)
+        if self.is_healthy():
+            site.strays.append(copy)
+            OUTCOMES["cloned with its settings"] += 1
+            await self.launch_strays([copy], 1.5)
+            assert copy.has_exited, "a stray node runs under its original's address"
 
     @rule(count=st.sampled_from((2, NODES_MAX)), is_recovered=st.booleans(), pause=pauses)
     @simulated
@@ -486,6 +526,19 @@ def test_node_that_the_list_of_a_lost_member_blocks_names_a_remedy() -> None:
     machine.teardown()
 
 
+@pytest.mark.costly
+def test_quorum_is_lost_if_one_of_two_voters_is_wiped_before_its_departure_is_confirmed() -> None:
+    machine = LifecycleMachine()
+    machine.found(world_seed=510, size=2, has_service_manager=True, fault=None, pause=0.01)
+    machine.clone(index=1, use="alongside", pause=1)
+    machine.leave(group=[1], fault=("crash-at-network", 0, 3000, 12), pause=1)
+    assert not machine.site.nodes["b"].has_exited
+    machine.wipe(group=[1], fault=None, pause=7)
+    has_lost_quorum = machine.has_lost_quorum()
+    machine.teardown()
+    assert has_lost_quorum
+
+
 def ignore_silent_peers(original: Any, own: Any, reports: Any) -> Any:
     peers = {name: url for name, url in own.peers.items() if not isinstance(reports[url], str)}
     if list(peers) != [own.name]:
@@ -517,6 +570,8 @@ PLANTED_BUGS = {
         (lifecycle, "decide_join", never_evict, "no progress", "add wipe"),
     "data runs at any address":
         (Safeguard, "is_enabled", all_but("stored-address"), "stray node|match index", "clone_cluster"),
+    "copy ignores its original":
+        (lifecycle, "is_copy", lambda *_: False, "stray node|match index", "clone_with_settings"),
     "sole voter ignores another history":
         (Safeguard, "is_enabled", all_but("other-history"), "serves alongside", "restore"),
     "empty node forgets the cluster that it has seen":
