@@ -74,6 +74,7 @@ from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
+from .telemetry.advising_probe import with_complete_advice
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
 from .tls.context import peer_client_tls
@@ -161,6 +162,8 @@ async def _run(
             observer = resources.enter_context(world.observe_member(world, config))
             world = observer.world
             config = observer.config
+        if not config.listen_client_urls:
+            world = with_complete_advice(world, config.complete_advice)
         listeners = Listeners(world)
         resources.callback(_log_closed, world, config.name)
         resources.callback(listeners.close)

@@ -102,7 +102,7 @@ async def call_machine(
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     # The class of an error that the method has raised may be found in the method's module.
     module = method.function.__module__ if isinstance(method, Method) else ""
-    raise typed_error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
+    raise typed_error_of(outcome, module) or rpc_error(outcome.code, client.complete_advice(outcome.message))
 
 
 def _send_typed(

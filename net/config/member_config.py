@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -23,6 +24,7 @@ CLUSTER_TOKEN: Final = "etcd-cluster"
 UNBOUNDED_STREAMS: Final = 2**32 - 1
 #: The rotation of the audit log without ``--log-rotation-config-json``. It bounds the disk space.
 AUDIT_LOG_ROTATION: Final = Rotation(maxbackups=10)
+_CLIENT_COMMAND: Final = re.compile(r"(tercet|etcd)ctl |tercet top")
 
 
 def member_id(peer_urls: tuple[str, ...], token: str) -> int:
@@ -225,6 +227,16 @@ class MemberConfig:
     def own_peer_urls(self) -> tuple[str, ...]:
         """This member's peer URLs in the initial cluster; its member ID is derived from them."""
         return self.initial_cluster.get(self.name, self.initial_advertise_peer_urls)
+
+    def complete_advice(self, text: str) -> str:
+        """Return a message. If it names a command that needs a missing client port, add how to open one."""
+        if self.listen_client_urls or not _CLIENT_COMMAND.search(text):
+            return text
+        url = "https://HOST:2379" if self.tls_dir else "unix:///PATH/client.sock"
+        return (
+            f"{text} (that command needs a client port, and {self.name} has none: restart one working node "
+            f'with listen_client_urls="{url}", and pass that URL as --endpoints)'
+        )
 
     def limits_of(self, owner: type) -> dict[str, Any]:
         """Return the entries of ``limits`` that are fields of ``owner``."""

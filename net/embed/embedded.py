@@ -206,6 +206,7 @@ async def _run(
             request_timeout=timeout, login=login,
         )  # fmt: skip
         client.ping_application = ping_application
+        client.complete_advice = embedded.config.complete_advice
         with embedded.shielded():
             db = Client(client)
             async with _leaving_on_request(db, running), db:
@@ -340,7 +341,8 @@ class _EmbeddedMember:
             is_alone = len(self.config.peers) <= 1 and len(self.config.initial_cluster) <= 1
             if is_alone and isinstance(problem, OSError) and problem.errno == errno.EADDRINUSE:
                 steps = "In a test, a member needs no port: pass listen_peer_urls=[], listen_client_urls=[]."
-            raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
+            message = "\n".join(filter(None, (describe(problem), steps)))
+            raise MemberStopped(self.config.complete_advice(message)) from problem
         finally:
             if isinstance(self.world.probe, RealProbe):  # the program may read the log file next
                 with trio.CancelScope(shield=True):

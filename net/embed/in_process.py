@@ -67,7 +67,9 @@ class LocalClient(RpcClient):
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._current is None or not self._current.usable:
             assert self._tasks is not None, "the client must be entered first"
-            self._current = LocalChannel(self.world, self._methods, self._tasks, self._has_leader)
+            self._current = LocalChannel(
+                self.world, self._methods, self._tasks, self._has_leader, self.complete_advice
+            )
         return self._current
 
 
@@ -78,9 +80,15 @@ class LocalChannel(GrpcChannel):
     response_copies = 3  # the client joins the parts, parses them, and extracts the values
 
     def __init__(
-        self, world: World, methods: Methods, tasks: ShieldedTasks, has_leader: Callable[[], bool]
+        self,
+        world: World,
+        methods: Methods,
+        tasks: ShieldedTasks,
+        has_leader: Callable[[], bool],
+        complete_advice: Callable[[str], str],
     ) -> None:
         super().__init__(world.clock)
+        self.complete_advice = complete_advice
         #: Records the unary calls.
         self.traffic = traffic_of(methods)
         self._methods = methods
@@ -209,7 +217,7 @@ class UnaryCall(Call):
         """Respond with an error."""
         if not self.ended:
             self._record(0)
-        self.finish(rpc_error(code, message))
+        self.finish(rpc_error(code, self.client.complete_advice(message)))
 
     def _record(self, response_bytes: int) -> None:
         traffic = self.client.traffic

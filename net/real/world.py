@@ -505,6 +505,8 @@ class RealProbe:
         # The limiter also counts the lines of a disabled level, so that callers stop building their fields.
         if self.limiter.try_admit(level, message, fields) and self._log.enabled(level):
             caller = sys._getframe(1)
+            if caller.f_code.co_name == "log":  # another probe wraps this one
+                caller = sys._getframe(2)
             location = f"{caller.f_globals.get('__name__', '')}:{caller.f_lineno}"
             self._log.log(level, message, fields, location, exception)
 

@@ -189,6 +189,7 @@ class Lifecycle:
         if not scope.cancelled_caught:
             return
         name = self._config.name
+        reason = self._config.complete_advice(reason)
         if not node.leader_id:
             reason += f"; {LOST_QUORUM_ADVICE}"
         if open_requests or node.removed.is_set():

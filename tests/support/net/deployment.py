@@ -6,6 +6,7 @@ import inspect
 import json
 import os
 import shutil
+from collections import ChainMap
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -103,6 +104,8 @@ class Deployment:
         self.world = world
         self.nodes: dict[str, Node] = {}
         self.strays: list[Node] = []
+        self.domain = ""  # follows each host in ``peers``; see ``add_domain``
+        self.has_client_ports = True  # False: ``peers`` has ports, as in the README
         self.writes: list[Write] = []  # the acknowledged ones
         self.lost_ids: set[int] = set()  # whose disks are gone
         self.starts: list[SimMember] = []
@@ -136,6 +139,13 @@ class Deployment:
 
     def addresses(self) -> dict[str, str]:
         return {name: node.host for name, node in self.nodes.items()}
+
+    def add_domain(self, domain: str) -> None:
+        """Give each host a second name, which the nodes list from their next start."""
+        self.domain = domain
+        hosts = self.world._sim.hosts
+        aliases = {name + domain: host for name, host in hosts.items()}
+        self.world._sim.network.names._hosts = ChainMap(hosts, aliases)
 
     def new_host(self, name: str) -> Node:
         """Return an empty node that lists all others, but that they do not list."""
@@ -253,8 +263,10 @@ class Deployment:
 
     async def _serve(self, node: Node) -> None:
         node.started_at = self.world.now
+        port = "" if self.has_client_ports else ":2380"
+        peers = {name: host + self.domain + port for name, host in node.peers.items()}
         try:
-            async with tercet.member(node.name, peers=node.peers, **self._flags | node.flags) as node.db:
+            async with tercet.member(node.name, peers=peers, **self._flags | node.flags) as node.db:
                 db = node.db
                 node.was_voter = True
                 incarnation = self.incarnation_of(node)
@@ -302,7 +314,9 @@ class Deployment:
 
     def has_converged(self) -> bool:
         """Return whether all nodes are in their blocks, and are exactly the voters at their addresses."""
-        expected = sorted((name, f"http://{host}:2380", False) for name, host in self.addresses().items())
+        expected = sorted(
+            (name, f"http://{host}{self.domain}:2380", False) for name, host in self.addresses().items()
+        )
         return all(
             node.db is not None
             and self.raft_node(node).leader_id
