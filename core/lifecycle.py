@@ -220,9 +220,14 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
 
 def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports) -> str:
     """Return the next step for a node with a new URL. ``nodes`` are the reports of its history."""
-    if any(node.has_leader for node in nodes):
+    with_leader = [node for node in nodes if node.has_leader]
+    if with_leader:
+        for member in with_leader[0].members:
+            if own.url in member.peer_urls and member.id != own.member_id:
+                return f"first free this address, which is that of {_label(member)}: {_removal(member)}"
         return f"run 'tercetctl member update {own.member_id:x} --peer-urls={own.url}'"
-    for node in _listed_nodes(own, reports):
+    listed = _listed_nodes(own, reports)
+    for node in listed:
         if not node.rivals and compare(own.claim, node.claim, by_clock=True) is Relation.SUCCESSOR:
             return (
                 f"move this data aside and restart it, because {node.name} was recovered or restored without "
@@ -233,8 +238,9 @@ def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports)
     newest = max(survivors, key=lambda node: (node.position, node.name))
     if newest.is_quorum(node for node in nodes if node.is_running):
         return "wait until the running voters have elected a leader; if that lasts, see their logs"
-    for node in nodes:
-        # A node with an outdated list cannot find the newest survivor, so ``recover`` would accept its data.
+    for node in (*listed, *nodes):
+        # A node with an outdated list cannot find the newest survivor. If it is empty, it would never join.
+        # Otherwise ``recover`` would accept its stale data.
         if node.peers != own.peers:
             return f"correct the lists, and restart, so that all have equal peers: {_difference(own, node)}"
     loss = "The recovery may lose acknowledged writes, because no majority responds with its data"
@@ -332,6 +338,8 @@ def address_problems(own: NodeReport, reports: Reports) -> list[str]:
                 f"{name} has another history: move the data of the obsolete one aside, but keep it, because "
                 "it may have acknowledged writes that the other lacks"
             )
+        elif node.cluster_id and not node.is_running and (own.is_running or not own.cluster_id):
+            problems.append(f"{name} has its data, but waits: first see its log")
     return problems
 
 

@@ -49,10 +49,12 @@ def contradictions(config: MemberConfig, own_id: int, members: Sequence[MemberVi
         listed_ids.add(member.id)
         is_default = urls == MemberConfig().initial_advertise_peer_urls
         if set(urls) != set(member.peer_urls) and not is_default:
+            remedy = f"run 'etcdctl member update {member.id:x} --peer-urls={listed}'"
+            if config.peers and member.id != own_id:  # the moved node knows whether there is a quorum
+                remedy = "follow the advice in its log"
             yield (
                 f"{name} is configured at {listed}, but the cluster has stored {','.join(member.peer_urls)}. "
-                f"Correct the settings. Only if {name} runs at {listed}, "
-                f"run 'etcdctl member update {member.id:x} --peer-urls={listed}' instead"
+                f"Correct the settings. Only if {name} runs at {listed}, {remedy} instead"
             )
     voter_ids = {member.id for member in members if not member.is_learner}
     is_discovered = config.discovery or config.discovery_endpoints or config.discovery_srv

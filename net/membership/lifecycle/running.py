@@ -205,6 +205,11 @@ class Lifecycle:
         # A cluster that only has etcd's flags dials no address at the request of an unknown node.
         if not any(member.peers for member in own.members):
             raise _rejection("the members of this cluster have not been started with peers: do that first")
+        # After a recovery at a new address, a second member would end ``publish_address`` too early.
+        if len(own.members) == 1 and not lifecycle.has_address(own.members[0].peer_urls, own.url):
+            raise _rejection(
+                f"the leader {own.name} has yet to store its address; if that lasts, see its log"
+            )
         node = await self._inquirer.query(url)
         if isinstance(node, str):
             raise _rejection(f"the leader {own.name} cannot reach this node at {url}: {node}")
