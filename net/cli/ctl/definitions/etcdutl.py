@@ -13,6 +13,8 @@ _WAL_DIR: Final = text_flag("wal-dir", "WAL directory, if it is not inside the d
 _RECOVER_HELP: Final = """\
 Recovers a cluster that has permanently lost a majority of its voters. If the
 lost members can be started again, do that instead: it loses no write.
+With peers, a node at a new address cannot vote either. Start all nodes with
+equal peers first: the log of a moved node then names the one to recover.
 
 Stop one surviving member, and pass its data directory. Run the command as the
 owner of that directory. It compares the data with that of the members that
