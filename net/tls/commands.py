@@ -5,6 +5,7 @@ Existing files are kept, so the command can be rerun to add a member or a client
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import re
 import secrets
@@ -79,10 +80,21 @@ def _check_name(text: str) -> str:
     return text
 
 
+def _parse_host(text: str) -> str:
+    """Return a host as a certificate lists it. An IPv6 address may have brackets and a zone, as in peers."""
+    if not re.search(r"[\[\]:]", text):
+        return text
+    address = re.sub(r"^\[(.*)\]$", r"\1", text).partition("%")[0]
+    try:
+        return str(ipaddress.IPv6Address(address))
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a host or an address: omit any scheme and port") from None
+
+
 def _parse_member(text: str) -> tuple[str, tuple[str, ...]]:
     """Parse ``NAME=HOST,...`` into the name and its hosts, to which localhost is added."""
     name, _, hosts = text.partition("=")
-    addresses = tuple(host.strip() for host in hosts.split(",") if host.strip())
+    addresses = tuple(_parse_host(host.strip()) for host in hosts.split(",") if host.strip())
     if not addresses:
         example = f"{name or 'n1'}=10.0.0.1,n1.example.org"
         raise click.BadParameter(f"{text!r} has no addresses; for example: {example}")

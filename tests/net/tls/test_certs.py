@@ -59,6 +59,12 @@ def test_issued_certificates_pass_mutual_tls(tmp_path: Path) -> None:
     assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("*.key")} == {0o600}
 
 
+@pytest.mark.parametrize("host", ["fe80::1", "[fe80::1]", "[fe80::1%eth0]"])
+def test_ipv6_address_may_be_written_as_in_peers(tmp_path: Path, host: str) -> None:
+    run(tmp_path, "--member", f"n1={host}")
+    handshake((tmp_path, "n1"), (tmp_path, "n1"), "fe80::1")
+
+
 def test_certificate_from_other_ca_is_rejected(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         run(tmp_path / name, "--member", "n1=10.0.0.1", "--client", "alice")
@@ -91,6 +97,8 @@ def test_existing_certificates_are_kept_without_renew(tmp_path: Path) -> None:
         (("--member", "n1"), "has no addresses"),
         (("--member", "../n1=10.0.0.1"), "is not a valid file name"),
         (("--member", "n1=10.0.0.1", "--browser"), "--browser needs a --client"),
+        (("--member", "n1=[fd00::1]:2380"), "omit any scheme and port"),
+        (("--member", "n1=10.0.0.1:2380"), "omit any scheme and port"),
         (("--client", "ca"), "is not a valid file name"),
     ],
 )
