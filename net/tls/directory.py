@@ -2,7 +2,8 @@
 
 The CA in ``ca.crt`` issues the clients' certificates. An intermediate CA issues those of the members, and is
 the second certificate in each member's ``NAME.crt``. The peer port trusts that file instead of ``ca.crt``, so
-a client's certificate has no chain there.
+a client's certificate has no chain there. While the CA is being replaced, ``ca.crt`` has both CAs, and
+``NAME.crt`` has both intermediate CAs.
 """
 
 from __future__ import annotations
@@ -51,12 +52,16 @@ def reject_plaintext(urls: Sequence[str]) -> None:
 
 def check_member(world: World, directory: str, name: str, urls: Sequence[str]) -> None:
     """Raise ``TlsError``, with the remedy, unless others would accept this member at its advertised URLs."""
+    from cryptography import x509  # lazy: slow to import
+
     hosts = dict.fromkeys(read_url(url).server_name for url in urls)
     files = _files(directory, name)
     with _remedy(directory, name, "--member", f"{name}={','.join(hosts)}"):
         certificate = _verify(world, files)
+        _, *issuers = x509.load_pem_x509_certificates(read_file(world, files.cert_file))
+        trusted = {issuer.subject.rfc4514_string() for issuer in issuers}
         # With the root CA appended to this file, the peer port would trust the clients.
-        if certificate["issuer"] != ((("commonName", MEMBER_ISSUER),),) or _chain_length(world, files) != 2:
+        if certificate["issuer"] != ((("commonName", MEMBER_ISSUER),),) or trusted != {f"CN={MEMBER_ISSUER}"}:
             raise TlsError("it is not a member's certificate, followed only by its issuer")
         for host in hosts:
             if not matches_host(certificate, host):
@@ -116,7 +121,7 @@ def _remedy(directory: str, name: str, *request: str) -> Iterator[None]:
     """Turn an error into a ``TlsError`` with the command that issues the certificate ``name``."""
     try:
         yield
-    except (OSError, TlsError) as problem:
+    except (OSError, ValueError) as problem:
         reason = getattr(problem, "verify_message", None) or getattr(problem, "strerror", None) or problem
         command = shlex.join(["tercet", "certs", "--out", directory, *request, "--renew"])
         raise TlsError(

@@ -7,11 +7,18 @@ expected exit status; the default is 0.
 from __future__ import annotations
 
 import re
+import ssl
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from itertools import pairwise, product
 from pathlib import Path
 
 import pytest
+
+from tercet.net.real.client_world import client_world
+from tercet.net.tls.context import ClientCredentials, ServerCredentials
+from tercet.net.tls.directory import check_member
+from tercet.net.tls.settings import ClientTls, TlsSettings
 
 from tests.support.docs.shell import Command, Shell, read_runbooks, run_commands, run_page, sections
 from tests.support.paths import DOCS, ROOT
@@ -97,6 +104,46 @@ def test_restoring_a_truncated_backup_leaves_the_cluster_running(
 
     assert not list(tmp_path.glob("n*/aside-*"))
     run_commands([Command("tercetctl get greeting", ["hello"])], practice_shell)
+
+
+def check_mutual_trust(server: Path, dialer: Path) -> None:
+    """Check that n1 starts with the first directory, and accepts only the right names of the second one."""
+    world = client_world("test")
+    check_member(world, str(server), "n1", ["https://127.0.0.1:1"])
+
+    def handshake(name: str, server_trusts: str, dialer_trusts: str) -> None:
+        settings = TlsSettings(
+            f"{server}/n1.crt", f"{server}/n1.key", trusted_ca_file=f"{server}/{server_trusts}"
+        )
+        files = ClientTls(f"{dialer}/{dialer_trusts}", f"{dialer}/{name}.crt", f"{dialer}/{name}.key")
+        inbound = ssl.MemoryBIO()
+        outbound = ssl.MemoryBIO()
+        dialing = (
+            ClientCredentials(world, files).context().wrap_bio(outbound, inbound, server_hostname="localhost")
+        )
+        serving = ServerCredentials(world, settings).context().wrap_bio(inbound, outbound, server_side=True)
+        for side in (dialing, serving, dialing):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+        serving.do_handshake()
+
+    handshake("root", server_trusts="ca.crt", dialer_trusts="ca.crt")
+    handshake("n2", server_trusts="n1.crt", dialer_trusts="n2.crt")
+    with pytest.raises(ssl.SSLCertVerificationError):  # a client on the peer port
+        handshake("root", server_trusts="n1.crt", dialer_trusts="ca.crt")
+
+
+@pytest.mark.needs("curl")
+def test_hosts_one_step_apart_connect_while_the_ca_is_replaced(practice_shell: Shell, tmp_path: Path) -> None:
+    """Open connections would hide a step that locks a host out, so this test makes new ones."""
+    record_steps = Command("copy_certificates() { cp -r certs step$((++step)); }; copy_certificates")
+    run_commands([record_steps, *procedure("Replace the CA")], practice_shell)
+
+    steps = sorted(tmp_path.glob("step*"))
+    assert len(steps) == 4
+    for pair in pairwise(steps):
+        for server, dialer in product(pair, repeat=2):
+            check_mutual_trust(server, dialer)
 
 
 @pytest.mark.needs("etcd", "etcdctl", "curl", "jq")
