@@ -48,6 +48,7 @@ class Authority:
         if key.public_key() != self._certificate.public_key():
             raise ValueError("the CA certificate and key do not match")
         self._key = key
+        self.expiry = self._certificate.not_valid_after_utc
 
     @classmethod
     def create(cls, name: str, now: float, days: int) -> Authority:
@@ -57,7 +58,7 @@ class Authority:
         builder = _unsigned_certificate(subject, subject, key, now, days, is_ca=True)
         return cls(_signed(builder, key, key))
 
-    def sign(self, name: str, hosts: Sequence[str], now: float, days: int) -> Pair:
+    def sign(self, name: str, hosts: Sequence[str], now: float, days: float) -> Pair:
         """Issue a certificate with the common name ``name``: a member's, or without ``hosts`` a client's.
 
         A member's is followed by that of the intermediate CA (``net.tls.directory``). That CA has a name of
@@ -113,7 +114,7 @@ def _unsigned_certificate(
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
     now: float,
-    days: int,
+    days: float,
     *,
     is_ca: bool,
 ) -> x509.CertificateBuilder:

@@ -19,6 +19,7 @@ from ..common import portable
 from .authority import Authority, Pair, to_pkcs12
 
 AUTHORITY_DAYS: Final = 3650
+_REPLACE_ADVICE: Final = 'follow the runbook "Replace the CA"'
 _LOCAL: Final = ("localhost", "127.0.0.1")
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]*")
 
@@ -49,14 +50,23 @@ def _export_for_browser(directory: Path, user: str) -> None:
     click.echo(f"{directory}/{user}.p12  import it into the browser with the password {password}")
 
 
-def _load_or_create_authority(directory: Path) -> Authority:
-    """Load the directory's CA, or create one if there is none."""
+def _load_or_create_authority(directory: Path, *, renew: bool) -> Authority:
+    """Load the directory's CA. If there is none, create one, except for a renewal."""
     certificate = directory / "ca.crt"
     key = directory / "ca.key"
     if certificate.exists() and key.exists():
-        return Authority(Pair(certificate.read_bytes(), key.read_bytes()))
+        authority = Authority(Pair(certificate.read_bytes(), key.read_bytes()))
+        if authority.expiry.timestamp() <= time.time():
+            raise ValueError(f"the CA {certificate} expired on {authority.expiry.date()}: {_REPLACE_ADVICE}")
+        return authority
     if certificate.exists():
         raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
+    if renew:
+        raise ValueError(
+            f"{certificate} is missing, and --renew needs the cluster's CA: set --out to the directory of its"
+            f" ca.crt and ca.key. If they are lost, {_REPLACE_ADVICE}"
+        )
+    directory.mkdir(parents=True, exist_ok=True)
     authority = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
     _write_pair(directory, "ca", authority.pair)
     click.echo(f"{certificate}  a new CA, which no existing cluster trusts")
@@ -70,8 +80,13 @@ def _issue(
     if (directory / f"{name}.crt").exists() and not renew:
         click.echo(f"{directory}/{name}.crt already exists; --renew replaces it")
         return
-    _write_pair(directory, name, authority.sign(name, hosts, time.time(), days))
-    click.echo(f"{directory}/{name}.crt  {', '.join(hosts) or 'a client'}, {days} days")
+    now = int(time.time())
+    valid_days = min(days, (authority.expiry.timestamp() - now) / 86400)
+    _write_pair(directory, name, authority.sign(name, hosts, now, valid_days))
+    validity = f"{int(valid_days)} days"
+    if valid_days < days:
+        validity += f", because the CA expires on {authority.expiry.date()}. Before then, {_REPLACE_ADVICE}"
+    click.echo(f"{directory}/{name}.crt  {', '.join(hosts) or 'a client'}, {validity}")
 
 
 def _check_name(text: str) -> str:
@@ -131,9 +146,9 @@ def _instructions(directory: Path, members: list[str], clients: list[str]) -> st
 @click.option("--out", "directory", default="certs", show_default=True, type=click.Path(path_type=Path),
               help="Output directory. An existing CA in it is reused.")  # fmt: skip
 @click.option("--days", default=365, show_default=True, type=click.IntRange(1, 36500),
-              help="Validity period in days.")  # fmt: skip
+              help="Validity period in days. It ends no later than that of the CA.")  # fmt: skip
 @click.option("--renew", is_flag=True,
-              help="Replace existing certificates; running members reload them automatically.")  # fmt: skip
+              help="Replace certificates, using the existing CA; running members reload them.")  # fmt: skip
 def certs(
     members: tuple[str, ...], clients: tuple[str, ...], browser: bool, directory: Path, days: int, renew: bool
 ) -> None:
@@ -149,8 +164,7 @@ def certs(
     if browser and not users:
         raise click.UsageError("--browser needs a --client, for example: --client alice --browser")
     try:
-        directory.mkdir(parents=True, exist_ok=True)
-        authority = _load_or_create_authority(directory)
+        authority = _load_or_create_authority(directory, renew=renew)
         for name, hosts in member_hosts:
             _issue(authority, directory, name, hosts, days, renew=renew)
         for user in users:

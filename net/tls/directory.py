@@ -56,7 +56,7 @@ def check_member(world: World, directory: str, name: str, urls: Sequence[str]) -
 
     hosts = dict.fromkeys(read_url(url).server_name for url in urls)
     files = _files(directory, name)
-    with _remedy(directory, name, "--member", f"{name}={','.join(hosts)}"):
+    with _remedy(world, directory, name, "--member", f"{name}={','.join(hosts)}"):
         certificate = _verify(world, files)
         _, *issuers = x509.load_pem_x509_certificates(read_file(world, files.cert_file))
         trusted = {issuer.subject.rfc4514_string() for issuer in issuers}
@@ -80,13 +80,13 @@ def client_tls(world: World, directory: str, name: str) -> ClientTls:
     with suppress(OSError):
         if _chain_length(world, files) > 1:  # renewed as a client's, it would lock the member out
             request = ("--member", f"{name}=HOST")
-    with _remedy(directory, name, *request):
+    with _remedy(world, directory, name, *request):
         _verify(world, files)
     return files
 
 
 def _default_name(world: World, directory: str) -> str:
-    with _remedy(directory, "NAME", "--client", "NAME"):
+    with _remedy(world, directory, "NAME", "--client", "NAME"):
         keys = [file for file in world.disk.list(directory) if file.endswith(".key") and file != "ca.key"]
         names = [key.removesuffix(".key") for key in keys]
         if not names:
@@ -117,13 +117,16 @@ def _verify(world: World, files: ClientTls) -> dict[str, Any]:
 
 
 @contextmanager
-def _remedy(directory: str, name: str, *request: str) -> Iterator[None]:
+def _remedy(world: World, directory: str, name: str, *request: str) -> Iterator[None]:
     """Turn an error into a ``TlsError`` with the command that issues the certificate ``name``."""
     try:
         yield
     except (OSError, ValueError) as problem:
         reason = getattr(problem, "verify_message", None) or getattr(problem, "strerror", None) or problem
-        command = shlex.join(["tercet", "certs", "--out", directory, *request, "--renew"])
+        command = shlex.join(["tercet", "certs", "--out", directory, *request])
+        with suppress(OSError):  # the directory may be unreadable
+            if world.disk.exists(f"{directory}/{name}.crt"):
+                command += " --renew"
         raise TlsError(
             f"cannot use {directory}/{name}.crt: {reason}. Run `{command}`. If the cluster has a CA already,"
             f" set --out to the directory of its ca.key, and copy ca.crt, {name}.crt and {name}.key here"

@@ -114,7 +114,9 @@ def stuck(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def issue_certificate(directory: Path, days: int) -> None:
-    arguments = ["certs", "--member=peer=127.0.0.1", f"--days={days}", "--renew", f"--out={directory}"]
+    arguments = ["certs", "--member=peer=127.0.0.1", f"--days={days}", f"--out={directory}"]
+    if (directory / "ca.crt").exists():
+        arguments.append("--renew")
     subprocess.run([*TERCET, *arguments], check=True, capture_output=True)
 
 

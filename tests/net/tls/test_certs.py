@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import pkcs12
 
 from tercet.net.real.world import real_world
+from tercet.net.tls.authority import Authority
 from tercet.net.tls.commands import certs
 from tercet.net.tls.expiry import expiry_samples
 from tercet.net.tls.settings import TlsSettings
@@ -73,8 +74,35 @@ def test_certificate_from_other_ca_is_rejected(tmp_path: Path) -> None:
 
 
 def test_new_ca_is_announced_only_when_it_is_created(tmp_path: Path) -> None:
-    assert "a new CA" in run(tmp_path, "--member", "n1=10.0.0.1", "--renew")
+    assert "a new CA" in run(tmp_path, "--member", "n1=10.0.0.1")
     assert "a new CA" not in run(tmp_path, "--member", "n1=10.0.0.1", "--renew")
+
+
+def write_authority(directory: Path, days_left: float) -> Authority:
+    authority = Authority.create("tercet", time.time() + (days_left - 3650) * 86400, 3650)
+    (directory / "ca.crt").write_bytes(authority.pair.certificate)
+    (directory / "ca.key").write_bytes(authority.pair.key)
+    return authority
+
+
+def test_renewal_without_a_ca_writes_nothing(tmp_path: Path) -> None:
+    assert "needs the cluster's CA" in run(tmp_path / "certs", "--client", "app", "--renew", status=1)
+    assert not (tmp_path / "certs").exists()
+
+
+@pytest.mark.parametrize("flags", [(), ("--renew",)])
+def test_expired_ca_signs_nothing(tmp_path: Path, flags: tuple[str, ...]) -> None:
+    write_authority(tmp_path, days_left=-1)
+    assert "ca.crt expired on" in run(tmp_path, "--client", "app", *flags, status=1)
+    assert not (tmp_path / "app.crt").exists()
+
+
+def test_expiring_ca_shortens_a_renewal(tmp_path: Path) -> None:
+    authority = write_authority(tmp_path, days_left=5.5)
+    assert ", 5 days, because the CA expires" in run(tmp_path, "--member", "n1=10.0.0.1", "--renew")
+    for certificate in x509.load_pem_x509_certificates((tmp_path / "n1.crt").read_bytes()):
+        assert certificate.not_valid_after_utc == authority.expiry
+    handshake((tmp_path, "n1"), (tmp_path, "n1"), "10.0.0.1")
 
 
 def test_existing_certificates_are_kept_without_renew(tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ def expire() -> None:
 
 def replace_authority() -> None:
     Path("certs/ca.crt").unlink()
-    issue("--client app --renew")
+    issue("--client other")
 
 
 def append_authority() -> None:
