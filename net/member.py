@@ -38,7 +38,7 @@ from .common.work import WorkReport, components_of
 from .config.member_config import MemberConfig
 from .connections.channel import Identity
 from .connections.dial import Dialer
-from .connections.listeners import Listeners, with_auto_certificates
+from .connections.listeners import Listeners, warn_if_unauthenticated, with_auto_certificates
 from .membership.auto_promote import AutoPromoter
 from .membership.bootstrap import AlreadyStarted, plan_start
 from .membership.discovery import join_discovery
@@ -694,6 +694,10 @@ class _Member:
             await self._lifecycle.publish_address()
         if self._config.auto_promote or self._config.peers:
             await self._promoter.become_voter()
+        # Only a member that has caught up knows whether clients must log in.
+        if self._config.peers and not self.node.machine.auth.enabled:
+            urls = (*self._config.listen_client_urls, *self._config.listen_client_http_urls)
+            warn_if_unauthenticated(self._world, "client", urls, self._config.client_tls)
         for listener in listeners.client:
             self._world.probe.log("info", "ready to serve client requests", address=listener.address)
         self._ready.set()

@@ -7,6 +7,7 @@ x-member: &member
   stop_grace_period: 15s
   environment:
     ETCD_AUTO_COMPACTION_RETENTION: 1h
+    ETCD_HOST_WHITELIST: localhost,127.0.0.1,n1,n2,n3  # against DNS rebinding; --peers rejects other origins
     ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}  # "existing" in .env after the first start
   healthcheck:
     test: ["CMD", "etcdctl", "endpoint", "health"]

@@ -460,7 +460,7 @@ _OTHER = (
         "false",
         "Tercet",
         _USED,
-        "Reject requests from web pages whose origin is not named in --cors; check Host on all ports.",
+        "Reject web origins that are not in --cors (default with --peers). If set, check Host on all ports.",
     ),
     Flag("enable-ui", _B, "false", "Tercet", _USED, "Serve the web console at /ui on the client port."),
     Flag("machine", _L, "", "Tercet", _USED, "Load a user state machine, FILE.py:CLASS; may be repeated."),

@@ -145,7 +145,8 @@ class MemberConfig:
     enable_ui: bool = False  # the console at /ui
     enable_v2: bool = False  # serve the v2 API
     cors: tuple[str, ...] = ("*",)  # allowed CORS origins
-    reject_cross_origin: bool = False  # 403 for other origins; Host is checked on all ports
+    reject_cross_origin: bool = False  # 403 for other origins
+    checks_host_on_all_ports: bool = False  # False: only on client ports, as in etcd
     host_whitelist: tuple[str, ...] = ("*",)  # allowed Host headers of plaintext HTTP requests
     proxy: ProxyMode = field(default_factory=ProxyMode)
     discovery: str = ""  # URL of the v2 discovery service

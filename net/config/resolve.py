@@ -152,6 +152,10 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
     peer_tls = _peer_tls(values)
     _check_tls(values, client_tls, peer_tls, warnings)
     config = replace(_configure(values, client_tls, peer_tls, warnings), peers=peers)
+    if "reject-cross-origin" in given:
+        config = replace(config, checks_host_on_all_ports=config.reject_cross_origin)
+    elif peers:  # a default must not fail the probes that reach the metrics port by an unlisted address
+        config = replace(config, reject_cross_origin=True)
     if not values.has_client_port:
         config = replace(config, listen_client_urls=(), advertise_client_urls=())
     if config.tls_dir:

@@ -7,6 +7,7 @@ each connection selects the protocol; plaintext-only ports skip this check.
 
 from __future__ import annotations
 
+import ipaddress
 import posixpath
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +20,7 @@ from ..tls.auto import with_certificate
 from ..tls.context import CLIENT_PORT_PROTOCOLS, ServerCredentials
 from ..tls.listener import TlsListener
 from ..tls.settings import TlsError, TlsSettings
-from ..world import Listener, World
+from ..world import CURRENT_WORLD, Listener, World
 from .connection_limits import ConnectionLimiter, divide_descriptors
 from .dial import listen
 
@@ -42,6 +43,28 @@ def with_auto_certificates(world: World, config: MemberConfig) -> MemberConfig:
 def _hosts(urls: Sequence[str]) -> list[str]:
     """Return the host of each URL, without the zone of an IPv6 address."""
     return [(urlsplit(url).hostname or "").partition("%")[0] for url in urls]
+
+
+def warn_if_unauthenticated(world: World, port_name: str, urls: Sequence[str], tls: TlsSettings) -> None:
+    """Log the listen URLs that other hosts can use without a certificate, except in a simulation."""
+    exposed = []
+    for url in urls:
+        address = read_url(url)
+        needs_certificate = address.secure and tls.wants_client_certificates
+        if not needs_certificate and not _is_local(address):
+            exposed.append(url)
+    if exposed and CURRENT_WORLD.get(None) is None:
+        world.probe.log(
+            "warn", f"the {port_name} port is unauthenticated: any host that reaches it controls all data",
+            urls=",".join(exposed), hint="run 'tercet certs', and set --tls-dir (tls= in Python)",
+        )  # fmt: skip
+
+
+def _is_local(address: Address) -> bool:
+    try:
+        return ipaddress.ip_address(address.host).is_loopback
+    except ValueError:
+        return bool(address.path) or address.host == "localhost"
 
 
 class Listeners:
@@ -86,6 +109,8 @@ class Listeners:
                     listeners.append(await self._bind(addresses, credentials))
         self._log_tls("client", config.client_tls)
         self._log_tls("peer", config.peer_tls)
+        if config.peers:
+            warn_if_unauthenticated(self._world, "peer", config.listen_peer_urls, config.peer_tls)
 
     def _log_tls(self, name: str, settings: TlsSettings) -> None:
         """Log the TLS settings of the client or peer ports in etcd's words, if there are any."""

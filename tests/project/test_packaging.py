@@ -54,11 +54,14 @@ def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
     assert "ETCD_DATA_DIR" in names
 
 
-def test_compose_members_compact() -> None:
+def test_compose_members_compact_and_reject_foreign_pages() -> None:
     """``tests/e2e/test_containers.py`` runs them, but ends before their first compaction."""
     for service in yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"].values():
         variables = service["environment"] | {"ETCD_INITIAL_CLUSTER_STATE": "new"}
-        assert parse(service["command"], variables).config.auto_compaction_retention == 3600.0
+        config = parse(service["command"], variables).config
+        assert config.auto_compaction_retention == 3600.0
+        assert config.reject_cross_origin
+        assert set(config.host_whitelist) == {"localhost", "127.0.0.1", *config.peers}
 
 
 def test_systemd_never_gives_up_on_a_member_and_boots_without_it() -> None:

@@ -85,7 +85,7 @@ def browser_flags(
     ``hosts`` are accepted in a Host header in addition to the loopback names. "*" allows all in both.
     """
     member_origins = [f"http://{host}:{plan.client_port}" for plan in plans for host in (HOST, "localhost")]
-    flags = [] if "*" in origins else ["--reject-cross-origin"]
+    flags = ["--reject-cross-origin=false"] if "*" in origins else ["--reject-cross-origin"]
     flags += ["--cors", ",".join([*member_origins, *origins])]
     flags += ["--host-whitelist", ",".join([HOST, "localhost", "::1", *hosts])]
     return flags

@@ -240,10 +240,9 @@ class _HttpConnection:
         """
         config = self._router.config
         host = request.headers.get("host", "")
-        if config.reject_cross_origin:
-            if not allowed_origin(config.cors, self._origin, host):
-                raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
-        elif self._router.gateway is None:  # etcd checks the Host on client ports only
+        if config.reject_cross_origin and not allowed_origin(config.cors, self._origin, host):
+            raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
+        if self._router.gateway is None and not config.checks_host_on_all_ports:
             return
         if not self._allows_host(host):
             self._world.probe.log(

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from tercet.net.config.command_line import parse
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler, make_metrics_handler
@@ -81,6 +82,25 @@ async def test_reject_cross_origin_executes_no_foreign_request(origin: str, acce
         await client.send("POST", "/v3/kv/range", b"{}", *([f"Origin: {origin}"] if origin else []))
         assert (await client.response())[0] == (200 if accepted else 403)
     assert bool(methods.seen) is accepted
+
+
+@pytest.mark.parametrize(("flags", "page_status", "probe_status"), [
+    ("", 200, 200),
+    ("--peers=default=db1", 403, 200),
+    ("--peers=default=db1 --reject-cross-origin=false", 200, 200),
+    ("--peers=default=db1 --reject-cross-origin", 403, 421),
+])  # fmt: skip
+async def test_peers_rejects_foreign_pages_but_no_probe(
+    flags: str, page_status: int, probe_status: int
+) -> None:
+    async with serving(parse(flags.split(), {}).config) as connect:
+        client = await connect()
+        await client.send("POST", "/v3/kv/range", b"{}", "Origin: http://c.d")
+        assert (await client.response())[0] == page_status
+    async with serving(parse([*flags.split(), "--host-whitelist=db1"], {}).config, metrics=True) as connect:
+        client = await connect()
+        await client.send("GET", "/metrics")
+        assert (await client.response())[0] == probe_status
 
 
 async def test_log_level_can_be_changed_at_runtime() -> None:
