@@ -26,6 +26,7 @@ from tercet.core.trace import Header
 from tercet.core.wire.peer import HelloReject
 
 from .background.apply_version import ApplyVersionMonitor
+from .background.certificate_check import CertificateCheck
 from .background.clock_check import ClockCheck
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
@@ -303,7 +304,7 @@ class _Member:
         "_services", "_v2", "_client_server", "_client_http", "_metrics_http", "_limiters", "_world.budget",
         "_world.request_memory", "_world.response_memory",
         "_compactor", "_corruption", "_versions", "_apply_version", "_clock_check", "_peer_http",
-        "_lifecycle",
+        "_lifecycle", "_certificates",
     )  # fmt: skip
     PENDING_WORK = ("_failed",)
     BACKGROUND_TASKS = ("_run_tasks",)
@@ -356,6 +357,7 @@ class _Member:
         )
         self._committer.attach(self.node)
 
+        self._certificates = CertificateCheck(world, config)
         self._parts = MemberParts(
             node=self.node,
             peer_calls=PeerCalls(world.probe, self.node, self._peers.call),
@@ -363,6 +365,7 @@ class _Member:
             committer=self._committer,
             recorder=recorder,
             database_size=self._committer.sizes,
+            warning=lambda: self._certificates.warning,
             flush=flusher.flush,
         )
         self._build_background_tasks(world, config, self.node, self._parts.peer_calls)
@@ -624,6 +627,9 @@ class _Member:
                 async with trio.open_nursery() as nursery:
                     self._start_components(nursery)
                     self._accept_peers_and_scrapes(nursery, listeners)
+                    if self._certificates.is_enabled:
+                        await self._certificates.check()  # before a client can query the health
+                        nursery.start_soon(self._certificates.run)
                     if self._config.initial_corrupt_check:
                         await self._corruption.check_at_start()
                     self._accept_clients(nursery, listeners)

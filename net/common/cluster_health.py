@@ -13,7 +13,7 @@ Learners never count. Members change one voter at a time, so there is no joint c
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
@@ -55,6 +55,8 @@ class Health:
         summary: A text for people. It names each voter with a problem, if the cluster has a leader.
         leader: The ID of the leader that a quorum follows; 0 if there is none.
         problems: For each voter's ID, why it does not count, such as "does not respond"; "" if it counts.
+        warnings: A sentence for each member whose certificate or CA expires soon or has expired. They also
+            end the summary, but do not affect the state.
     """
 
     state: State
@@ -62,6 +64,7 @@ class Health:
     summary: str
     leader: int
     problems: Mapping[int, str]
+    warnings: tuple[str, ...] = ()
 
     @property
     def accepts_writes(self) -> bool:
@@ -101,7 +104,10 @@ def assess(
             "Decide which history to keep, and stop the other members."
         )
         return Health(State.SPLIT, -1, summary, 0, dict.fromkeys(voters, "is in a split cluster"))
-    return _Assessment(names, voters, reports, stopped, advice).health()
+    assessment = _Assessment(names, voters, reports, stopped, advice)
+    health = assessment.health()
+    warnings = tuple(assessment.warnings)
+    return replace(health, summary=" ".join([health.summary, *warnings]), warnings=warnings)
 
 
 class _Assessment:
@@ -120,6 +126,11 @@ class _Assessment:
         self._stopped = stopped
         self._advice = advice
         by_member = {report.member_id: report for report in reports}
+        self.warnings = sorted(
+            f"{self._name(member)} {report.warning}."
+            for member, report in by_member.items()
+            if report.warning
+        )
         # An isolated member has an old membership and old alarms.
         self._newest = max(
             by_member.values(), key=lambda report: report.applied_index, default=MemberReport()

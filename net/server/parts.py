@@ -25,3 +25,5 @@ class MemberParts:
     database_size: Callable[[], tuple[int, int]]
     #: Writes the buffered responses of all client connections.
     flush: Callable[[], None]
+    #: Returns ``MemberReport.warning``.
+    warning: Callable[[], str]

@@ -73,6 +73,7 @@ class Reporter:
             alarms=[alarm.name for alarm in node.alarms],
             peers=[peer for peer in node.peer_ids() if node.connected_since(peer) is not None],
             problem=problem or "",
+            warning=self._parts.warning(),
             is_cluster_full=node.is_leader and fitness.is_cluster_full,
             silent=fitness.pace.silent(node.state),
             lagging=fitness.pace.lagging(node.state),

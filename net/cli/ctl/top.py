@@ -313,7 +313,7 @@ def _color(health: Health) -> str:
         return "red"
     # ``problems`` has an item for every voter. A single voter never tolerates a failure, and is shown green.
     has_no_reserve = not health.tolerated_failures and len(health.problems) > 1
-    return "yellow" if has_no_reserve or health.state is State.DEGRADED else "green"
+    return "yellow" if has_no_reserve or health.warnings or health.state is State.DEGRADED else "green"
 
 
 def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[MemberReport]:

@@ -105,3 +105,10 @@ def test_reports_without_connections_give_a_qualified_summary() -> None:
     assert health.summary == (
         "Healthy: 3 of 3 voters up; tolerates 1 failure. The connections between followers were not checked."
     )
+
+
+def test_warning_is_shown_for_a_learner_and_without_a_quorum() -> None:
+    warning = "has a certificate that expired"
+    health = health_of(report(1), report(2), report(3), report(4, warning=warning))
+    assert (health.state, health.warnings) == (State.HEALTHY, (f"n4 {warning}.",))
+    assert health_of(report(1, leader=0, warning=warning)).summary.endswith(f"n1 {warning}.")

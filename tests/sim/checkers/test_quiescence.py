@@ -275,7 +275,7 @@ def test_every_declared_background_task_starts() -> None:
             for name in getattr(owner, "BACKGROUND_TASKS", ("run",) if "run" in vars(type(owner)) else ())
             if name not in getattr(owner, "OPTIONAL_TASKS", ())
         }
-        disabled = {"ClockCheck.run", "Compactor.run", "CorruptionCheck._repeat"}
+        disabled = {"CertificateCheck.run", "ClockCheck.run", "Compactor.run", "CorruptionCheck._repeat"}
         assert declared - {TaskMethod(task).name for task in tasks_of(member)} == disabled | INLINE_TASKS
 
     after_boot(test)

@@ -379,7 +379,14 @@ class ServiceHarness:
         self.config = MemberConfig(name="n1", **options)
         member: Any = self.member  # it also stands in for the parts that these tests do not vary
         parts = MemberParts(
-            member, member, member, self.committer, member, lambda: member.database_size(), lambda: None
+            member,
+            member,
+            member,
+            self.committer,
+            member,
+            lambda: member.database_size(),
+            lambda: None,
+            warning=lambda: "",
         )
         self.services = Services(parts, world, self.config)
 

@@ -1,0 +1,106 @@
+"""A running member reports the end of its own certificates, in its log and in the cluster's health."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import pytest
+import trio
+
+import tercet
+from tercet.net.background.certificate_check import POLL_SECONDS, CertificateCheck
+from tercet.net.common.warning_limiter import INTERVAL_SECONDS
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.member import run_member
+from tercet.net.tls.authority import Authority, Pair
+from tercet.net.tls.settings import TlsSettings
+from tercet.net.world import World
+from tercet.sim.simulation import Simulation
+from tercet.sim.world.clock import EPOCH_NS
+
+DAY = 86400
+NOW = EPOCH_NS / 1e9
+SETTINGS = TlsSettings("/cert", "/key", trusted_ca_file="/ca")
+
+
+def install(world: World, pair: Pair, *trusted: Authority) -> None:
+    world.disk.write_atomic("/cert", pair.certificate)
+    world.disk.write_atomic("/key", pair.key)
+    world.disk.write_atomic("/ca", b"".join(authority.pair.certificate for authority in trusted))
+
+
+def authority_with(days_left: int) -> Authority:
+    return Authority.create("tercet", NOW + (days_left - 3650) * DAY, 3650)
+
+
+def run_on_host(simulation: Simulation, program: Callable[[World], Awaitable[None]]) -> None:
+    async def main() -> None:
+        await simulation.sim.start("host", program).done.wait()
+
+    simulation.run(main)
+    assert not simulation.sim.failures
+
+
+@pytest.mark.parametrize(
+    ("days", "days_left", "ca_days_left", "expected"),
+    [
+        (365, 31, 999, ""),
+        (365, 29, 999, "has a certificate that expires"),
+        (365, -1, 999, "has a certificate that expired"),
+        (1, 0.26, 999, ""),
+        (1, 0.24, 999, "has a certificate that expires"),
+        (365, 365, 29, "has a CA that expires"),
+        (1, 1, 29, "has a CA that expires"),
+        (365, 5, 5, "has a CA that expires"),
+    ],
+)
+def test_only_the_end_of_the_own_chain_is_reported(
+    days: int, days_left: float, ca_days_left: int, expected: str
+) -> None:
+    authority = authority_with(ca_days_left)
+    bundle = (authority_with(-9), authority, authority_with(3000))  # all have the same name
+    pair = authority.sign("n1", ["127.0.0.1"], NOW + (days_left - days) * DAY, days)
+
+    async def program(world: World) -> None:
+        install(world, pair, *bundle)
+        for settings, warning in ((SETTINGS, expected), (SETTINGS._replace(auto=True), "")):
+            check = CertificateCheck(world, MemberConfig(peer_tls=settings))
+            await check.check()
+            assert check.warning.partition(" on ")[0] == warning
+
+    run_on_host(Simulation(1, members=0), program)
+
+
+def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> None:
+    authority = authority_with(3650)
+    first = authority.sign("n1", ["127.0.0.1"], NOW, 365)
+    renewed = authority.sign("n1", ["127.0.0.1"], NOW + 337 * DAY, 365)
+    config = MemberConfig(name="n1", data_dir="/data", seed=1, wal_segment_bytes=65536, peer_tls=SETTINGS)
+    simulation = Simulation(1, members=0)
+
+    async def program(world: World) -> None:
+        async def health_after(days: int) -> tercet.Health:
+            simulation.sim.host("host").clock.jump(days * DAY * 10**9)
+            await world.clock.sleep(INTERVAL_SECONDS + 2 * POLL_SECONDS)  # beyond the log's rate limit
+            async with tercet.connect("127.0.0.1:2379") as db:
+                return await db.health()
+
+        install(world, first, authority)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(partial(run_member, world, config))
+            assert not (await health_after(days=334)).warnings
+            for days in (2, 1):
+                health = await health_after(days)
+                assert health.warnings == ("n1 has a certificate that expires on 2024-11-13 at 22:13 UTC.",)
+                assert health.summary.endswith(health.warnings)
+                assert health.state == "healthy"
+
+            world.disk.write_atomic("/cert", renewed.certificate[:100])
+            assert (await health_after(days=0)).state == "healthy"
+            install(world, renewed, authority)
+            assert not (await health_after(days=2)).warnings
+            nursery.cancel_scope.cancel()
+
+    run_on_host(simulation, program)
+    assert sum("certificate that expires" in text for _, _, text, _ in simulation.sim.host("host").lines) == 2
