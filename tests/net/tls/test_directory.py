@@ -157,7 +157,8 @@ async def test_start_with_peers_warns_of_unauthenticated_ports_beyond_loopback(
         listen_client_urls=f"{listen}:{client_port}",
         **flags,
     ):
-        assert re.findall(r"the (\w+) port is unauthenticated", caplog.text) == exposed
+        pass  # a thread writes the log, and the exit waits for it
+    assert re.findall(r"the (\w+) port is unauthenticated", caplog.text) == exposed
 
 
 def test_variable_secures_both_ports_of_a_standalone_member() -> None:
