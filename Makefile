@@ -18,9 +18,8 @@ WORKERS ?= 4
 # Seconds after which a test fails, including the setup of its fixtures.
 TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
-# `make fast` runs the quickest files of `make test`, until their seconds in tests/durations.json add up to this.
-# Those were recorded with four processes on two cores.
-FAST_SECONDS ?= 140
+# `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
+FAST_TESTS := tests/core tests/net/node tests/net/storage
 # The newest release, on which `make test-extended` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
@@ -30,7 +29,7 @@ NIGHTLY_MINUTES ?= 30
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
-	@echo "make fast           lint and the quickest tests of every package: Python only, under a minute"
+	@echo "make fast           lint, and test the core, the Raft node and storage: Python only, about a minute"
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
@@ -54,7 +53,7 @@ fast: WORKERS = 2  # these tests do not wait
 fast: $(VENV)/.dev-installed
 	$(BIN)/ruff check .
 	$(BIN)/python -m tests.support.project.style
-	$(BIN)/pytest -q -n $(WORKERS) --timeout $(TEST_TIMEOUT) --tier=basic --quickest=$(FAST_SECONDS) -m 'not needs' $(PYTEST_ARGS)
+	$(BIN)/pytest -q -n $(WORKERS) --timeout $(TEST_TIMEOUT) --tier=basic -m 'not needs' $(FAST_TESTS) $(PYTEST_ARGS)
 
 check: $(VENV)/.dev-installed
 	$(BIN)/ruff check .

@@ -43,12 +43,6 @@ hypothesis.settings.load_profile("tercet")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=[tier.value for tier in Tier], help="run only the tests of one tier")
-    parser.addoption(
-        "--quickest",
-        type=float,
-        metavar="SECONDS",
-        help="run only the quickest files of the basic tier, whose recorded durations add up to SECONDS",
-    )
     parser.addoption("--store-durations", action="store_true", help="update tests/durations.json")
     parser.addoption("--store-seeds", action="store_true", help="update tests/seeds.json")
     parser.addoption("--shuffle", type=int, metavar="SEED", help="run the tests in a random order")

@@ -59,19 +59,6 @@ def test_longest_file_starts_first_and_removed_files_are_forgotten(tests: Path) 
     assert stored["basic"]["tests/test_b.py"] < 99
 
 
-@pytest.mark.costly
-def test_quickest_files_fit_the_budget_and_include_new_files(tests: Path) -> None:
-    for name in ("quick", "medium", "new"):
-        (tests / f"test_{name}.py").write_text("def test_it(): pass\n")
-    for name in ("slow", "costly"):
-        (tests / f"test_{name}.py").write_text("raise RuntimeError('imported')\n")
-    basic = {"tests/test_slow.py": 3, "tests/test_quick.py": 1, "tests/test_medium.py": 2}
-    durations = {"basic": basic, "extended": {"tests/test_costly.py": 0, "tests/test_quick.py": 99}}
-    (tests / "durations.json").write_text(json.dumps(durations))
-    output = run(tests, "-v", "--quickest=5")
-    assert re.findall(r"test_(\w+)\.py::test_it PASSED", output) == ["medium", "new", "quick"], output
-
-
 MARKED_TESTS = """
 import pytest
 def test_plain(): pass

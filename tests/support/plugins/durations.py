@@ -1,4 +1,4 @@
-"""Recorded durations of test files, which start the longest files first and select those of ``make fast``.
+"""Recorded durations of test files, which start the longest files first.
 
 ``tests/durations.json`` has the seconds of each file in each tier. Outdated durations fail no test.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 
@@ -27,36 +26,14 @@ def _file_of(nodeid: str) -> str:
     return nodeid.partition("::")[0]
 
 
-def _slower_files(table: Table, budget_seconds: float) -> set[str]:
-    """Return the recorded files, except the quickest of the basic tier that together fit the budget."""
-    files = {file for seconds_by_file in table.values() for file in seconds_by_file}
-    basic = table.get(Tier.BASIC, {})
-    total_seconds = 0.0
-    for file in sorted(basic, key=basic.__getitem__):
-        total_seconds += basic[file]
-        if total_seconds > budget_seconds:
-            break
-        files.remove(file)
-    return files
-
-
 class Durations:
-    """The plugin that orders the files for pytest-xdist, and implements ``--quickest`` and the recording."""
+    """The plugin that orders the files for pytest-xdist, and records their durations."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
         self._is_worker = hasattr(config, "workerinput")
         self._stored: Table = json.loads(FILE.read_text())
         self._measured: Table = defaultdict(lambda: defaultdict(float))
-        #: The files that ``--quickest`` excludes. A new file has no duration yet, so it runs.
-        self._ignored: set[Path] = set()
-        budget_seconds = config.getoption("--quickest")
-        if budget_seconds is not None:
-            self._ignored = {config.rootpath / file for file in _slower_files(self._stored, budget_seconds)}
-
-    def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
-        """Do not even import the slower files. None leaves the decision to pytest."""
-        return True if collection_path in self._ignored else None
 
     @pytest.hookimpl(trylast=True)  # after pytest has ordered the tests of a file by their fixtures
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
