@@ -48,6 +48,7 @@ def without_times(text: str) -> str:
 
 
 @needs_postgresql
+@pytest.mark.nightly
 def test_default_search_finds_the_double_charge(directory: Path) -> None:
     output = run_step(directory, 0, DEFAULT_EXAMPLES)
     assert "assert [500, 500] == [500]" in output, output

@@ -173,7 +173,7 @@ def test_proxy_client_certificate_must_have_no_common_name(tmp_path: Path) -> No
     assert "cert has non empty Common Name (somebody)" in log.read_text()
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_proxy_supports_tls_to_clients_and_members(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server, nameless = authority.sign("server", hosts=[HOST]), authority.sign("")
@@ -189,7 +189,7 @@ def test_proxy_supports_tls_to_clients_and_members(tmp_path: Path) -> None:
         assert etcdctl(f"https://{address}", *tls, "get", "k", "--print-value-only") == "v\n"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_proxy_syncs_endpoints_orders_reads_and_logs_messages(tmp_path: Path) -> None:
     flags = (
         "--endpoints-auto-sync-interval=100ms", "--experimental-serializable-ordering=true",

@@ -151,7 +151,7 @@ class Workload:
             thread.join(TIMEOUT)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_no_write_or_event_is_lost_when_a_member_is_killed(cluster: Cluster) -> None:
     workload = Workload(cluster)
     for _ in range(2):

@@ -16,8 +16,8 @@ GROUPS = (
     "m3_lease", "m3_quota", "m3_spelling", "c3_snapshot", "c3_downgrade",
 )  # fmt: skip
 
-#: Other groups have the same commands and flags.
-NIGHTLY_GROUPS = {"c3_watch", "c3_lease", "m3_mutual", "m3_quota"}
+#: tercetctl is frozen, so CI compares only keys, and the commands of the runbooks.
+GROUPS_IN_CI = {"m3_kv", "m3_cluster", "c3_snapshot"}
 
 pytestmark = pytest.mark.needs("etcd37")
 
@@ -34,7 +34,7 @@ def recorded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     return directory
 
 
-@pytest.mark.parametrize("group", nightly_except(GROUPS, set(GROUPS) - NIGHTLY_GROUPS))
+@pytest.mark.parametrize("group", nightly_except(GROUPS, GROUPS_IN_CI))
 def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
     different = differences(recorded, group)
     if group == "c3_misc":  # etcdctl waits forever for a member that is down, but every wait of a backup ends

@@ -17,6 +17,7 @@ from tercet.sim.host_os.fs.paths import current_file_system
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.world.journal import MODELS, Model
 
+from tests.support.plugins.tiers import nightly_except
 from tests.support.sim.host_os.programs import run
 
 ROUNDS = 100
@@ -164,7 +165,9 @@ CASES: dict[Callable[[], None], tuple[set[str], set[str]]] = {
 
 @pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
-@pytest.mark.parametrize("program", CASES, ids=lambda program: program.__name__)
+@pytest.mark.parametrize(
+    "program", nightly_except(CASES, list(CASES)[:3]), ids=lambda program: program.__name__
+)
 def test_power_cut_leaves_exactly_the_states_of_its_model(program: Callable[[], None], model: Model) -> None:
     common, only_posix = CASES[program]
     assert outcomes(model, program) == (common if model == "common" else common | only_posix)
@@ -184,7 +187,7 @@ def test_mode_is_durable_only_after_fsync(model: Model) -> None:
     assert outcomes(model, change_and_sync, mode) == {0o600}
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("model", MODELS)
 def test_power_cut_after_random_calls_leaves_a_tree_with_every_file_that_was_never_removed(
     model: Model,

@@ -100,7 +100,7 @@ def test_only_an_address_from_a_lookup_becomes_stale() -> None:
     SimulatedWorld(1).run(test)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("keeps_address", [False, True])
 def test_default_faults_expose_a_program_that_keeps_a_resolved_address(keeps_address: bool) -> None:
     def request(known: dict[str, str]) -> bool:

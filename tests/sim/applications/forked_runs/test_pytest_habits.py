@@ -11,6 +11,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.costly
 
 CONFTEST = '''
@@ -205,7 +207,7 @@ class Verdict(NamedTuple):
     text: str
 
 
-@pytest.fixture(scope="module", params=["in process", "forked"])
+@pytest.fixture(scope="module", params=["in process", nightly("forked")])
 def mode(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -48,6 +48,20 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="the simulator follows Linux"),
 ]
 
+#: The simulation of unmodified programs is frozen, so CI runs a sample of each file.
+PROGRAMS_IN_CI = {
+    "imports.circular_import",
+    "imports.flask_finds_its_application",
+    "libraries.library_of_an_extension_module",
+    "lifetime.order_of_exit",
+    "limits.hashes_of_strings",
+    "limits.settings_of_the_interpreter_are_not_shared",
+    "processes.fork",
+    "processes.statuses_of_children",
+    "startup.console_script",
+    "startup.module",
+    "warnings.shown_once_in_each_process",
+}
 REFERENCE = Path(__file__).parents[4] / "docs" / "reference" / "simulated-hosts.md"
 #: The lines of a traceback, other than its exceptions. Programs print the frames that matter to them.
 TRACEBACK_FRAMES = re.compile(r"^(Traceback \(most recent call last\):|  .*)\n", re.MULTILINE)
@@ -91,10 +105,13 @@ PROGRAMS = load_programs()
 
 
 def case(name: str) -> Any:
-    """Return a program's name as a test parameter, with the compiler that the program needs."""
-    if PROGRAMS[name].build is None:
-        return name
-    return pytest.param(name, marks=pytest.mark.needs("cc"))
+    """Return a program's name as a test parameter, with its tier and the compiler that it needs."""
+    marks = []
+    if PROGRAMS[name].build is not None:
+        marks.append(pytest.mark.needs("cc"))
+    if name not in PROGRAMS_IN_CI and not name.startswith("new_python."):
+        marks.append(pytest.mark.nightly)
+    return pytest.param(name, marks=marks)
 
 
 def install(program: Program, directory: Path) -> Path:
