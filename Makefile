@@ -20,11 +20,11 @@ TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
 FAST_TESTS := tests/core tests/net/node tests/net/storage
-# The newest release, on which `make test-extended` checks what differs between releases, such as asyncio's cancellation.
+# The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast check unit test test-extended nightly docs dist clean
+.PHONY: help install cluster fast check unit test test-extended test-packages lint-scripts coverage nightly docs dist clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -33,7 +33,9 @@ help:
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
-	@echo "make test-extended  the rest of CI: costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
+	@echo "make test-extended  costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
+	@echo "make test-packages  published packages in the simulator, and the newest Python and Hypothesis"
+	@echo "make lint-scripts   lint the pages' JavaScript and the GitHub workflow; CI runs this and the three test targets"
 	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, Kubernetes, the upstream suites and the soak; takes hours"
 	@echo "make docs           build the documentation site into build/site; PYODIDE=1 adds the lessons' what-if branches, and needs npm"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
@@ -69,12 +71,15 @@ unit: $(VENV)/.dev-installed
 test:
 	@$(MAKE) --no-print-directory -j 3 basic-tests quiet-checks
 
-# None of the last four suites keeps two cores busy.
 test-extended: software
-	$(BIN)/python -m tests.tools lint-scripts
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=extended $(PYTEST_ARGS)
+
+# Each suite installs its own packages. None keeps two cores busy.
+test-packages: bytecode debian
 	@$(MAKE) --no-print-directory -j 2 --output-sync tool-simulate-packages tool-simulate-drivers tool-test-newest-python \
 		tool-test-newest-hypothesis PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
+
+lint-scripts: tool-lint-scripts
 
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
@@ -115,6 +120,6 @@ new-seeds: $(VENV)/.run-installed
 TOOL_OPTIONS = $(PYTEST_ARGS)
 tool-simulate-packages: TOOL_OPTIONS = $(PACKAGE_OPTIONS) $(PYTEST_ARGS)
 tool-zoo: TOOL_OPTIONS = --jobs 2
-tool-statefulset tool-upstream tool-soak: TOOL_OPTIONS =
+tool-lint-scripts tool-statefulset tool-upstream tool-soak: TOOL_OPTIONS =
 tool-%: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.tools $* $(TOOL_OPTIONS)

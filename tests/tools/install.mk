@@ -21,6 +21,8 @@ ETCD_37 := 3.7.5
 KUBERNETES := 1.34.3
 # The formatter and linter of the pages' scripts.
 BIOME := 2.6.12
+# The linter of the GitHub workflow.
+ACTIONLINT := 1.7.12
 # The newest release that pyproject.toml allows. constraints.txt can lag behind, because seeded tests depend on its draws.
 NEWEST_HYPOTHESIS := 6.179.0
 # The tests that run published packages in the simulator.
@@ -125,6 +127,11 @@ $(TOOLS)/patroni/.installed:
 $(TOOLS)/node/.installed:
 	@if command -v npm >/dev/null; then \
 		mkdir -p $(TOOLS)/node && npm install --silent --no-audit --no-fund --prefix $(TOOLS)/node etcd3@1.1.2 && touch $@; \
+	fi
+
+$(TOOLS)/actionlint/.installed:
+	@if command -v micromamba >/dev/null; then \
+		micromamba create --quiet --yes --prefix $(abspath $(@D)) --channel conda-forge actionlint=$(ACTIONLINT) && touch $@; \
 	fi
 
 $(TOOLS)/biome/.installed:

@@ -266,10 +266,12 @@ def install(names: tuple[str, ...]) -> None:
 @chores.command()
 @click.option("--fix", is_flag=True, help="Format the scripts, and apply safe fixes.")
 def lint_scripts(fix: bool) -> None:
-    """Check the pages' JavaScript with Biome. Needs npm."""
+    """Check the pages' JavaScript and the GitHub workflow. Needs npm and micromamba."""
     if _install_or_skip(".tools/biome", "npm"):
         options = ("check", "--write") if fix else ("ci", "--error-on-warnings")
         run(".tools/biome/node_modules/.bin/biome", *options)
+    if _install_or_skip(".tools/actionlint", "micromamba"):
+        run(".tools/actionlint/bin/actionlint", ".github/workflows/ci.yml")
 
 
 @chores.command()
