@@ -36,6 +36,7 @@ help:
 	@echo "make test-extended  costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
 	@echo "make test-packages  published packages in the simulator, and the newest Python and Hypothesis"
 	@echo "make lint-scripts   lint the pages' JavaScript and the GitHub workflow; CI runs this and the three test targets"
+	@echo "make coverage       report the branches that the basic tests take, by package; select with PYTEST_ARGS"
 	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, Kubernetes, the upstream suites and the soak; takes hours"
 	@echo "make docs           build the documentation site into build/site; PYODIDE=1 adds the lessons' what-if branches, and needs npm"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
@@ -80,6 +81,9 @@ test-packages: bytecode debian
 		tool-test-newest-hypothesis PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
 
 lint-scripts: tool-lint-scripts
+
+coverage: bytecode debian-basic
+	$(BIN)/python -m tests.tools test-coverage $(PYTEST_OPTIONS) --tier=basic $(PYTEST_ARGS)
 
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:

@@ -33,6 +33,7 @@ _SEARCHES: Final = {
     "stories": ("zoo.grading:stories", "Grade the stories of planted bugs."),
     "coverage": ("branch_coverage:main", "Report the branches that the default campaign reaches."),
     "mutate": ("mutate.command:main", "Report the changes to one statement that fail no test."),
+    "test-coverage": ("suite_coverage:main", "Report the branches that tests take, as `make coverage` does."),
     "lab-matrix": ("lab_matrix:main", "Run the lab on known mistakes and correct solutions."),
     "lab-mutants": ("lab_mutants:main", "Run the lab on every mutant of its solutions."),
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import json
+import os
 import re
 import signal
 import socket
@@ -15,6 +16,7 @@ import urllib.error
 import urllib.request
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -192,6 +194,10 @@ class Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if "COVERAGE_PROCESS_CONFIG" in os.environ:  # a killed member would not save its measurement
+            for member in filter(Member.running, self.members):
+                with suppress(subprocess.TimeoutExpired):
+                    member.stop()
         self.kill_all()
 
     def kill_all(self) -> None:

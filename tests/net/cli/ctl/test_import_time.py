@@ -26,7 +26,7 @@ NOWHERE = ("--endpoints=127.0.0.1:1", "--command-timeout=10ms")
     ["get k", "put k v", "del k", "lease grant 5", "user list", "role get r", "member list", "version"],
 )
 def test_single_call_command_avoids_heavy_imports(words: str) -> None:
-    environment = {key: value for key, value in os.environ.items() if key != "COVERAGE_PROCESS_START"}
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("COVERAGE_")}
     command = [sys.executable, "-c", IMPORTS, *NOWHERE, *words.split()]
     done = subprocess.run(command, capture_output=True, text=True, env=environment)
     assert done.returncode == 0, done.stderr
