@@ -75,6 +75,7 @@ from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
+from .storage.space_alarm import SpaceAlarmMonitor
 from .telemetry.advising_probe import with_complete_advice
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
@@ -302,7 +303,7 @@ class _Member:
     COMPONENTS = (
         "node", "_committer", "_snapshots", "_peers", "_peer_server", "_parts.peer_calls", "_promoter",
         "_services", "_v2", "_client_server", "_client_http", "_metrics_http", "_limiters", "_world.budget",
-        "_world.request_memory", "_world.response_memory",
+        "_world.request_memory", "_world.response_memory", "_space_alarm",
         "_compactor", "_corruption", "_versions", "_apply_version", "_clock_check", "_peer_http",
         "_lifecycle", "_certificates",
     )  # fmt: skip
@@ -372,6 +373,8 @@ class _Member:
         self._services = Services(self._parts, world, config)
         health = self._services.health_monitor
         self._lifecycle = Lifecycle(world, config, self._parts, self._peers, health, self._is_removal_final)
+        compact = self._compactor.compact if config.compacts_near_quota else None
+        self._space_alarm = SpaceAlarmMonitor(world, self.node, self._services.quota, compact)
         self._build_peer_server(world, config, self.node, identity)
         self._build_client_servers(world, config, self.node, flusher)
         self._subscribe(world, self.node, self._peers)
@@ -655,6 +658,8 @@ class _Member:
             nursery.start_soon(
                 self._compactor.run_near_quota, quota_bytes, lambda: self._committer.backend.size_in_use()
             )
+        if self._services.quota.auto_disarm:
+            nursery.start_soon(self._space_alarm.run)
         nursery.start_soon(self._corruption.run)
         nursery.start_soon(self._snapshots.run)
         nursery.start_soon(self._peers.run)
@@ -704,6 +709,8 @@ class _Member:
         if self._config.peers and not self.node.machine.auth.enabled:
             urls = (*self._config.listen_client_urls, *self._config.listen_client_http_urls)
             warn_if_unauthenticated(self._world, "client", urls, self._config.client_tls)
+        # After a restart with a larger quota, a program whose first write fails might exit before any poll.
+        await self._space_alarm.disarm_if_room()
         for listener in listeners.client:
             self._world.probe.log("info", "ready to serve client requests", address=listener.address)
         self._ready.set()

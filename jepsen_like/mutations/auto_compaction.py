@@ -10,7 +10,7 @@ from tercet.net.client.rpc.watch import Watch
 
 from .mutation import Mutation, replaced
 
-_compact = Compactor._compact
+_compact = Compactor.compact
 _raise_cancelled = Watch._raise_cancelled
 
 
@@ -19,7 +19,7 @@ async def _compact_to_the_newest(self: Compactor, revision: int) -> bool:
 
 
 def _auto_compaction_ignores_retention() -> AbstractContextManager[None]:
-    return replaced(Compactor, "_compact", _compact_to_the_newest)
+    return replaced(Compactor, "compact", _compact_to_the_newest)
 
 
 def _resume_after_compaction(self: Watch, response: rpc.WatchResponse) -> None:

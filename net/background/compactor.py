@@ -95,7 +95,7 @@ class Compactor:
                 sampled_revision = node.machine.revision
                 lowest_size = size
             if node.is_leader and size > quota_bytes / 2 and expired_revision > node.machine.store.compacted:
-                await self._compact(expired_revision)
+                await self.compact(expired_revision)
 
     async def _by_revision(self) -> None:
         """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""
@@ -110,7 +110,7 @@ class Compactor:
             has_new_history = revision > 0 and revision != compacted_revision
             if not has_new_history or not self._node.is_leader:
                 continue
-            is_compacted = await self._compact(revision)
+            is_compacted = await self.compact(revision)
             if is_compacted:
                 compacted_revision = revision
 
@@ -130,13 +130,13 @@ class Compactor:
                 continue
             if not self._node.is_leader or clock.monotonic() < next_compaction_at:
                 continue
-            is_compacted = await self._compact(revision)
+            is_compacted = await self.compact(revision)
             if is_compacted:
                 # Half a step of tolerance, or the duration of this compaction would delay the next by a step.
                 next_compaction_at = clock.monotonic() + interval - step / 2
                 compacted_revision = revision
 
-    async def _compact(self, revision: int) -> bool:
+    async def compact(self, revision: int) -> bool:
         """Propose a compaction. Return whether the store is now compacted at least to ``revision``."""
         log = self._world.probe.log
         request = rpc.CompactionRequest(revision=revision).SerializeToString()

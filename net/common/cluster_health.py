@@ -159,6 +159,11 @@ class _Assessment:
             state = State.ALARM
             tolerated = -1
             headline = f"Writes are blocked by alarm {alarms}: fix the cause and disarm it."
+            if alarms == "NOSPACE":
+                headline = (
+                    "Writes are blocked by alarm NOSPACE: delete data and compact, or raise the quota. "
+                    "No task can start until then. With etcd's flags, also disarm the alarm."
+                )
         elif leader_report.is_cluster_full:
             state = State.NO_SPACE
             tolerated = -1

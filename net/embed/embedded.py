@@ -236,7 +236,7 @@ def _create_member(
     """Parse the flags and create the member without starting it. ``world`` None: the real host."""
     args = _command_line(flags)
     startup = parse(args, {})
-    config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)))
+    config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)), auto_disarm=True)
     if _flag_text(flags.get("listen_client_urls")) == "":  # on a command line, this selects the default
         config = replace(config, listen_client_urls=(), advertise_client_urls=())
     if _flag_text(flags.get("listen_peer_urls")) == "":

@@ -383,7 +383,11 @@ class Committer:
 
     def reclaimable_bytes(self) -> int:
         """Estimate the bytes that ``defragment`` would free: the free pages and the obsolete records."""
-        return self.backend.size() - self.backend.size_in_use() + self._chunks.obsolete_bytes
+        return self.backend.size() - self.backend.size_in_use() + self.obsolete_bytes()
+
+    def obsolete_bytes(self) -> int:
+        """Estimate the bytes of the obsolete records, which count as in use."""
+        return self._chunks.obsolete_bytes
 
     def is_compacting(self) -> bool:
         """Return whether a compaction still has records to drop or chunks to clean."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from ..world import World
 from .committer import Committer
+from .quota import Quota
 
 #: A defragmentation needs at least this many reclaimable bytes, and at least this share of the file.
 _RECLAIMABLE_BYTES_MIN: Final = 16 << 20
@@ -34,9 +35,10 @@ class DefragSchedule:
         is_enabled: If False, none is ever due.
     """
 
-    def __init__(self, world: World, committer: Committer, *, is_enabled: bool) -> None:
+    def __init__(self, world: World, committer: Committer, quota: Quota, *, is_enabled: bool) -> None:
         self._world = world  # for the clock and the random delay
         self._committer = committer  # owns the backend
+        self._quota = quota
         self._is_enabled = is_enabled  # ``--auto-defrag``
         self._paused_until = 0.0  # no automatic defragmentation starts before this monotonic time
         self._is_waiting = False  # the limits were reached, and the defragmentation is still worthwhile
@@ -81,9 +83,17 @@ class DefragSchedule:
         self.due = None
 
     def _is_worthwhile(self) -> bool:
-        """Return whether enough of the file is reclaimable, both in bytes and as a share."""
+        """Return whether enough of the file is reclaimable, in bytes and as a share, or to end an alarm."""
         if not self._is_enabled:
             return False
+        # After scattered deletions, obsolete records can fill the quota without reaching the limits below.
+        quota = self._quota
+        if (
+            quota.has_alarm()
+            and not quota.can_disarm()
+            and quota.can_disarm(self._committer.obsolete_bytes())
+        ):
+            return True
         reclaimable = self._committer.reclaimable_bytes()
         if self._is_waiting:
             reclaimable *= _WAITING_DIVISOR

@@ -5,6 +5,9 @@ alarm. All members then reject growth until an operator frees space and disarms 
 estimated as in etcd. Unlike in etcd, free pages do not count: the size is the bytes in use at the last commit
 plus the cost of requests admitted since. Far below the limit, no accounting is done.
 
+A member that disarms its alarm by itself (``space_alarm``) raises none while it has the room
+to disarm it. Otherwise each retry of one oversized request would stop all writes again.
+
 While no quorum has disk space (``net.node.fitness``), members reject the same requests, but raise no alarm.
 
 The v2 API has its own users and no alarms. Its writes stop at a share of the quota and raise no alarm, so a
@@ -28,6 +31,8 @@ from tercet.net.node.node import Node
 DEFAULT_QUOTA_BYTES: Final = 2 << 30
 #: Estimated cost of a lease in bytes.
 LEASE_COST: Final = 320
+#: The share of its quota that must be free before a member disarms an alarm by itself.
+FREE_PERCENT: Final = 10
 _RECORD_COST: Final = 256  # overhead in addition to key and value
 _V2_SHARE: Final = 0.75
 _NEAR_LIMIT_BYTES: Final = 512 << 20  # more than can be admitted between two commits
@@ -40,6 +45,7 @@ class Quota:
         database_size: Returns the bytes on disk and the bytes in use.
         limit: Quota in bytes. 0 means etcd's default of 2 GiB; a negative value disables the quota.
         file_room: Returns the bytes by which the file may still grow, whatever part of it is in use.
+        auto_disarm: Whether the member disarms its alarm by itself.
 
     ``near_limit`` is true when the size is close enough to the limit that requests must go through
     ``reject_if_full``.
@@ -51,11 +57,14 @@ class Quota:
         database_size: Callable[[], tuple[int, int]],
         limit: int,
         file_room: Callable[[], float] = lambda: inf,
+        *,
+        auto_disarm: bool = False,
     ) -> None:
         """Start from the current size of the backend."""
         self._database_size = database_size
         self._file_room = file_room
         self._member = member
+        self.auto_disarm = auto_disarm
         self.limit = limit or DEFAULT_QUOTA_BYTES
         self._admitted_bytes = 0  # bytes since the last commit
         self._previously_admitted_bytes = 0  # before the last commit ended, which may not include them
@@ -74,6 +83,10 @@ class Quota:
     def has_alarm(self) -> bool:
         """Return whether any member's NOSPACE alarm is active, as of the last applied entry."""
         return any(alarm.kind == rpc.NOSPACE for alarm in self._member.machine.alarms)
+
+    def can_disarm(self, freed_bytes: int = 0) -> bool:
+        """Return whether this member would disarm its alarm by itself, with ``freed_bytes`` more room."""
+        return self.auto_disarm and 100 * (self.room() + freed_bytes) >= FREE_PERCENT * self.limit
 
     def _counted_bytes(self) -> float:
         """Return the committed bytes that count toward the limit."""
@@ -97,9 +110,9 @@ class Quota:
         return True
 
     def raise_alarm(self, then: Callable[[], None]) -> None:
-        """Raise this member's NOSPACE alarm unless it is active, and call ``then`` afterwards."""
+        """Raise this member's NOSPACE alarm unless it is active or needless, and call ``then`` afterwards."""
         member = self._member
-        if Alarm(member.member_id, rpc.NOSPACE) in member.machine.alarms:
+        if Alarm(member.member_id, rpc.NOSPACE) in member.machine.alarms or self.can_disarm():
             then()
         else:
             alarm = rpc.AlarmRequest(

@@ -106,7 +106,13 @@ class Services:
         self.console = Console(
             world, parts, config, authenticator, self.health_monitor, self.request_recorder
         )
-        self.quota = Quota(node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room)
+        self.quota = Quota(
+            node,
+            parts.database_size,
+            config.quota_backend_bytes,
+            parts.committer.file_room,
+            auto_disarm=config.auto_disarm or bool(config.peers),
+        )
         self.read_scheduler = ReadScheduler(
             WorkBudget(world.clock.monotonic), self._responses.fail, world.response_memory, parts.flush
         )
@@ -149,7 +155,7 @@ class Services:
         self._machine_events = MachineEventService(world.clock, node, machine_names)
         self._table_keys = TableKeyService(world, node)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
-        self._maintenance = MaintenanceService(world, parts, config, on_defragment)
+        self._maintenance = MaintenanceService(world, parts, config, self.quota, on_defragment)
 
     def _register_methods(self, parts: MemberParts, world: World, config: MemberConfig) -> Dispatcher:
         """Create the remaining services, and return a dispatcher with the methods of all services."""

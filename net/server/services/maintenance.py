@@ -27,7 +27,7 @@ from tercet.net.server.parts import MemberParts
 from ...config.member_config import MemberConfig
 from ...storage.defrag_schedule import DefragSchedule
 from ...storage.defrag_turns import DefragTurns
-from ...storage.quota import DEFAULT_QUOTA_BYTES
+from ...storage.quota import DEFAULT_QUOTA_BYTES, Quota
 from ...world import World
 from .caller import Caller, Reply
 from .declare import Access, unary
@@ -47,7 +47,12 @@ class MaintenanceService:
     PENDING_WORK = ("_defragmented",)
 
     def __init__(
-        self, world: World, parts: MemberParts, config: MemberConfig, on_defragment: Callable[[bool], None]
+        self,
+        world: World,
+        parts: MemberParts,
+        config: MemberConfig,
+        quota: Quota,
+        on_defragment: Callable[[bool], None],
     ) -> None:
         """Create the service, and update the schedule of defragmentations after each backend commit.
 
@@ -62,7 +67,7 @@ class MaintenanceService:
         self._on_defragment = on_defragment
         self._defragmented: Future[None] | None = None  # the calls that the next defragmentation serves
         self._waker = Waker()  # wakes ``run``
-        self._schedule = DefragSchedule(world, parts.committer, is_enabled=config.auto_defrag)
+        self._schedule = DefragSchedule(world, parts.committer, quota, is_enabled=config.auto_defrag)
         self._turns = DefragTurns(world.clock, parts.node, parts.peer_calls, self._schedule)
         self._turn_request_scope = trio.CancelScope()  # of the latest request for a turn
         parts.committer.on_commit.append(self._update_schedule)

@@ -33,7 +33,7 @@ def _sample_taken(log: DecisionLog, samples: _Samples) -> Description:
     log.memory["samples",] = _ages(log, samples)
 
 
-@_COMPACTION.describes(Compactor, "_compact")
+@_COMPACTION.describes(Compactor, "compact")
 def _auto_compaction(log: DecisionLog, compactor: Compactor, revision: int) -> None:
     log.add(
         "auto compaction ({}, retention {}) proposes revision {} at revision {}; its samples: {}",

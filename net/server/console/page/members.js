@@ -12,7 +12,7 @@ import { session } from "./session.js";
 const ALARMS = {
   NOSPACE:
     "This member's database exceeds its quota or nearly fills its disk, so the cluster rejects writes. " +
-    "Delete keys, compact, and then disarm the alarm.",
+    "Delete keys and compact, or raise the quota. With etcd's flags, also disarm the alarm.",
   CORRUPT:
     "This member's data differs from its peers', so the cluster rejects writes. " +
     "Replace this member, then disarm the alarm.",

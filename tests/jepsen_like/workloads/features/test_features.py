@@ -212,7 +212,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "machine-lifecycle": lambda patch: patch.setattr(StampedCodec, "is_current", lambda *_: True),
     "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
-    "auto-compaction": lambda patch: patch.setattr(Compactor, "_compact", do_nothing),
+    "auto-compaction": lambda patch: patch.setattr(Compactor, "compact", do_nothing),
     "permissions": _look_at_first_keys,
     "queues": lambda patch: patch.setattr(
         LockHandle, "is_held", lambda held: Compare.version(held.key, "=", 0)
@@ -399,12 +399,12 @@ def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anom
 
 @pytest.mark.nightly
 def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.MonkeyPatch, scan: Scan) -> None:
-    compact = Compactor._compact
+    compact = Compactor.compact
 
     async def compact_all(compactor: Compactor, _: int) -> bool:
         return await compact(compactor, compactor._node.machine.revision)
 
-    monkeypatch.setattr(Compactor, "_compact", compact_all)
+    monkeypatch.setattr(Compactor, "compact", compact_all)
     outcomes = (run_workload("auto-compaction", 6.0, seed)[0] for seed in scan(range(3, 13)))
     assert any("must be retained" in one.reason for one in outcomes)
 

@@ -51,7 +51,9 @@ def test_top_shows_leader_lagging_and_unreachable_members() -> None:
 def test_top_shows_alarm_in_summary_and_on_its_member() -> None:
     full = status(5000, ("memberID:2 alarm:NOSPACE ",))  # every member reports every alarm
     assert shown(ClusterStatus((member(1), member(2)), {1: full, 2: full})) == [
-        "Writes are blocked by alarm NOSPACE: fix the cause and disarm it.",
+        "Writes are blocked by alarm NOSPACE: delete data and compact, or raise the quota. "
+        "No task can start until then. With",
+        "etcd's flags, also disarm the alarm.",
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB etcd API 3.4.35 http://10.0.0.1:2379",
         "n2 follower 5,000 3 2.1 MB NOSPACE etcd API 3.4.35 http://10.0.0.2:2379",

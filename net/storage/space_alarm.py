@@ -1,0 +1,84 @@
+"""Disarm NOSPACE alarms without an operator, in a member that has ``peers`` or is embedded.
+
+Quotas may differ, so each member decides about its own alarm. The leader decides for the members that cannot.
+A wrong decision is harmless: a member without room still rejects its next write, and raises the alarm again.
+The entries are those of ``alarm disarm``, so other members need no support for this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from tercet.core.machine import Command
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from ..node.node import Node
+from ..world import World
+from .quota import FREE_PERCENT, Quota
+
+POLL_SECONDS: Final = 5.0  # Fixed: it ends no wait.
+
+
+class SpaceAlarmMonitor:
+    """Disarms NOSPACE alarms once this member has room.
+
+    Args:
+        compact: Compacts the history to a revision. None if the configured retention must hold.
+    """
+
+    OPTIONAL_TASKS = ("run",)
+
+    def __init__(
+        self, world: World, node: Node, quota: Quota, compact: Callable[[int], Awaitable[bool]] | None
+    ) -> None:
+        self._world = world
+        self._node = node
+        self._quota = quota
+        self._compact = compact
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await self._world.clock.sleep(POLL_SECONDS)
+            await self.disarm_if_room()
+            if self._quota.has_alarm():
+                self._world.probe.log(
+                    "warn",
+                    "the database is full",
+                    advice=f"writes resume when {FREE_PERCENT}% of the quota is free. Running tasks can "
+                    "delete data, but a restarted node starts no task until you raise quota_backend_bytes",
+                )
+                await self._recover()
+
+    async def _recover(self) -> None:
+        """Return when no alarm is left."""
+        node = self._node
+        while self._quota.has_alarm():
+            revision = node.machine.revision  # reads in progress get one interval to finish
+            await self._world.clock.sleep(POLL_SECONDS)
+            await self.disarm_if_room()
+            # Deleted keys take space until a compaction, and ``Compactor.run_near_quota`` waits for growth.
+            needs_compaction = self._quota.has_alarm() and revision > node.machine.store.compacted
+            if needs_compaction and node.is_leader and self._compact is not None:
+                await self._compact(revision)
+
+    async def disarm_if_room(self) -> None:
+        """Make one attempt for each alarm. It does nothing unless ``Quota.auto_disarm`` is set."""
+        for alarm in self._node.alarms:
+            if alarm.kind == rpc.NOSPACE and self._decides_for(alarm.member) and self._quota.can_disarm():
+                request = rpc.AlarmRequest(
+                    action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.member, alarm=rpc.NOSPACE
+                )
+                with suppress(RpcError):  # the next poll retries
+                    await self._node.propose_and_wait(Command.ALARM, request.SerializeToString())
+
+    def _decides_for(self, member_id: int) -> bool:
+        node = self._node
+        if member_id == node.member_id:
+            return True
+        # A member whose disk is full or stalled stays connected, but stores no deletions.
+        is_absent = node.connected_since(member_id) is None or node.fitness.has_reported_unfit(member_id)
+        return node.is_leader and is_absent
