@@ -9,6 +9,8 @@ import subprocess
 import sys
 import time
 import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 
@@ -23,6 +25,7 @@ from tercet.net.config.flag_table import FLAGS
 from tests.support.e2e.processes import Cluster
 from tests.support.e2e.systemd_units import run_backup, settings_of
 from tests.support.paths import ROOT
+from tests.support.plugins.software import missing_program
 from tests.support.project.sources import PACKAGES, project_files
 
 PACKAGING = ROOT / "packaging"
@@ -111,7 +114,7 @@ def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -
     (tmp_path / "20200101T000000Z.db.part").write_text("interrupted")
     for number in range(50):
         (tmp_path / f"20200101T0000{number:02}Z.db").write_text("old")
-    with Cluster(tmp_path / "members") as cluster:
+    with Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={8 << 20}"]) as cluster:
         assert run_backup(cluster.endpoints, tmp_path)
     recorded = (tmp_path / "backup.prom").read_text()
     assert abs(int(recorded.split()[1]) - time.time()) < 600
@@ -122,6 +125,40 @@ def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -
     assert len(kept) == 48
     status = subprocess.check_output(["etcdctl", "snapshot", "status", kept[-1]], text=True)
     assert re.fullmatch(r"\w+, \d+, \d+, .*\n", status)
+
+
+@contextmanager
+def disk_with_snapshots(mount_point: Path, size_mib: int) -> Iterator[Path]:
+    """Yield a new file system with four snapshots of the timer, of 4 MiB each, and a manual one."""
+    script = f"mount -t tmpfs -o size={size_mib}m tmpfs {mount_point} && echo mounted && cat"
+    command = ["unshare", "-rm", "sh", "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+        assert owner.stdout is not None
+        if not owner.stdout.readline():
+            missing_program("this host does not allow mounting a tmpfs (unshare -rm)")
+        disk = Path(f"/proc/{owner.pid}/root{mount_point}")
+        for hour in range(4):
+            (disk / f"20200101T0{hour}0000Z.db").write_bytes(bytes(4 << 20))
+        (disk / "manual.db").touch()
+        yield disk
+
+
+@pytest.mark.costly
+def test_backup_service_leaves_the_member_its_space_and_keeps_the_newest_snapshot(tmp_path: Path) -> None:
+    def check(endpoint: str, *, disk_mib: int, is_saved: bool, kept_hours: list[int]) -> None:
+        with disk_with_snapshots(tmp_path, disk_mib) as disk:
+            assert run_backup(endpoint, disk) == is_saved
+            assert sorted(int(path.name[9:11]) for path in disk.glob("2020*")) == kept_hours
+            assert len(list(disk.glob("*Z.db*"))) == len(kept_hours) + is_saved
+            assert (disk / "manual.db").exists()
+
+    with Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={8 << 20}"]) as cluster:
+        # The member's space is 228 MiB.
+        check(cluster.endpoints, disk_mib=238, is_saved=True, kept_hours=[2, 3])
+        check(cluster.endpoints, disk_mib=100, is_saved=True, kept_hours=[3])
+        check(cluster.endpoints, disk_mib=80, is_saved=False, kept_hours=[3])
+    check(cluster.endpoints, disk_mib=238, is_saved=False, kept_hours=[0, 1, 2, 3])
+    check(cluster.endpoints, disk_mib=16, is_saved=False, kept_hours=[3])
 
 
 @pytest.mark.parametrize("name", FILES)
