@@ -44,6 +44,13 @@ def _read_arrival(log: DecisionLog, reads: ReadIndexQueue, done: object, deadlin
     log.memory["read", id(done)] = log.run.now()
 
 
+@_READS.describes(ReadIndexQueue, "enqueue_confirmed")
+def _confirmed_read_arrival(
+    log: DecisionLog, reads: ReadIndexQueue, index: int, done: object, deadline: float
+) -> None:
+    log.memory["read", id(done)] = log.run.now()
+
+
 @_READS.describes(ReadIndexQueue, "start_round")
 def _read_round(log: DecisionLog, reads: ReadIndexQueue, now: float) -> Description:
     outcome = yield

@@ -13,10 +13,13 @@ import pytest
 from tercet.core.errors import TercetError
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.machine import Machine
+from tercet.core.raft.types import ReadState
+from tercet.core.rpc_errors import STOPPED
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.campaign.plan import run_plan, timeline_of
 from tercet.net.client.rpc import open_client
+from tercet.net.node.read_index import ReadIndexQueue
 from tercet.sim.cluster import Cluster
 from tercet.sim.objects import Component, ObjectId
 from tercet.sim.simulation import Simulation
@@ -231,3 +234,19 @@ def test_forwarded_calls_of_a_state_machine_have_their_method_and_outcome() -> N
     assert not [event.text for event in events if isinstance(event, ErrorEvent)]
     actions = [event.action for event in events if isinstance(event, RequestEvent)]
     assert any(re.fullmatch(r"forwards \w+\.\w+ .*-> ok", action) for action in actions)
+
+
+def test_read_that_needs_no_round_is_described_next_to_others() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async def read(_process: object) -> None:
+            reads = ReadIndexQueue(first_context=0, retry_seconds=1)
+            reads.enqueue_confirmed(7, lambda _: None, deadline=1)
+            reads.enqueue(lambda _: None, deadline=9)
+            reads.confirm((ReadState(context=reads.start_round(now=0), read_index=8),))
+            reads.sweep(2, STOPPED)
+
+        sim.spawn("n1", read, "reader")
+        await sim.sleep(0.1)
+
+    lines = lines_about(record(test), ObjectId.component(Component.READS, "n1"))
+    assert any(re.search("fails 1 reads; .* read index 7", line.text) for line in lines)
