@@ -653,17 +653,18 @@ class DecoratedTest:
             error.add_note(note)
 
     def _test_id(self) -> str:
-        """Return the ID by which pytest selects this test."""
+        """Return the ID by which pytest selects this test, or "" outside pytest."""
         if self.pytest_argument is not None:
             return self.pytest_argument
-        current_test = os.environ.get("PYTEST_CURRENT_TEST", "TEST")  # such as "test_a.py::test_b (call)"
+        current_test = os.environ.get("PYTEST_CURRENT_TEST", "")  # such as "test_a.py::test_b (call)"
         test_id, _, _phase = current_test.rpartition(" ")
         return test_id
 
     def _replay_command(self, plan: TestPlan) -> str:
         """Return the shell command that runs this test with only this plan, and the same hash seed.
 
-        Python's hash seed decides the order of sets, so a failure may depend on it.
+        Python's hash seed decides the order of sets, so a failure may depend on it. Outside pytest, the test
+        has no ID, so the result is a sentence with the options.
         """
         # If the fork server has made the runs, its hash seed applies, and not that of this process.
         if self.session is not None and self.session.hash_seed_of_forks is not None:
@@ -671,9 +672,10 @@ class DecoratedTest:
         else:
             # This is a range of seeds to try if Python has drawn a random one, which cannot be recovered.
             hash_seeds = _hash_seeds_for_replay()
-        return (
-            f"pytest {shlex.quote(self._test_id())} --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
-        )
+        options = f"--tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
+        if not self._test_id():
+            return f"run {self.name.rpartition('.')[2]} under pytest, with {options}"
+        return f"pytest {shlex.quote(self._test_id())} {options}"
 
     def _save_artifacts(
         self, result: SimulationResult, error: BaseException, trace: list[bytes]

@@ -197,6 +197,18 @@ def test_timeline_shows_log_messages_and_blocked_tasks() -> None:
     assert story[4] == "To reproduce:"
 
 
+def test_failure_outside_pytest_names_the_function_to_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")
+
+    @tercet.simulate(faults="none")
+    async def test_sale(world: tercet.SimulatedWorld) -> None:
+        raise ValueError("wrong")
+
+    with pytest.raises(ValueError, match="wrong") as caught:
+        test_sale()
+    assert "run test_sale under pytest, with --tercet-replay '0'" in caught.value.__notes__[-1]
+
+
 def test_replay_command_quotes_the_test_for_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_CURRENT_TEST", "test_a.py::test_b[it's $5] (call)")
 
