@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import builtins
 import dis
+import logging
+import sys
 import typing
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -15,7 +17,6 @@ from datetime import date, time, timedelta, tzinfo
 from enum import Enum
 from functools import cached_property
 from inspect import signature, unwrap
-from logging import Logger
 from numbers import Number
 from pathlib import PurePath
 from re import Pattern
@@ -33,7 +34,7 @@ from .table import Table
 #: Values of these types hold no state of an application.
 _STATELESS_TYPES: Final = (
     type(None), Number, str, bytes, range, date, time, timedelta, tzinfo, UUID, Enum, Pattern, PurePath, type,
-    FunctionType, BuiltinFunctionType, ModuleType, Logger,
+    FunctionType, BuiltinFunctionType, ModuleType,
     getattr(typing, "TypeAliasType", type),  # since Python 3.12
     getattr(builtins, "sentinel", type),  # since Python 3.15
 )  # fmt: skip
@@ -134,7 +135,9 @@ def _is_immutable(value: Any) -> bool:
     """Return whether a value is immutable at every level."""
     is_sentinel = type(value) is object
     is_type_alias = get_origin(value) is not None  # such as ``list[int]``
-    if isinstance(value, _STATELESS_TYPES) or is_sentinel or is_type_alias:
+    # A simulated command has its own copy of ``logging``.
+    is_logger = isinstance(value, (logging.Logger, sys.modules.get("logging", logging).Logger))
+    if isinstance(value, _STATELESS_TYPES) or is_sentinel or is_type_alias or is_logger:
         return True
     if isinstance(value, tuple | frozenset):
         return all(map(_is_immutable, value))

@@ -315,7 +315,7 @@ def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | N
     Args:
         modules: The names of the modules in which the class is expected, the most likely one first.
     """
-    same_named = [subclass for subclass in _all_subclasses(Rejected) if subclass.__qualname__ == name]
+    same_named = [subclass for subclass in error_classes() if subclass.__qualname__ == name]
     by_module = {error_class.__module__: error_class for error_class in same_named}
     for module in modules:
         if module in by_module:
@@ -326,6 +326,11 @@ def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | N
         error_class for module, error_class in by_module.items() if not module.startswith("tercet.")
     ]
     return user_classes[0] if len(user_classes) == 1 else None
+
+
+def error_classes() -> list[type[Rejected]]:
+    """Return this process's subclasses of ``Rejected``. Of two with the same full name, the last counts."""
+    return list(_all_subclasses(Rejected))
 
 
 def _all_subclasses(kind: type[Rejected]) -> Iterator[type[Rejected]]:

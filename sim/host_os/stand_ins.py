@@ -44,6 +44,7 @@ from .process import (
     queries,
     shutdown,
     signals,
+    tercet_state,
     thread_locks,
     threads,
 )
@@ -534,8 +535,19 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "tempfile.tempdir": FreshValue(lambda: "/tmp"),
     "dbm._defaultmod": FreshValue(lambda: _DBM_MODULES[_DBM_NAMES[0]]),
     "dbm._modules": FreshValue(_DBM_MODULES.copy),
-    # Trio
+    # Tercet
     "tercet.net.tls.context.load_chain": tls.load_chain,
+    "tercet.core.errors.Rejected.__init_subclass__": FreshValue(
+        lambda: classmethod(tercet_state.record_error_class)
+    ),
+    "tercet.net.statemachine.errors.error_classes": tercet_state.error_classes,
+    "tercet.net.client.recipes.spread.runner.LOGGER": FreshValue(
+        partial(tercet_state.logger_variable, "tercet.spread")
+    ),
+    "tercet.net.client.state_machines.LOGGER": FreshValue(
+        partial(tercet_state.logger_variable, "tercet.subscription")
+    ),
+    # Trio
     "trio.run": trio_api.run,
     "trio.to_thread.run_sync": trio_api.to_thread,
     "trio.from_thread.run": trio_api.run,

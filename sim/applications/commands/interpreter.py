@@ -33,6 +33,8 @@ from typing import Any, Final
 
 import trio
 
+from tercet.net.cli.ctl import output as ctl_output
+
 from ...engine import escape_guard
 from ...host_os.host_thread import HostThread
 from ...host_os.waiting import WaitQueue
@@ -59,6 +61,7 @@ _PER_PROCESS_ATTRIBUTES: Final = (
     Attribute(warnings, "_showwarnmsg_impl"),
     Attribute(asyncio.events, "_event_loop_policy"),
     Attribute(urllib.request, "_opener"),
+    Attribute(ctl_output, "_queue_error"),
 )
 #: Those of them that belong to modules, and not to ``os.environ``.
 _PER_PROCESS_MODULE_ATTRIBUTES: Final = frozenset(

@@ -21,7 +21,8 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 _SHARED_RUN_VARIABLE: Final = "hostname_resolver"
 
 
-def _own_copy(shared: object, create: Callable[[], object]) -> Any:
+def own_copy(shared: object, create: Callable[[], object]) -> Any:
+    """Return the calling process's copy of ``shared``. Its first use calls ``create``."""
     copies = current_kernel().state().library_state
     if shared not in copies:
         copies.setdefault(shared, create())  # another thread can preempt ``create``
@@ -31,7 +32,7 @@ def _own_copy(shared: object, create: Callable[[], object]) -> Any:
 def submit_to_anyio_pool(pool: Any, /, *args: Any, **options: Any) -> Any:
     """Stand in for ``WorkerThreadPool.submit``, which would select an idle thread of any process."""
     pool_class = type(pool)
-    return pool_class.submit.__wrapped__(_own_copy(pool, pool_class), *args, **options)
+    return pool_class.submit.__wrapped__(own_copy(pool, pool_class), *args, **options)
 
 
 def ordered_uuid(version: int) -> Callable[..., Any]:
@@ -49,7 +50,7 @@ def ordered_uuid(version: int) -> Callable[..., Any]:
         function = real_function
         if not is_importing():  # only the first run imports a shared module, and later runs must equal it
             with suppress(ProcessDied):  # raised if the caller belongs to no process
-                function = _own_copy(real_function, with_own_globals)
+                function = own_copy(real_function, with_own_globals)
         return function(*args, **options)
 
     return stand_in
@@ -65,7 +66,7 @@ def run_variable_method(name: str) -> Callable[..., Any]:
     def stand_in(variable: Any, /, *args: Any, **options: Any) -> Any:
         if variable._name != _SHARED_RUN_VARIABLE:
             with suppress(ProcessDied):  # raised if the caller belongs to no process
-                variable = _own_copy(variable, lambda: copy(variable))
+                variable = own_copy(variable, lambda: copy(variable))
         return real_method(variable, *args, **options)
 
     return stand_in
