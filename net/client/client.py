@@ -12,6 +12,7 @@ import trio
 
 from ..common.cluster_health import Health
 from ..real.client_world import process_name
+from ..real.world import RealClock, require_real_time
 from ..statemachine.declare import TableField
 from .bridges.bridge import bind_task
 from .bridges.trio_thread import ClientClosed, ForkGuard
@@ -106,6 +107,9 @@ class Client:
         """Open the client, and log in if it has credentials.
 
         On asyncio, this starts a Trio thread, calls this method again on it, and returns a proxy.
+
+        Raises:
+            RuntimeError: Trio runs on a virtual clock, other than that of a simulated test.
         """
         if not trio.lowlevel.in_trio_run():
             from .bridges.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
@@ -114,6 +118,8 @@ class Client:
             self._rpc.ping_application = self._asyncio_scope.thread.ping
             return cast("Client", await self._asyncio_scope.__aenter__())
         await trio.lowlevel.checkpoint()
+        if isinstance(self._rpc.world.clock, RealClock):
+            require_real_time()
         await self._rpc.__aenter__()
         self._entered = ForkGuard()
         try:

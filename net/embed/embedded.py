@@ -33,7 +33,7 @@ from ..member import RunningMember, run_member
 from ..membership.recovery_hints import describe, recovery_steps
 from ..proxies.v2.server import starts_as_proxy
 from ..real.member_world import LOGGER, member_world
-from ..real.world import RealProbe
+from ..real.world import RealProbe, require_real_time
 from ..startup.state_machine_loader import find_machines
 from ..telemetry.log_queue import flush_logs
 from ..tls.directory import check_member
@@ -126,6 +126,7 @@ def member(
         ValueError: ``peers`` or a flag is invalid, or two of them conflict.
         Rejected, OutcomeUnknown: At the exit, if ``Client.leave`` has failed.
         TypeError: ``machines`` is not a list of valid state machine classes, or ``peers`` is no mapping.
+        RuntimeError: Trio runs on a virtual clock, other than that of a simulated test. No file was created.
     """
     if timeout <= 0:
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
@@ -196,7 +197,10 @@ async def _run(
     ``ping_application`` returns once the program's asyncio loop has responded. It is None on Trio.
     """
     await trio.lowlevel.checkpoint_if_cancelled()  # before the data directory is created
-    embedded = _create_member(flags, machines, CURRENT_WORLD.get(None))
+    simulated_world = CURRENT_WORLD.get(None)
+    if simulated_world is None:
+        require_real_time()
+    embedded = _create_member(flags, machines, simulated_world)
     async with in_background(embedded.run):
         running = await embedded.wait_ready()
         client = LocalClient(

@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from math import inf
+from math import inf, isclose
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
@@ -49,6 +49,7 @@ _SEND_RETRY_SECONDS = 0.5
 
 #: How long a DNS query waits for each name server, in successive rounds, in seconds.
 _QUERY_SECONDS: Final = (2.0, 10.0)  # Fixed: the timers say nothing about the name server.
+_YEAR_SECONDS: Final = 365 * 86_400  # Fixed: so long that a pause does not distort the rate of a clock.
 _LOOKUP_THREADS: Final = 40
 _lookup_limiter: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("lookup_limiter")
 
@@ -77,6 +78,19 @@ class RealClock:
     def seconds_until_cancelled(self) -> float:
         deadline = trio.current_effective_deadline()
         return inf if deadline == inf else max(0.0, deadline - trio.current_time())
+
+
+def require_real_time() -> None:
+    """Raise ``RuntimeError`` if Trio's clock is virtual. ``RealClock`` takes its timeouts from it."""
+    clock = trio.lowlevel.current_clock()
+    real_seconds = clock.deadline_to_sleep_time(clock.current_time() + _YEAR_SECONDS)
+    skips_waits = getattr(clock, "autojump_threshold", inf) < inf
+    if skips_waits or not isclose(real_seconds, _YEAR_SECONDS, rel_tol=0.1):
+        raise RuntimeError(
+            f"Trio runs on a virtual clock ({type(clock).__name__}), but Tercet waits for real disks and "
+            "sockets, so its timeouts would be wrong. Remove the clock, such as the fixture autojump_clock, "
+            "or use @tercet.simulate, which also skips sleeps"
+        )
 
 
 class RealConnection:

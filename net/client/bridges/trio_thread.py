@@ -18,6 +18,7 @@ import os
 import socket
 import sys
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -511,7 +512,7 @@ class Operation(Notifier):
 class Deadline:
     """The limit of one wait. The waiter calls ``check`` after each ``interval`` seconds without a wake-up.
 
-    It counts checks instead of reading a clock, so that a pause of the whole process (SIGSTOP, a debugger, a
+    It counts checks instead of elapsed time, so that a pause of the whole process (SIGSTOP, a debugger, a
     long call that holds the GIL) or of the waiter is not attributed to the loop.
     """
 
@@ -519,6 +520,7 @@ class Deadline:
         self._thread = thread
         self._responses_at_last_check = thread.responses
         self._silent_seconds = 0.0
+        self._last_counted_at = -inf
         self._silent_seconds_max = max(thread.timeout, STALL_SECONDS_MIN)
         self.interval = min(self._silent_seconds_max / 4, CHECK_SECONDS_MAX)
 
@@ -540,6 +542,11 @@ class Deadline:
             self._responses_at_last_check = thread.responses
             self._silent_seconds = 0.0
             return
+        # An asyncio loop with a virtual clock, such as that of looptime, fires its timers without waiting.
+        now = time.monotonic()
+        if now - self._last_counted_at < self.interval / 2:
+            return
+        self._last_counted_at = now
         self._silent_seconds += self.interval
         if self._silent_seconds >= self._silent_seconds_max and not condition():
             raise Stalled(
