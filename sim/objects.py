@@ -26,6 +26,7 @@ class ObjectKind(StrEnum):
     MACHINE = "state machine"
     ROW = "row"
     TIMER = "timer"
+    TASK = "task"
     SESSION = "session"
     CLIENT = "client"
     COMPONENT = "component"
@@ -120,7 +121,7 @@ class ObjectId(NamedTuple):
 
     Attributes:
         end: For keys and watches, the exclusive end of the range, as in etcd. "" means a single key.
-        host: The member, client or state machine that has the object. "" means any.
+        host: The member, client, state machine or block that has the object. "" means any.
     """
 
     kind: ObjectKind
@@ -229,6 +230,11 @@ class ObjectId(NamedTuple):
         return self._replace(host=host) if self.kind == ObjectKind.COMPONENT and not self.host else self
 
     @classmethod
+    def task(cls, block: str, key: str) -> ObjectId:
+        """All runs of the task of a key in a block of ``spread``, on any node."""
+        return cls(ObjectKind.TASK, key, host=block)
+
+    @classmethod
     def file(cls, host: str, name: str) -> ObjectId:
         """The files of a host that have this name, in any directory."""
         return cls(ObjectKind.FILE, name, host=host)
@@ -290,6 +296,8 @@ class ObjectId(NamedTuple):
                 return f"the {name} calls of {self.host}" if name else f"the calls of {self.host}"
             case ObjectKind.WATCH if self.host:
                 return f"{self.host}'s watch on {name}"
+            case ObjectKind.TASK:
+                return f"task {name} of {self.host}"
             case ObjectKind.KEY if self.end:
                 return f"keys {name}"
         return f"{self.kind} {name}"

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from .objects import ObjectId
 from .protocols import Protocol
 from .protocols.decoders import GREETING_BYTES, recognize
 from .timeline import SourceLine
@@ -43,6 +44,7 @@ class Author(NamedTuple):
     thread: str
     line: SourceLine | None = None
     library_line: SourceLine | None = None
+    objects: tuple[ObjectId, ...] = ()  # its task of ``spread``, if any
 
 
 class _Transfer(NamedTuple):

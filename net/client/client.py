@@ -519,7 +519,7 @@ class Client:
         if node is None:
             node = self._member_name or process_name()
         has_table = isinstance(keys, TableField)
-        runner = Runner(self._client.world, name, node, bind_task(task, args), has_table=has_table)
+        runner = Runner(self._client.world, name, node, bind_task(name, task, args), has_table=has_table)
         return Supervisor(self._client, runner, keys, ttl=ttl, limit=limit, grace=grace).hold()
 
     def election(self, name: AnyStr) -> Election[AnyStr]:

@@ -6,8 +6,9 @@ from contextvars import ContextVar
 from enum import StrEnum
 from typing import Any, Final, Literal, NamedTuple
 
-#: Set in each task, on Trio or asyncio, and inherited by its child tasks. A search aims at their awaits.
-IS_IN_SPREAD_TASK: Final = ContextVar("is_in_spread_task", default=False)
+#: The name of the block and the key. It is set in each task, on Trio or asyncio, and inherited by its child
+#: tasks. A search aims at their awaits, and a story follows their calls.
+SPREAD_TASK: Final = ContextVar[tuple[str, str] | None]("spread_task", default=None)
 
 
 class Reason(StrEnum):

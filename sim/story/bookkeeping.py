@@ -7,7 +7,7 @@ from typing import Final
 
 from ..objects import ObjectId, ObjectKind
 from ..protocols.grpc import SPREAD_PREFIX
-from ..timeline import CallEvent, EntryEvent, RequestEvent, TimelineEvent
+from ..timeline import CallEvent, EntryEvent, RequestEvent, SpreadEvent, TimelineEvent
 
 _NAMED_KINDS: Final = (ObjectKind.KEY, ObjectKind.WATCH, ObjectKind.MACHINE)
 _STORED_KINDS: Final = (*_NAMED_KINDS, ObjectKind.LEASE)
@@ -31,13 +31,16 @@ def internal_objects(events: Sequence[TimelineEvent]) -> set[ObjectId]:
 
 
 def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]) -> list[TimelineEvent]:
-    """Leave out the requests and entries about ``internal`` objects, and the entries of uneventful puts."""
+    """Leave out the events about ``internal`` objects, entries of uneventful puts, and moves of buckets."""
     uneventful_calls = (event for event in events if isinstance(event, CallEvent) and event.is_uneventful)
     reported = {call.revision for call in uneventful_calls if call.revision}
+    tasks = {item for event in events if isinstance(event, SpreadEvent) for item in event.objects}
 
     def is_bookkeeping(event: TimelineEvent) -> bool:
         """Return whether the line of a call or of a task replaces the event."""
         match event:
+            case SpreadEvent(task=task) if task.kind == "move":  # a bucket has no task: only its rows do
+                return ObjectId.task(task.block, task.key) not in tasks
             case EntryEvent(command="lease expire"):  # no other line reports when a lock was lost
                 return has_only_internal_keys(event)
             case EntryEvent() if event.revision in reported:

@@ -129,8 +129,9 @@ class ClusterRecorder:
         self._traffic.is_stopped = True
 
     def client_hosts(self) -> set[str]:
-        """Return the hosts that have connected to a member."""
-        return {connection.client.host for connection in self._traffic.connections}
+        """Return the hosts that have connected to a member, or that run one, which a program can embed."""
+        connected = {connection.client.host for connection in self._traffic.connections}
+        return connected | set(self._member_names.values())
 
     def events(self, faults: Sequence[FaultEvent] = ()) -> list[TimelineEvent]:
         """Return the recorded events in time order. Add to each of ``faults`` the request that it has hit."""

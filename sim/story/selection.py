@@ -106,6 +106,9 @@ def tell_story(events: Sequence[TimelineEvent], subjects: Sequence[ObjectId] | N
 
     # Fold first, so that a change which is too remote for a line still separates two equal reads.
     folds = fold_events([event for event in events if id(event) in focus.distances], focus.anchors)
+    for fold in folds:
+        if isinstance(fold[0], SpreadEvent):  # these are simultaneous, and their line names only a few keys
+            fold.sort(key=lambda event: focus.distances[id(event)])
     if violation is not None:
         folds.append([violation])
     # The event that is closest to the subjects represents its line.

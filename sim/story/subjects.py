@@ -49,7 +49,13 @@ _INCIDENTAL_KINDS: Final = (*_GENERAL_KINDS, ObjectKind.TOKEN, ObjectKind.REVISI
 #: A component handles many objects of these kinds, independently of each other.
 _OWN_KINDS: Final = (ObjectKind.KEY, ObjectKind.LEASE, ObjectKind.WATCH, ObjectKind.TOKEN, ObjectKind.SESSION)
 #: In a program, these identify one job, row or transaction.
-_SPECIFIC_KINDS: Final = (ObjectKind.VALUE, ObjectKind.TRANSACTION, ObjectKind.ROW, ObjectKind.LOCK)
+_SPECIFIC_KINDS: Final = (
+    ObjectKind.VALUE,
+    ObjectKind.TRANSACTION,
+    ObjectKind.ROW,
+    ObjectKind.LOCK,
+    ObjectKind.TASK,
+)
 #: The kinds of object that are related to a subject if an event touches both.
 _RELATED_KINDS: Final = {
     ObjectKind.KEY: (ObjectKind.LEASE,),
@@ -228,7 +234,7 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     """Take all that the programs can notice.
 
     The subjects are the objects of the test's error, of its last calls, of the anchors, of the transactions
-    of all these, and of each preempted thread's last call.
+    of all these, and of each preempted thread's last call, and the suspect tasks.
     """
     # A client library, such as a database driver, uses its locks for each request, and as timers. Those calls
     # would fill the story. ``findings`` reports the locks that block a thread.
@@ -238,10 +244,8 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     internal = internal_objects(events)
     events = without_bookkeeping(events, internal)
     anchors = [event for event in events if _is_anchor_of_test(event)]
-    # A new token after a fault marks a take-over: by another node, or by the same one after its restart.
-    first_anchor_at = anchors[0].at if anchors else 0
-    first_by_token = {event.task.token: event for event in reversed(events) if isinstance(event, SpreadEvent)}
-    anchors += [event for event in first_by_token.values() if event.at >= first_anchor_at]
+    starts = [event for event in events if isinstance(event, SpreadEvent) and event.task.kind == "start"]
+    anchors += _take_overs(starts, since=anchors[0].at if anchors else 0)
 
     calls = [event for event in events if event.kind in ("call", "program")]
     calls = [call for call in calls if not (isinstance(call, RequestEvent) and call.ends_transaction)]
@@ -265,19 +269,52 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
         for item in _specific_objects(evidence)
         if use_counts[item] > 1 and item.kind != ObjectKind.SESSION and item not in internal
     }
+    known |= _suspect_tasks(starts, end, anchors)
     distances = {
         id(event): min((known[item] for item in event.objects if item in known), default=_UNRELATED)
         for event in events
     }
     for item in end.objects:  # a value that the error names may be in any column, or in a file
-        mention = re.compile(rf"(?<![\w.#]){re.escape(item.name)}(?!\w)")
+        mention = _mention_of(item)
         for call in calls:
             if mention.search(getattr(call, "action", call.text)):
-                distances[id(call)] = _RELATED
+                distances[id(call)] = min(distances[id(call)], _RELATED)
     distances |= {id(command): DIRECT for command in _repeated_commands(events, anchors)}
     subjects = [item for item in known if item.kind != ObjectKind.TRANSACTION]
-    subjects.sort(key=lambda item: item.kind == ObjectKind.VALUE)
+    subjects.sort(key=lambda item: (known[item] != DIRECT, item.kind == ObjectKind.VALUE))
     return Focus(tuple(subjects), distances, set(map(id, anchors)))
+
+
+def _take_overs(starts: Sequence[SpreadEvent], since: float) -> Iterable[SpreadEvent]:
+    """Return the first start with each token that replaces another: on a new node, or after a restart."""
+    tokens: dict[tuple[str, str], int] = {}
+    first_by_token: dict[int, SpreadEvent] = {}
+    for start in starts:
+        task = start.task
+        if start.at >= since and tokens.get((task.block, task.key), task.token) != task.token:
+            first_by_token.setdefault(task.token, start)
+        tokens[task.block, task.key] = task.token
+    return first_by_token.values()
+
+
+def _suspect_tasks(
+    starts: Sequence[SpreadEvent], end: TestEndEvent, anchors: Sequence[TimelineEvent]
+) -> dict[ObjectId, int]:
+    """Return the distance of each task whose key the error names, or that has restarted or has an anchor."""
+    anchored = {item for anchor in anchors for item in anchor.objects}
+    distances = {}
+    for task, start_count in Counter(task for start in starts for task in start.objects).items():
+        is_named = ObjectId.value(task.name) in end.objects or _mention_of(task).search(end.violation)
+        is_disturbed = start_count > 1 or task in anchored
+        if is_named and is_disturbed:
+            distances[task] = DIRECT
+        elif is_named or is_disturbed:
+            distances[task] = _RELATED
+    return distances
+
+
+def _mention_of(item: ObjectId) -> re.Pattern[str]:
+    return re.compile(rf"(?<![\w.#]){re.escape(item.name)}(?!\w)")
 
 
 def _repeated_commands(events: Sequence[TimelineEvent], anchors: list[TimelineEvent]) -> list[CommandEvent]:
@@ -307,7 +344,7 @@ def is_library_lock(event: TimelineEvent) -> bool:
     if type(event) is not ProgramCallEvent or event.lock_use is None:
         return False
     is_by_library = event.line is None or event.library_line is not None
-    return is_by_library and event.objects == (event.lock_use.lock,)  # a file lock has its file
+    return is_by_library and event.lock_use.lock in event.objects  # a file lock has its file
 
 
 def _is_anchor_of_test(event: TimelineEvent) -> bool:

@@ -51,6 +51,7 @@ from ..traffic import Author, Moment, RecordedConnection, RecordedEnding, Traffi
 from ..world.connection import Ending
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..world.network import ConnectionAttempt
+from .client_calls import calling_task
 from .own_code import is_own, responsible_line, source_line
 from .request_events import request_events
 from .wrong_addresses import explain_refusal, explain_unknown_name
@@ -194,7 +195,7 @@ class CallLog:
         The events of faults are copies, which also name the requests that they have hit.
 
         Args:
-            cluster_clients: The hosts that have sent requests to members.
+            cluster_clients: The hosts that run members, or have sent requests to them.
         """
         timeline = [
             replace(event) if isinstance(event, FaultEvent) else event for event in self._timeline.events
@@ -291,7 +292,7 @@ class CallLog:
     def sender(self) -> Author | None:
         """Return the code that is sending on a connection, or None if it is no program's."""
         thread = name_of_caller(self._kernel)
-        return Author(thread, responsible_line(self._kernel)) if thread else None
+        return Author(thread, responsible_line(self._kernel), objects=calling_task()) if thread else None
 
     # -- files ------------------------------------------------------------------------------------
 
@@ -598,7 +599,8 @@ class CallLog:
         # Below a Trio task without a line of the user's, the stack continues into the test runner.
         may_be_test_runner = self._kernel.running_thread is None and line is None
         is_library_line = caller is not sys._getframe(1) and not may_be_test_runner and not is_own(caller)
-        return Author(name_of_caller(self._kernel), line, source_line(caller) if is_library_line else None)
+        library_line = source_line(caller) if is_library_line else None
+        return Author(name_of_caller(self._kernel), line, library_line, calling_task())
 
     def _record_end(
         self, start: _Entry, outcome: str, *, has_failed: bool, is_refused: bool, is_usual: bool = True
@@ -656,11 +658,12 @@ def _add_topic(start: ProgramCallEvent, topic: _Topic) -> None:
     start.pattern = topic.pattern
     start.is_passive = topic.is_passive or topic.is_minor
     start.is_incidental = topic.is_incidental
-    start.objects = tuple(ObjectId.file(start.host, name) for name in topic.files)
+    objects = tuple(ObjectId.file(start.host, name) for name in topic.files)
     if topic.lock is not None:
         lock = ObjectId.lock(topic.lock.name, start.host)
         start.lock_use = LockUse(lock, LockState.RELEASED if topic.lock.is_release else LockState.AWAITED)
-        start.objects = start.objects or (lock,)
+        objects = objects or (lock,)
+    start.objects = objects + start.objects
 
 
 def _is_start_of(start: TimelineEvent, end: ProgramCallEvent) -> bool:

@@ -22,6 +22,7 @@ import trio
 from tercet.net.client.bridges.trio_thread import Operation
 from tercet.net.client.client import Client
 from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.common.task_events import SPREAD_TASK
 from tercet.net.statemachine.declare import Method
 
 from ..objects import ObjectId, key_text
@@ -41,6 +42,7 @@ _CALL_OPTIONS: Final = ("held", "idempotency_key")
 _IN_CALL: ContextVar[bool] = ContextVar("in a client call", default=False)
 #: The line of an asyncio task or a thread for which the current Trio task makes a call.
 _BRIDGED_LINE: ContextVar[SourceLine | None] = ContextVar("bridged line", default=None)
+_BRIDGED_TASK: ContextVar[tuple[ObjectId, ...]] = ContextVar("bridged task", default=())
 
 
 def format_value(value: object) -> str:
@@ -86,7 +88,7 @@ def report_client_calls() -> Iterator[None]:
         wrap = _wrap_scope if name in _SCOPES else _wrap_request
         setattr(Client, name, wrap(method))
     try:
-        with wrapped(Operation, "__init__", _bridge_line):
+        with wrapped(Operation, "__init__", _bridge_caller):
             yield
     finally:
         for name, method in originals.items():
@@ -98,14 +100,22 @@ def _calling_line() -> SourceLine | None:
     return _BRIDGED_LINE.get() if frame is None else source_line(frame)
 
 
-def _bridge_line(
+def calling_task() -> tuple[ObjectId, ...]:
+    """Return the caller's task of ``spread`` as the objects of an event, or () if it belongs to none."""
+    task = SPREAD_TASK.get()
+    return _BRIDGED_TASK.get() if task is None else (ObjectId.task(*task),)
+
+
+def _bridge_caller(
     original: Callable[..., None], operation: Operation, thread: object, function: Callable[[], object]
 ) -> None:
-    """Stand in for ``Operation.__init__``, and pass the caller's line to the Trio task that works for it."""
+    """Stand in for ``Operation.__init__``, and pass the caller's line and task on to Trio."""
     line = _calling_line()
+    task = calling_task()
 
     def call() -> object:
         _BRIDGED_LINE.set(line)
+        _BRIDGED_TASK.set(task)
         return function()
 
     original(operation, thread, call)
@@ -123,6 +133,7 @@ def _reported(text: str) -> Iterator[tuple[CallEvent | None, Callable[[str], Non
         yield None, lambda _: None
         return
     event, finish = timeline.begin_call(CURRENT_PROCESS.get().host.name, text)
+    event.objects = calling_task()
     try:
         yield event, finish
     except (trio.Cancelled, asyncio.CancelledError, GeneratorExit, ProcessDied):

@@ -51,6 +51,7 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
     for call, command in _calls_with_own_command(events, recorded):
         command.client = call.host
         command.line = call.line
+        command.objects += tuple(item for item in call.objects if item.kind == ObjectKind.TASK)
         # The caller's texts have the options and the user's classes, which the leader does not see.
         command.client_call = call.call
         if command.outcome:
@@ -110,5 +111,5 @@ def _with_objects(call: CallEvent, call_requests: Sequence[RequestEvent]) -> Cal
     objects = [
         item for request in call_requests for item in request.objects if item.kind != ObjectKind.CLIENT
     ]
-    objects += values_in(call.call)
+    objects += values_in(call.call) + call.objects
     return replace(call, objects=tuple(dict.fromkeys(objects)))

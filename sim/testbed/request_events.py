@@ -219,7 +219,7 @@ def _event_of(request: Request, advice: str) -> RequestEvent:
         event_of(request, advice),
         call=_call_of(request),
         is_incidental=is_incidental(request),
-        objects=objects_of(request),
+        objects=objects_of(request) + request.author.objects,
         lock_use=lock_use_of(request),
     )
 

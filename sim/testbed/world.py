@@ -48,6 +48,7 @@ from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import ignored_errors, signals
 from ..host_os.scheduler_hook import HostScheduler, Priorities
 from ..host_os.start_time import WALL_START_NS
+from ..objects import ObjectId
 from ..schedules import require_valid_schedule, target_problem
 from ..simulation import Simulation
 from ..story.wrapping import wrapped
@@ -754,7 +755,10 @@ class SimulatedWorld:
     def _on_task(self, host: str, event: TaskEvent) -> None:
         self._awaits.start()
         encodable = event._replace(key=str(event.key))
-        self._timeline.note(host, str(event), SpreadEvent, level=logging.INFO, task=encodable)
+        objects = () if event.kind == "move" else (ObjectId.task(event.block, encodable.key),)
+        self._timeline.note(
+            host, str(event), SpreadEvent, level=logging.INFO, task=encodable, objects=objects
+        )
 
     def _on_log(self, host: str, record: logging.LogRecord) -> None:
         """Add each line of a program's log record to the timeline. The first one carries its exception."""

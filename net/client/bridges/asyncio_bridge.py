@@ -478,7 +478,7 @@ class AsyncioProxy:
 
     def spread(self, name: str, keys: Any, task: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """Call ``Client.spread``. The task and its arguments stay on asyncio, so they need no conversion."""
-        bound = bind_task(task, arguments)
+        bound = bind_task(name, task, arguments)
         context = copy_context()
 
         async def run_on_asyncio(key: str, claim: Run) -> None:

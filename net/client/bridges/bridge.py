@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.common.task_events import IS_IN_SPREAD_TASK
+from tercet.net.common.task_events import SPREAD_TASK
 from tercet.net.statemachine.declare import command, query
 
 from .trio_thread import Operation, TrioThread
@@ -69,7 +69,9 @@ def is_async_method(method: Any) -> bool:
 _is_async_function = lru_cache(maxsize=256)(inspect.iscoroutinefunction)
 
 
-def bind_task(task: Callable[..., Any], arguments: tuple[object, ...]) -> Callable[[str, Any], Any]:
+def bind_task(
+    block: str, task: Callable[..., Any], arguments: tuple[object, ...]
+) -> Callable[[str, Any], Any]:
     """Bind the first arguments of a task of ``Client.spread``. Raise ``TypeError`` if they do not fit."""
     usage = "spread calls `await task(*args, key, held)`"
     if not callable(task):
@@ -83,7 +85,7 @@ def bind_task(task: Callable[..., Any], arguments: tuple[object, ...]) -> Callab
         raise TypeError(f"{usage}, but {name}{signature} cannot take {count} arguments: {error}") from None
 
     def call(key: str, held: Any) -> Any:
-        IS_IN_SPREAD_TASK.set(True)
+        SPREAD_TASK.set((block, str(key)))
         # This check needs a call, because a lambda or a decorator may return a coroutine.
         running = task(*arguments, key, held)
         if not inspect.isawaitable(running):

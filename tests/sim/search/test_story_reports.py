@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import jinja2
 import pytest
 import trio
 
@@ -145,6 +146,51 @@ def test_story_has_the_tasks_of_spread_and_their_calls_without_bookkeeping(libra
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("library", [trio, asyncio], ids=["trio", "asyncio"])
+def test_story_has_the_calls_of_a_retried_task_among_many_and_no_bucket(library: Any) -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        retried = set()
+
+        async def work(db: tercet.Client, seat: str, held: tercet.LockHandle) -> None:
+            attempt = 2 if seat in retried else 1
+            await db.put("latest", f"attempt {attempt} at {seat}")
+            Path("latest").write_text(f"attempt {attempt} at {seat}")  # noqa: ASYNC240
+            if seat == "12" and attempt == 1:
+                retried.add(seat)
+                return
+            await db.call(Hall.expire, seat, held=held)
+
+        async def node() -> None:
+            async with tercet.connect() as db, db.spread("work", Hall.seats, work, db):
+                await library.sleep(100)
+
+        for name in "ab":
+            world.host(name, node if library is trio else lambda: asyncio.run(node()))
+            await trio.sleep(1)
+        async with tercet.connect() as db:
+            for number in range(30):
+                await db.call(Hall.sell, str(number), False)
+                await trio.sleep(0.1)
+        raise AssertionError("seat 12 was handled twice")
+
+    report = report_of(scenario, members=1)
+    assert "The story of task 12 of work" in report
+    assert len(re.findall(r"put\('latest', 'attempt \d at 12", report)) == 2
+    assert len(re.findall(r"write\(.*attempt \d at 12", report)) == 2
+    assert "bucket" not in report
+
+
+@pytest.mark.costly
+def test_story_omits_the_routine_reads_of_a_host_that_only_embeds_a_member() -> None:
+    async def node() -> None:
+        async with tercet.member("a"):
+            with suppress(jinja2.TemplateNotFound):
+                jinja2.Environment(loader=jinja2.FileSystemLoader("pages")).get_template("absent")
+
+    assert "ENOENT" not in report_of(lambda world: world.host("a").run(node))
+
+
+@pytest.mark.costly
 def test_story_of_a_lock_has_its_expiry_but_not_its_renewals() -> None:
     async def hold() -> None:
         async with tercet.connect() as db, db.lock("job", ttl=2):
@@ -221,11 +267,23 @@ def test_many_tasks_that_start_together_are_counted() -> None:
     assert "starts (also '1', '2', ... 76 more, '79')" in lines[1]
 
 
+def test_task_that_the_error_names_leads_those_that_start_with_it() -> None:
+    tasks = [TaskEvent("start", "work", "a", str(key), token=9) for key in range(80)]
+    starts = [
+        SpreadEvent(at=1, text="", task=task, objects=(ObjectId.task("work", task.key),)) for task in tasks
+    ]
+    story = tell_story(with_test_end(starts, 2, AssertionError("order 40 is unpaid")))
+    assert story.lines[0].events[0] is starts[40]
+
+
 def test_first_call_of_a_task_that_returns_to_its_restarted_node_stands_out_among_many() -> None:
     calls = [CallEvent(at=at, host="a", call=f"put({at})") for at in range(99)]
     fault = FaultEvent(at=0, end=0, fault="kill", targets=("a",))
     start = SpreadEvent(at=50, host="a", text="starts", task=TaskEvent("start", "work", "a", "x", token=9))
-    story = tell_story([fault, *calls[:50], start, *calls[50:], TestEndEvent(at=100, violation="stuck")])
+    earlier = SpreadEvent(at=0, host="a", text="starts", task=start.task._replace(token=8))
+    story = tell_story(
+        [earlier, fault, *calls[:50], start, *calls[50:], TestEndEvent(at=100, violation="stuck")]
+    )
     assert calls[50] in [line.events[0] for line in story.lines]
 
 
