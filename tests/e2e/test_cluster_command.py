@@ -24,8 +24,12 @@ from tercet.net.cli.cluster.layout import ClusterLayout, lay_out
 
 from tests.support.e2e.launcher import Launcher, port
 from tests.support.e2e.processes import (
+    CTL,
     CTL_TIMEOUT_ENV,
+    CTL_TIMEOUT_FLAGS,
     TIMEOUT,
+    UTL,
+    Cluster,
     environment,
     wait_until,
 )
@@ -278,3 +282,23 @@ def test_banner_is_printed_even_if_the_election_is_slow(
     warning, banner = messages
     assert warning == f"no leader within 0 s; the logs are in {tmp_path}"
     assert "leader" in banner
+
+
+@pytest.mark.costly
+def test_empty_members_join_a_restored_one_without_advice_to_recover(tmp_path: Path, port: int) -> None:
+    with Cluster(tmp_path / "original") as original:
+        save = f"--endpoints {original.endpoints} snapshot save now.db"
+        subprocess.run([*CTL, *CTL_TIMEOUT_FLAGS, *save.split()], cwd=tmp_path, check=True, timeout=TIMEOUT)
+    url = f"http://127.0.0.1:{port + 1}"
+    restore = (
+        "snapshot restore now.db --name n1 --data-dir tercet-data/n1 "
+        f"--initial-cluster n1={url} --initial-advertise-peer-urls {url}"
+    )
+    subprocess.run([*UTL, *restore.split()], cwd=tmp_path, check=True, timeout=TIMEOUT)
+    launcher = Launcher(tmp_path, port)
+    try:
+        wait_for_output(launcher, "kill n|quorum is lost")
+        assert "quorum is lost" not in launcher.text
+        wait_until("all members have joined", lambda: members_of(port).keys() == {"n1", "n2", "n3"})
+    finally:
+        assert launcher.stop() == 0

@@ -24,7 +24,7 @@ from tercet.net.membership.survivors import open_survivors
 from tercet.net.real.client_world import client_world
 from tercet.net.startup.identity_file import read_identity
 
-from .layout import ClusterLayout, command_line
+from .layout import ClusterLayout, command_line, read_members
 from .member_process import Json, MemberProcess, request_json
 from .messages import describe_exit
 
@@ -89,7 +89,10 @@ class Launcher:
         """Start every member. One that has lost its data replaces itself, if the others are a quorum."""
         empty = [name for name, member in self.members.items() if not member.plan.has_data]
         if len(self.members) / 2 <= len(empty) < len(self.members):
-            self._echo(f"No data for {', '.join(empty)}: {self._repair_advice(self.members[empty[0]])}")
+            lost = self.members[empty[0]]
+            # A restored member has no stored membership yet. It is the only voter, and the others join it.
+            if read_members(lost.plan.data_dir.parent) is not None:
+                self._echo(f"No data for {', '.join(empty)}: {self._repair_advice(lost)}")
         for member in self.members.values():
             self._start_process(member)
 
