@@ -78,6 +78,14 @@ def check_login(settings: Settings) -> None:
             pass
 
 
+def dial_http1(settings: Settings, url: str, seconds: float) -> socket.socket:
+    """Connect to an endpoint for HTTP/1.1. Raises ``OSError``, or ``ValueError`` for an invalid URL."""
+    try:
+        return _dial(settings, _Resolver(), url, time.monotonic() + seconds, "http/1.1")
+    except _DeadlineExceeded:
+        raise TimeoutError("timed out") from None
+
+
 class BlockingClient:
     """A client for sequential unary calls. Entering it as a context manager authenticates.
 
@@ -487,7 +495,9 @@ def _dial_timeout(settings: Settings) -> float:
     return max(settings.dial_timeout, SHORTEST_SECONDS)
 
 
-def _dial(settings: Settings, resolver: _Resolver, url: str, deadline: float) -> socket.socket:
+def _dial(
+    settings: Settings, resolver: _Resolver, url: str, deadline: float, alpn: str = "h2"
+) -> socket.socket:
     """Connect, with a TLS handshake if required. Raises ``OSError`` on failure or timeout."""
     address = read_url(url)
     timeout = min(_dial_timeout(settings), _seconds_left_or_raise(deadline))
@@ -498,7 +508,7 @@ def _dial(settings: Settings, resolver: _Resolver, url: str, deadline: float) ->
         connection = _connect_host(address, rows, _dial_timeout(settings), deadline)
     # If the endpoint's URL does not specify whether to use TLS, the flags decide.
     secure = settings.tls is not None if address.secure is None else address.secure
-    return _wrap_tls(settings, connection, address) if secure else connection
+    return _wrap_tls(settings, connection, address, alpn) if secure else connection
 
 
 def _connect_socket(family: int, location: Any, timeout: float) -> socket.socket:
@@ -532,7 +542,7 @@ def _encoded_host(name: str) -> str | bytes:
     return name.encode() if name.isascii() else name
 
 
-def _wrap_tls(settings: Settings, connection: socket.socket, address: Address) -> socket.socket:
+def _wrap_tls(settings: Settings, connection: socket.socket, address: Address, alpn: str) -> socket.socket:
     """Perform the TLS handshake. On failure, close the socket and raise ``OSError``."""
     from tercet.net.tls.settings import ClientTls, TlsError
 
@@ -541,7 +551,7 @@ def _wrap_tls(settings: Settings, connection: socket.socket, address: Address) -
     tls = settings.tls or ClientTls()
     try:
         name = _encoded_host(tls.server_name or address.server_name)
-        return tls_context(tls, ("h2",)).wrap_socket(connection, server_hostname=name)
+        return tls_context(tls, (alpn,)).wrap_socket(connection, server_hostname=name)
     except TlsError as problem:
         connection.close()
         raise ConnectionAbortedError(str(problem)) from None

@@ -11,11 +11,14 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from http.client import HTTPConnection, HTTPException
 from itertools import chain
 from typing import Any, TypeVar
 
 import click
+import msgspec
 from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
@@ -34,11 +37,12 @@ from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import timeout_advice, wants_token
+from tercet.net.common.address import read_url
 from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess
 from tercet.net.config.goflags.go_format import size_text
 from tercet.net.tls.settings import ClientTls
 
-from .blocking_client import BlockingClient
+from .blocking_client import RECEIVE_BYTES, BlockingClient, dial_http1
 from .calls import cause_of, error_text, with_advice
 from .settings import Settings
 
@@ -47,6 +51,7 @@ TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
 # Fixed: a longer --interval replaces it.
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
 _RETRY_SECONDS = 0.2
+_REASON_SECONDS = 0.5  # Fixed: it affects only an explanation, and a paused member adds it to each poll.
 #: While a poll takes longer than this, the live view is marked as outdated.
 _SLOW_POLL_SECONDS = 2.5
 #: An etcd member that is this many entries behind does not keep up. At that lag, it rejects writes itself.
@@ -69,12 +74,17 @@ class ClusterStatus:
     errors: dict[int, str] = field(default_factory=dict)  # why a member did not respond
     is_rejected: bool = False  # ``error_message`` is a member's rejection; ``members`` is then empty
     reports: tuple[MemberReport, ...] = ()  # they replace those that follow from ``states``
+    wait_reasons: dict[str, str] = field(default_factory=dict)  # of starting nodes, by client URL
 
     def health(self) -> Health:
         """Return the cluster's health."""
         names = {member.ID: member.name for member in self.members}
         voters = [member.ID for member in self.members if not member.isLearner]
         return assess(names, voters, [*_reports_from_status(self.states), *self.reports])
+
+
+class _GatewayError(msgspec.Struct):
+    message: str
 
 
 class StatusPoller:
@@ -97,6 +107,24 @@ class StatusPoller:
 
         If no member responds, the result has an error message instead of their states.
         """
+        status = self._poll_members()
+        failed = [url for member in status.members if member.ID in status.errors for url in member.clientURLs]
+        urls = [*failed, *self._unlisted_urls()]
+        reasons = zip(urls, _map_concurrently(self._fetch_wait_reason, urls), strict=True)
+        return replace(status, wait_reasons={url: reason for url, reason in reasons if reason})
+
+    def _fetch_wait_reason(self, url: str) -> str:
+        """Return why the node at ``url`` waits at its start, or "". Such a node serves no gRPC."""
+        try:
+            with closing(HTTPConnection(read_url(url).authority)) as connection:
+                connection.sock = dial_http1(self._settings, url, _REASON_SECONDS)
+                connection.request("GET", "/readyz")
+                with connection.getresponse() as response:
+                    return msgspec.json.decode(response.read(RECEIVE_BYTES), type=_GatewayError).message
+        except (OSError, ValueError, HTTPException, msgspec.MsgspecError):  # a running member sends no JSON
+            return ""
+
+    def _poll_members(self) -> ClusterStatus:
         list_error = self._update_members()
         results = _map_concurrently(self._fetch_status, self._members)
         states = {}
@@ -160,14 +188,18 @@ class StatusPoller:
         except TercetError as error:
             return error
 
+    def _unlisted_urls(self) -> list[str]:
+        """Return the user's endpoints that no member advertises."""
+        listed = {url.split("://")[-1] for member in self._members for url in member.clientURLs}
+        named = [url for url in self._settings.endpoints if url not in self._identity.fallbacks]
+        return [url for url in named if url.split("://")[-1] not in listed]
+
     def _unlisted_endpoints(self) -> list[tuple[str]]:
-        """Return the user's endpoints that respond, and that no member advertises.
+        """Return those of ``_unlisted_urls`` that respond.
 
         They may belong to another incarnation, as the members that a recovery has removed do.
         """
-        listed = {url.split("://")[-1] for member in self._members for url in member.clientURLs}
-        named = [url for url in self._settings.endpoints if url not in self._identity.fallbacks]
-        unlisted = [url for url in named if url.split("://")[-1] not in listed]
+        unlisted = self._unlisted_urls()
         states = _map_concurrently(self._fetch_status, [rpc.Member(clientURLs=[url]) for url in unlisted])
         return [
             (url,)
@@ -275,8 +307,9 @@ def render(status: ClusterStatus) -> Group:
     """Render the fault tolerance summary and one row per member."""
     if status.is_rejected:
         return Group(Text(f"Request rejected: {status.error_message}", "bold red"))
+    waits = [Text(reason, "yellow") for reason in sorted(set(status.wait_reasons.values()))]
     if not status.members:
-        return Group(Text(f"Cluster unreachable: {status.error_message}", "bold red"))
+        return Group(Text(f"Cluster unreachable: {status.error_message}", "bold red"), *waits)
     health = status.health()
     writes = "" if status.writes is None else f"   {status.writes:,.0f} writes/s"
     table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, 3, 0, 0))
@@ -294,10 +327,10 @@ def render(status: ClusterStatus) -> Group:
         Text(f"{member.name or format(member.ID, 'x')}: {status.errors[member.ID]}", "red")
         for member in status.members
         if member.ID in status.errors and member.ID not in reports
+        if status.wait_reasons.keys().isdisjoint(member.clientURLs)
     )
-    return Group(
-        Text.assemble((health.summary, f"bold {_color(health)}"), (writes, "dim")), Text(), table, *causes
-    )
+    summary = Text.assemble((health.summary, f"bold {_color(health)}"), (writes, "dim"))
+    return Group(summary, Text(), table, *causes, *waits)
 
 
 def _shown_reports(status: ClusterStatus) -> dict[int, MemberReport]:

@@ -51,6 +51,7 @@ class Inquirer:
     """Sends the inquiries of the node with ``member_id``. ``note`` ends each of its warnings."""
 
     def __init__(self, world: World, config: MemberConfig, member_id: int, note: str = "") -> None:
+        self.reason = "it is querying its peers"  # of the latest warning, without the note
         self._note = note
         self._world = world
         self._config = config
@@ -123,4 +124,5 @@ class Inquirer:
         await clock.sleep(self._config.peer_timeout)
 
     def _log(self, reason: str) -> None:
+        self.reason = reason
         self._world.probe.log("warn", "waiting for peers", reason=reason + self._note)

@@ -308,5 +308,8 @@ class _StartingNode:
         if request.path == "/livez":
             return Response(200, [TEXT], b"ok\n")
         # As from a closed ``StartupGate``, so that a client knows that it can try another member.
-        error = ErrorFormat().response(GatewayFailure(NOT_READY.code, NOT_READY.message))
+        message = NOT_READY.message
+        if request.path == "/readyz":  # ``tercet top`` shows this
+            message = f"{self._own.name} is waiting: {self._inquirer.reason}"
+        error = ErrorFormat().response(GatewayFailure(NOT_READY.code, message))
         return Response(error.status, error.headers, error.body)
