@@ -557,6 +557,8 @@ def all_but(disabled: str) -> Callable[..., bool]:
     return lambda original, safeguard, environment: safeguard != disabled
 
 
+#: The failures that two processes with one member ID cause.
+COPY_RUNS = "stray node|match index|same request ID"
 #: The owner of a function, its name, a replacement that also receives the original, the failure, and the
 #: rules to which a short search is limited.
 PLANTED_BUGS = {
@@ -569,9 +571,9 @@ PLANTED_BUGS = {
     "joining node is never evicted":
         (lifecycle, "decide_join", never_evict, "no progress", "add wipe"),
     "data runs at any address":
-        (Safeguard, "is_enabled", all_but("stored-address"), "stray node|match index", "clone_cluster"),
+        (Safeguard, "is_enabled", all_but("stored-address"), COPY_RUNS, "clone_cluster"),
     "copy ignores its original":
-        (lifecycle, "is_copy", lambda *_: False, "stray node|match index", "clone_with_settings"),
+        (lifecycle, "is_copy", lambda *_: False, COPY_RUNS, "clone_with_settings"),
     "sole voter ignores another history":
         (Safeguard, "is_enabled", all_but("other-history"), "serves alongside", "restore"),
     "empty node forgets the cluster that it has seen":
