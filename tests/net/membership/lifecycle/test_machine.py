@@ -580,8 +580,6 @@ PLANTED_BUGS = {
         (Safeguard, "is_enabled", all_but("seen-cluster"), "has seen a cluster", "miss_directories"),
     "join ignores the token":
         (Safeguard, "is_enabled", all_but("cluster-token"), "stray node|is evicted", "start_namesakes"),
-    "superseded member stores nothing":
-        (Safeguard, "is_enabled", all_but("stored-successor"), "runs again", "restore"),
 }  # fmt: skip
 
 
@@ -595,3 +593,17 @@ def test_machine_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) 
     machine = type("Machine", (LifecycleMachine,), dict.fromkeys(omitted))
     with pytest.raises(AssertionError, match=failure):
         search(seed(1)(machine), LONG_SEARCH or 300, database=None)
+
+
+@pytest.mark.costly
+def test_machine_detects_a_superseded_member_that_stores_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Safeguard, "is_enabled", lambda safeguard, _: safeguard != "stored-successor")
+    machine = LifecycleMachine()
+    try:
+        machine.found(world_seed=0, size=3, has_service_manager=False, fault=None, pause=3)
+        machine.restore(index=0, others="stopped", pause=15)
+        machine.stop(index=0, pause=1)
+        with pytest.raises(AssertionError, match="runs again"):
+            machine.restart(group=[1, 2], update=False, fault=None, pause=3)
+    finally:
+        machine._stop()
