@@ -67,7 +67,7 @@ async def take_step(site: Deployment, node: Node, alive: list[Node]) -> bool:
 
 
 async def follow_advice(site: Deployment, alive: list[Node]) -> None:
-    """Act as an operator who knows only the messages, until all of these nodes serve."""
+    """Follow nothing but the messages, until all of these nodes serve."""
     for _ in range(STEPS_MAX):
         await trio.sleep(6)  # a node logs nothing in its first 4 s
         waiting = [node for node in alive if not site.is_serving(node)]
@@ -88,13 +88,13 @@ async def check_mix(site: Deployment, mix: str, *, domain: str = "", has_client_
     await site.stop(*fates)
     await site.wipe(*[node for node, fate in fates.items() if fate in "DW"])
     moved = [await site.move(node) for node, fate in fates.items() if fate in "Mm"]
-    in_place = [node for node, fate in fates.items() if fate in "UuW"]
+    unmoved = [node for node, fate in fates.items() if fate in "UuW"]
     site.has_client_ports = has_client_ports
     if domain:
         site.add_domain(domain)
     await site.start(*moved, update=True)
-    await site.start(*in_place)  # with their old lists
-    await follow_advice(site, [*in_place, *moved])
+    await site.start(*unmoved)  # with their old lists
+    await follow_advice(site, [*unmoved, *moved])
 
     # Replace the dead nodes, and open the ports through which the writes are checked.
     site.has_client_ports = True
@@ -132,7 +132,7 @@ async def test_advice_leads_a_node_to_the_address_of_a_lost_member(site: Deploym
 
 
 @simulated
-async def test_node_in_place_refers_to_the_moved_one_and_advises_no_update(site: Deployment) -> None:
+async def test_unchanged_node_refers_to_the_moved_one_and_advises_no_update(site: Deployment) -> None:
     a, b, c = await site.found("abc")
     await site.stop(b)
     await site.start(await site.move(a), c, update=True)
