@@ -27,6 +27,7 @@ from tercet.sim.faults.catalog import (
     require_campaign_kinds,
 )
 from tercet.sim.faults.client_faults import client_names, hits_members
+from tercet.sim.faults.knobs import ADMISSION_KNOBS
 from tercet.sim.faults.mixed_settings import generate_layout
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 from tercet.sim.run import Result, Setup, run_simulation
@@ -234,6 +235,7 @@ def run_plan(
     trace_parts = list[bytes]()
     workload.recorder.idle = plan.idle
     workload.recorder.pacing = plan.pacing
+    workload.recorder.has_small_limits = plan.mixed_settings or not ADMISSION_KNOBS.isdisjoint(plan.knobs)
     recorder = _cluster_recorder() if explains else None
     result = _simulate(plan, workload, None if trace is None else trace_parts.append, recorder)
     outcome, record = check_run(plan, workload, result)

@@ -70,6 +70,7 @@ class Recorder:
         self.tries_again: Callable[[], bool] = _never
         self.idle: Sequence[Idle] = ()  # what shrinking has removed
         self.pacing = Pacing()
+        self.has_small_limits = False  # the run has lowered a limit above which members reject requests
         self.has_anomaly = False  # a feature workload has reported one
         self.completed_features: set[str] = set()  # those that have completed an iteration
         self.activity: list[Activity] = []  # what shrinking may still remove

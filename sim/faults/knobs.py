@@ -2,7 +2,7 @@
 
 A simulated run never has enough data to reach the code for 1,000 keys or 1 MB. Each seed therefore shrinks
 some limits, so that a run of a few seconds covers pagination, full queues, multi-chunk snapshots and aborted
-transfers. Only ``VISIBLE_KNOBS`` may change the responses that clients receive.
+transfers. Only ``VISIBLE_KNOBS`` and ``ADMISSION_KNOBS`` may change the responses that clients receive.
 
 A knob is a ``MemberConfig`` field, ``limits.`` plus a key of its ``limits``, or a module constant. Those
 remain plain constants, with no cost in production: ``override_knobs`` patches them for the duration of a run.
@@ -217,6 +217,12 @@ KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({
 })  # fmt: skip
 
 ALL_KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({**KNOBS, **VISIBLE_KNOBS})
+#: With a small value for one of these, even a healthy member may respond with "too many requests".
+ADMISSION_KNOBS: Final = frozenset({
+    "calls.queued_bytes_max", "limits.apply_gap", "limits.peer_calls", "max_uncommitted_bytes",
+    "request_memory.anonymous_bytes", "request_memory.connection_bytes", "request_memory.member_bytes",
+    "writes.backlog_bytes",
+})  # fmt: skip
 #: Fraction of the knobs outside ``MEMBER_KNOBS`` that a run sets; each seed picks one value.
 _FRACTIONS: Final = (0.0, 0.05, 0.15, 0.4)
 

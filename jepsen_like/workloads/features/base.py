@@ -535,13 +535,16 @@ class FeatureClient:
         """Complete an iteration, unless clock jumps, a full database or slow real hosts prevent it.
 
         With one of those excuses, give up after ``_FINAL_ATTEMPTS`` attempts. Otherwise keep trying for
-        ``_PROGRESS_SECONDS``, and then raise ``Anomaly``.
+        ``_PROGRESS_SECONDS``, and then raise ``Anomaly``, unless an attempt has exceeded a limit that the run
+        has lowered. Healing does not raise such a limit, and an iteration may need more than it allows.
         """
         self.is_final = True
         deadline = self.now + _PROGRESS_SECONDS
         attempts = 0
+        has_exceeded_limit = False
         while not await self._run_iteration(iteration):
             attempts += 1
+            has_exceeded_limit |= rpc_errors.TOO_MANY_REQUESTS.message in self._last_error
             is_full = rpc_errors.NO_SPACE.message in self._last_error  # the v2 API wraps it
             if is_full and not self.checked:
                 # A workload that has checked nothing would make the run inconclusive, so free some space.
@@ -552,6 +555,8 @@ class FeatureClient:
             if self.clocks_jump or is_full or has_slow_hosts:
                 return
             if self.now >= deadline:
+                if has_exceeded_limit and self.recorder.has_small_limits:
+                    return
                 text = f"no iteration completed after all faults had healed: {self._last_error}"
                 calls = [self._unanswered_call] if self._unanswered_call else []
                 raise Anomaly(text, *calls, violates="progress", objects=self.involved())

@@ -16,11 +16,12 @@ from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.jepsen_like.workloads.features.concurrency.lock_waiters import _WaitQueueModel
 from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.net.client.rpc.client import RpcClient
+from tercet.net.common.fairness import Shares
 from tercet.net.common.request_memory import HOLD_SECONDS
 from tercet.net.server.http.uploads import Uploads
 from tercet.sim.checkers.lease_timing import LeaseTimingChecker
 from tercet.sim.cluster import Cluster
-from tercet.sim.faults import operator
+from tercet.sim.faults import mixed_settings, operator
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.world import SimWorld
 
@@ -138,6 +139,28 @@ def test_full_database_excuses_a_v2_workload_after_healing(monkeypatch: pytest.M
         )
     )
     assert any("space exceeded" in one.error for one in record.history.operations)
+    assert outcome.verdict == "valid", outcome.reason
+
+
+TRANSACTIONS: Final = Plan(
+    seed=1, nodes=1, seconds=0.5, clients=1, pause_ms=2000, workloads=("register", "transactions")
+)
+
+
+def test_limit_of_mixed_settings_may_reject_requests_after_healing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(mixed_settings.SHARED_LIMITS, "waiting_bytes", (5000,))
+    monkeypatch.setattr(mixed_settings, "_SMALL_LIMIT_PROBABILITY", 1.0)
+    outcome, record = run_plan(msgspec.structs.replace(TRANSACTIONS, mixed_settings=True))
+    assert outcome.verdict == "valid", outcome.reason
+    assert rpc_errors.TOO_MANY_REQUESTS.message in {call.error for call in record.history.operations}
+    assert not outcome.features
+
+
+def test_only_a_lowered_limit_may_reject_requests_after_healing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Shares, "admits", lambda shares, party, limit, amount=1: shares.total + amount < 5000)
+    outcome, _ = run_plan(TRANSACTIONS)
+    assert [violation.property for violation in outcome.violations] == ["progress"]
+    outcome, _ = run_plan(msgspec.structs.replace(TRANSACTIONS, knobs={"max_uncommitted_bytes": 20_000}))
     assert outcome.verdict == "valid", outcome.reason
 
 
