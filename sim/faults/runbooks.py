@@ -9,8 +9,8 @@ like the jobs in ``operator``: one of them runs after all other checks have pass
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
@@ -23,7 +23,10 @@ from tercet.core.machine import Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import SNAPSHOT_MODE
 from tercet.net.client.client import Client
+from tercet.net.client.connect import connect
+from tercet.net.client.lease import LeaseLost
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.errors import ClusterRestored
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
 from tercet.net.member import run_member
@@ -59,6 +62,7 @@ _HEALTHY_SECONDS: Final = 10 * _LEARNER_TIMING["election_timeout_ms"] / 1000
 _JOINER_TIMING: Final = {"election_timeout_ms": round(_HEALTHY_SECONDS / 2 * 1000)}
 _DECISION_SECONDS: Final = 3.0  # for a node to query its peers, also silent ones, and to act
 _CLOCK_TOLERANCE: Final = 0.9  # the learner's clock may run fast
+_LEASE_TTL: Final = 600  # seconds; longer than any procedure
 _REVISION_BUMP: Final = 1_000_000
 _PENDING_CHANGE_PROBABILITY: Final = 0.5  # that a membership change is in progress when a quorum is lost
 _ABSENT_PEER_URL: Final = "http://absent:2380"
@@ -121,15 +125,44 @@ class _Procedure:
             names.sort(key=lambda name: name != cluster.leader())
         quorum_size = len(names) // 2 + 1
         survivor = names[0]
-        await self._lose_minority(names[quorum_size:])
-        await self._lose_quorum(survivor, lost=names[1:quorum_size], has_pending_change=has_pending_change)
-
-        uses_flag = self._rng.random() < 0.5
-        await self._recover_survivor(survivor, uses_flag=uses_flag)
+        async with self._keeping_client():
+            await self._lose_minority(names[quorum_size:])
+            await self._lose_quorum(survivor, names[1:quorum_size], has_pending_change=has_pending_change)
+            uses_flag = self._rng.random() < 0.5
+            await self._recover_survivor(survivor, uses_flag=uses_flag)
         added = await self._add_member(learner=False)
         await self._check_data("recovery keeps acknowledged writes", added)
         if uses_flag:
             await self._check_flag_is_spent(survivor, added)
+
+    @asynccontextmanager
+    async def _keeping_client(self) -> AsyncIterator[None]:
+        """Keep a program's client open while the body recovers the cluster, and check that it follows.
+
+        A recovery may lose writes and reuse their revisions, so the client's watch and lease must end.
+        """
+
+        async def hold_lease(task_status: trio.TaskStatus[None]) -> None:
+            with suppress(LeaseLost):
+                async with db.lease(_LEASE_TTL):
+                    task_status.started()
+                    await trio.sleep_forever()
+
+        async def follow_watch() -> None:
+            with suppress(ClusterRestored):
+                async for _ in watch:
+                    pass
+
+        db = connect(self._cluster.endpoints, user=LOGIN.name, password=LOGIN.password)
+        async with db, db.watch(_UNUSED_KEY) as watch, trio.open_nursery() as holders:
+            with suppress(TercetError):  # the database may be full
+                await holders.start(hold_lease)
+            yield
+            await self._retry_until_success(
+                "a client follows a recovery", _HOST, partial(db.get, _UNUSED_KEY)
+            )
+            await self._retry_until_success("a recovery ends a watch", _HOST, follow_watch)
+            await self._wait_until("a recovery ends a lease", _HOST, lambda: not holders.child_tasks)
 
     async def _lose_minority(self, minority: Sequence[str]) -> None:
         """Kill these members for good, and check that the command refuses to recover one of them."""
@@ -458,9 +491,10 @@ class _Procedure:
         """Recover one member. The others return with their data, which is a quorum, and later without it."""
         cluster = self._cluster
         survivor, *lost = self._rng.sample(cluster.names, len(cluster.names))
-        for name in cluster.names:
-            self._inject("power-cut", name)
-        await self._recover_survivor(survivor, uses_flag=self._rng.random() < 0.5)
+        async with self._keeping_client():
+            for name in cluster.names:
+                self._inject("power-cut", name)
+            await self._recover_survivor(survivor, uses_flag=self._rng.random() < 0.5)
         for name in lost:
             cluster.start_one(name)
 
