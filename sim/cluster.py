@@ -4,10 +4,13 @@ Every call of ``net.member.run_member`` registers here as a ``SimMember``, whate
 itself starts the *standalone* members, each on a separate host (n1, n2, ...). A test's programs start the
 *embedded* ones. The probe's step hook exposes the Raft state; fault injectors use it to find the leader, and
 trace recorders and checkers subscribe to it.
+
+A standalone member with ``peers`` starts through ``tercet.member``, as in a program that does nothing else.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,6 +36,8 @@ from tercet.net.common.response_memory import ResponseMemory
 from tercet.net.common.tasks import in_background
 from tercet.net.common.work_budget import WorkBudget
 from tercet.net.config.member_config import MemberConfig, member_id
+from tercet.net.embed import embedded
+from tercet.net.embed.options import MemberOptions
 from tercet.net.member import RunningMember, run_member
 from tercet.net.membership.bootstrap import BootstrapError
 from tercet.net.membership.exclusion import MemberRemoved
@@ -65,6 +70,8 @@ MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 StepListener = Callable[[str, object, object, RaftState], None]
 #: Whether the current task does the work of a member, and not that of the program which embeds it.
 IS_IN_MEMBER: Final[ContextVar[bool]] = ContextVar("is in a member", default=False)
+#: The ``MemberConfig`` fields that replace those of the current task's ``tercet.member``. Many have no flag.
+_SETTINGS: Final[ContextVar[Mapping[str, Any]]] = ContextVar("settings", default=MappingProxyType({}))
 
 #: Probability of strict_reconfig_check, which rejects membership changes in a cluster's first 4 s or while it
 #: is unhealthy.
@@ -162,8 +169,8 @@ class Cluster:
     @property
     def hosts(self) -> tuple[str, ...]:
         """The hosts of the standalone members, and then those on which an embedded one has started."""
-        embedded = {member.host.name for member in self.registered.values() if member.is_embedded}
-        return (*self.names, *sorted(embedded))
+        embedding_hosts = {member.host.name for member in self.registered.values() if member.is_embedded}
+        return (*self.names, *sorted(embedding_hosts))
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -373,6 +380,8 @@ class Cluster:
             try:
                 # Peer URLs may have changed since ``config`` was made.
                 current_config = replace(config, **self._peer_url_fields(name))
+                if current_config.peers:
+                    return await _run_as_program(current_config)
                 return await run_member(world, current_config)
             except MemberRemoved:
                 return  # a real process exits with status 0
@@ -399,6 +408,7 @@ class Cluster:
     @contextmanager
     def _observe(self, world: World, config: MemberConfig) -> Iterator[SimMember]:
         """Implement ``World.observe_member``."""
+        config = replace(config, **_SETTINGS.get())
         member = SimMember(self, world, config)
         self.client_ports.update((world.name, read_url(url).port) for url in config.listen_client_urls)
         self.peer_ports.update((world.name, read_url(url).port) for url in config.listen_peer_urls)
@@ -414,6 +424,27 @@ class Cluster:
         finally:
             member.has_stopped = True
             IS_IN_MEMBER.set(False)
+
+
+async def _run_as_program(config: MemberConfig) -> None:
+    """Like ``run_member``, but through ``tercet.member``, with its defaults for the unset fields."""
+    defaults = MemberConfig()
+    values = {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
+    settings = {name: value for name, value in values.items() if value != getattr(defaults, name)}
+    peers = {name: read_url(url).authority for name, url in config.peers.items()}
+    flags: MemberOptions = {"data_dir": config.data_dir, "wal_dir": config.wal_dir}
+    if config.auto_compaction_retention:  # this flag also disables compaction by size
+        flags["auto_compaction_retention"] = f"{config.auto_compaction_retention}s"
+    token = _SETTINGS.set(settings)
+    try:
+        async with embedded.member(config.name, peers=peers, **flags):
+            await trio.sleep_forever()
+    except embedded.MemberStopped as stopped:
+        cause = stopped.__cause__  # None after its removal
+    finally:
+        _SETTINGS.reset(token)
+    if cause is not None:
+        raise cause
 
 
 def port_of(server: Endpoint) -> tuple[str, int]:

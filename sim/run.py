@@ -22,6 +22,8 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.mvcc.record import Record
 from tercet.core.raft.state import RaftState
+from tercet.net.client.client import rpc_client_of
+from tercet.net.client.connect import connect
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.embed.in_process import LocalClient
 from tercet.net.node.node import Node
@@ -180,11 +182,17 @@ class _SimClientContext:
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
     ) -> RpcClient:
+        """See ``ClientContext``."""
         urls = self._cluster.endpoints
         first = (self.number if endpoint is None else endpoint) % len(urls)
         rotated = urls[first:] + urls[:first]
         chosen = rotated if endpoint is None else rotated[:1]
-        return open_client(self.world, chosen, request_timeout=request_timeout, login=login)
+        if not self._cluster.peers:
+            # Like that of tercetctl, this client neither checks the identity of a member nor probes it.
+            return open_client(self.world, chosen, request_timeout=request_timeout, login=login)
+        user, password = login or ("", "")
+        db = connect(chosen, timeout=request_timeout, user=user, password=password, world=self.world)
+        return rpc_client_of(db)
 
     async def run_embedded(
         self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str]
@@ -259,7 +267,7 @@ class Result(msgspec.Struct, kw_only=True):
     recovered: int | None = None  # when every member served again after healing, in ns; None: not observed
     schedule: Schedule
     timeline: list[TimelineEvent]  # in seconds since the start of the run
-    compactions: list[tuple[int, int]]  # requested by the operator: (virtual ns, revision)
+    compactions: list[tuple[int, int]]  # by the operator, or allowed by size: (virtual ns, revision)
     rounds: list[tuple[int, int]] | None = None  # ReadIndex: (requested, confirmed) in ns; None: not observed
     changes: list[Record] = []  # of all keys, as the members applied them; empty if not observed
     logs: dict[str, list[LogLine]] = {}  # the most recent log lines of each member
@@ -277,7 +285,8 @@ class Setup(msgspec.Struct, frozen=True):
     Attributes:
         seed: Determines all random choices.
         seconds: Length of the fault phase in virtual time, excluding startup and healing.
-        has_peers: Start the members with ``--peers`` instead of etcd's flags.
+        has_peers: Start the members with ``tercet.member(peers=...)`` instead of etcd's flags, and the
+            clients with ``tercet.connect``.
         founding_fault: See ``Simulation.boot``.
         listeners: Called after every step of every member.
         trace: Receives the encoded trace (``core.trace``) incrementally.
@@ -436,6 +445,21 @@ class _Run:
         self._auth_task = Task(Fault(0, "auth"))  # see ``Setup.has_auth``
         self._has_stalled = False  # the watchdog repeats its report until the run ends
         self._logs_before_drill: dict[str, list[LogLine]] = {}
+        self._size_compactions: list[tuple[int, int]] = []  # see ``Result.compactions``
+        self.cluster.listeners += (self._allow_compaction_by_size,)
+
+    def _allow_compaction_by_size(self, name: str, *_step: object) -> None:
+        """Record that a member may compact its history, if it does so by size and is short of space."""
+        member = self.cluster.registered[name]
+        if member.node is None or not member.config.compacts_near_quota:
+            return
+        _, bytes_in_use = self.cluster.parts[name].database_size()
+        quota = self.cluster.services[name].quota
+        is_short_of_space = 0 < quota.limit < 2 * bytes_in_use or quota.has_alarm()
+        revision = member.node.machine.revision
+        is_new = not self._size_compactions or revision > self._size_compactions[-1][1]
+        if is_short_of_space and is_new:
+            self._size_compactions.append((self.sim.engine.now, revision))
 
     def execute(self) -> None:
         """Run all phases. A deadlock, an endless loop or an escape ends the run, and becomes a violation."""
@@ -483,7 +507,7 @@ class _Run:
             recovered=self._recovered,
             schedule=self.setup.schedule,
             timeline=self.simulation.timeline.events,
-            compactions=self.operator.compactions,
+            compactions=[*self.operator.compactions, *self._size_compactions],
             rounds=self.checkers.rounds,
             changes=self._changes.records(),
             logs=self._logs_before_drill or _logs(self.cluster),

@@ -67,7 +67,7 @@ class Simulation:
     Args:
         seed: Determines all random choices.
         members: The initial size of the cluster, 0 to 9.
-        has_peers: Start them with ``--peers`` instead of etcd's flags.
+        has_peers: Start them with ``tercet.member(peers=...)`` instead of etcd's flags.
         options: ``MemberConfig`` fields for all members.
         upgrade: Fields that change in a rolling restart.
         listeners: Called after every step of every member, after the checkers.

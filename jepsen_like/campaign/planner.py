@@ -153,7 +153,9 @@ def draw_plan(choices: Choices, constraints: Constraints) -> Plan:
         draft.add_phase(pattern.phase(draft))
     if has_fixed_rate and constraints.seconds is None and "scenario" not in constraints.only:
         draft.add_phase(_outage_phase(draft))
-    if draft.pick("start") == "peers":
+    # Only the members of ``tercet.member`` compact by size, and only near their quota.
+    prefers_peers = draft.plan.main_workload == "quota" and "peers" in draft.candidates("start")
+    if draft.pick("start") == "peers" or prefers_peers:
         _use_peers(draft, calm_ms)
     for name, probability in draft.candidates("extra").items():
         if draft.rng.random() < probability:

@@ -28,9 +28,9 @@ from tercet.jepsen_like.campaign.choices import BLOCK_SEEDS
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.net.config.flag_table import FLAGS, TABLE, Effect
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.member import run_member
 from tercet.net.server.services.declare import Rule, rules_of
 from tercet.net.world import World
+from tercet.sim.cluster import Cluster, SimMember
 
 from .default_campaign import default_plans
 from tests.support.paths import TESTS
@@ -74,12 +74,12 @@ def recording() -> Iterator[set[str]]:
     exercised: set[str] = set()
     defaults = MemberConfig()
 
-    async def run_recorded_member(world: World, config: MemberConfig, **arguments: Any) -> None:
+    def recorded_member(cluster: Cluster, world: World, config: MemberConfig) -> SimMember:
         for field in dataclasses.fields(config):
             flag = _FLAGS_OF_FIELDS.get(field.name, field.name.replace("_", "-"))
             if flag in FLAGS and getattr(config, field.name) != getattr(defaults, field.name):
                 exercised.add(f"--{flag}")
-        await run_member(world, config, **arguments)
+        return SimMember(cluster, world, config)
 
     def call_handler(path: str, handler: Callable[..., Any], *arguments: Any) -> Any:
         exercised.add(path)
@@ -90,7 +90,7 @@ def recording() -> Iterator[set[str]]:
             yield rule, partial(call_handler, rule.path, handler)
 
     with ExitStack() as patches:
-        patches.enter_context(patch("tercet.sim.cluster.run_member", run_recorded_member))
+        patches.enter_context(patch("tercet.sim.cluster.SimMember", recorded_member))
         patches.enter_context(patch("tercet.net.server.services.dispatch.rules_of", recorded_rules))
         for name, (owner, attribute) in client_functions().items():
             function = getattr(owner, attribute)

@@ -18,7 +18,7 @@ It writes with the os module, which a campaign does not simulate: >
 A campaign can reach it, but the recorded runs did not: >
   SyncTransaction.get SyncTransaction.put Job.fenced_call
 
-A campaign embeds no member; the state machine in tests/net/membership/lifecycle calls it under faults: >
+A campaign's members retry a departure while they run; tests/net/membership/lifecycle calls it under faults: >
   Client.leave
 
 Not exercised yet; members in a campaign start from a list of peers: >

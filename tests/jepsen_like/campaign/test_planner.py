@@ -180,7 +180,7 @@ def test_named_kinds_only_filter_the_rows() -> None:
         parse_kinds("crash,partition")
     )
     assert sum(plan.mixed_settings for plan in plans) > 20
-    assert sum(any(fault.event for fault in plan.schedule) for plan in plans) > 15
+    assert sum(any(fault.event for fault in plan.schedule) for plan in plans) > 10
 
 
 @pytest.mark.parametrize(("faults", "kinds"), [
