@@ -199,6 +199,7 @@ Usage: tercet [FLAGS]   run one member, with etcd's flags or --config-file FILE
 Run a cluster (read and write keys with tercetctl or any etcd client):
   cluster               run a local 3-member cluster; start here
   top                   monitor the leader, replication lag and fault tolerance
+  backup                save a snapshot, and delete old ones as space requires
   certs                 generate TLS certificates for members and clients
   dns                   serve the service registry over DNS
   gateway, grpc-proxy   run a TCP or gRPC proxy

@@ -38,6 +38,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "grpc-proxy": ("tercet.net.proxies.grpc.command", "grpc_proxy"),
     "dns": ("tercet.net.proxies.dns.command", "dns"),
     "top": ("tercet.net.cli.ctl.top", "top"),
+    "backup": ("tercet.net.cli.ctl.backup", "backup"),
     "certs": ("tercet.net.tls.commands", "certs"),
     "openapi": ("tercet.net.server.gateway.openapi", "openapi"),
     "explore": ("tercet.jepsen_like.explore_command", "explore"),

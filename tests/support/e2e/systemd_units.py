@@ -24,7 +24,7 @@ def run_oneshot(unit: Path, variables: dict[str, str]) -> bool:
         ]
         return all(subprocess.run(command, env=variables).returncode == 0 for command in commands)
 
-    succeeded = run("ExecStartPre", "ExecStart", "ExecStartPost")
+    succeeded = run("ExecStart", "ExecStartPost")
     return run("ExecStopPost") and succeeded
 
 
