@@ -210,7 +210,8 @@ class Engine(trio.abc.Clock):
             The real seconds for which Trio waits: 0, unless no event and no deadline is left.
         """
         # The hook has deferred tasks, which must run before time advances.
-        if self._scheduler_hook is not None and self._scheduler_hook.ready:
+        hook = self._scheduler_hook
+        if hook is not None and hook.ready:
             return 0.0
         if self._suspended_polls:
             self._resume_polls()
@@ -245,8 +246,14 @@ class Engine(trio.abc.Clock):
                     if scheduler is None or is_livelock:
                         return 0.0
                     are_all_blocked = scheduler.run()
-                    if not are_all_blocked:
+                    if not are_all_blocked or (hook is not None and hook.ready):
                         return 0.0
+                    # Continue as if Trio had called this method again.
+                    if self._suspended_polls:
+                        self._resume_polls()
+                    if scheduler.next_deadline() != deadline:
+                        deadline = scheduler.next_deadline()
+                        deadline_ns = seconds_to_ns(deadline) if deadline > 0 else 0
         except BaseException as error:
             # An exception must not reach Trio's loop, which would treat it as an internal error.
             self.fail(error)
@@ -368,8 +375,7 @@ class Engine(trio.abc.Clock):
     async def _main(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> list[T | None]:
         """Run ``async_fn`` under the escape guard. The list has its result, or None after a failure."""
         result: list[T | None] = [None]
-        if self._scheduler_hook is None:
-            self._fast_scheduler = try_fast_scheduler()
+        self._fast_scheduler = try_fast_scheduler(has_hook=self._scheduler_hook is not None)
         self._run_loop = current_run_loop()
         try:
             with trio.CancelScope() as self._root, self.exit_stack() as stack:

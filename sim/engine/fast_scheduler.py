@@ -1,7 +1,7 @@
 """Fast path for Trio's run loop, driven by the simulated clock.
 
-On every iteration, Trio polls the OS for I/O, checks its deadlines and calls instruments. A simulated world
-normally has none of these, and most iterations run a single task. ``FastScheduler`` therefore runs the tasks
+On every iteration, Trio polls the OS for I/O, and expires its deadlines. A simulated world has no real I/O, a
+deadline is rarely due, and most iterations run a single task. ``FastScheduler`` therefore runs the tasks
 woken by an event in the same order as ``trio._core._run.unrolled_run``, and returns control to Trio as soon
 as anything else needs attention.
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final
@@ -30,12 +31,16 @@ _creation_order = attrgetter("_counter")
 class FastScheduler:
     """Runs iterations of the current thread's Trio loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_hook: bool) -> None:
         """Attach to the running loop. Raise ``AttributeError`` if Trio's internals differ."""
         context: Any = _trio_run.GLOBAL_RUN_CONTEXT
         runner = context.runner
         self._context = context
         self._runner = runner
+        self._has_hook = has_hook  # a ``SchedulerHook``, which must see every batch
+        self._current_time = runner.clock.current_time
+        self._instruments = runner.instruments
+        self.next_deadline: Callable[[], float] = runner.deadlines.next_deadline
         self._ready = runner.runq
         self._deadlines = runner.deadlines
         self._idle_waits = runner.waiting_for_idle
@@ -56,17 +61,18 @@ class FastScheduler:
     def run(self) -> bool:
         """Run tasks until all are blocked. Return False if Trio must take over first.
 
-        Trio must take over if it has a deadline, a callback from another thread, a task that waits for
-        idleness or a pending interrupt; if all tasks have ended; and after ``_ITERATIONS_MAX`` iterations.
+        Trio must take over if it has a deadline that is due, a callback from another thread, a task that
+        waits for idleness or a pending interrupt; if all tasks have ended; and after ``_ITERATIONS_MAX``
+        iterations.
         """
         runner = self._runner
         ready = self._ready
         deadlines = self._deadlines
         for _ in range(_ITERATIONS_MAX):
-            if not ready:
-                return bool(runner.tasks) and not deadlines._active
+            # The clock counts its calls, by which the engine and the watchdog observe a user's tasks.
+            reads_clock = self._has_hook or deadlines._active
             needs_trio = (
-                deadlines._active
+                (reads_clock and deadlines.next_deadline() <= self._current_time())
                 or self._entry_queue
                 or self._idempotent_queue
                 or self._idle_waits
@@ -75,23 +81,28 @@ class FastScheduler:
             if needs_trio:
                 return False
             # A single task needs no shuffle, and Trio's own loop would draw no random number for it either.
-            if len(ready) == 1:
+            if len(ready) == 1 and not self._has_hook:
                 self._step(ready.popleft())
-            else:
+            elif ready:
                 batch = sorted(ready, key=_creation_order)
                 ready.clear()
                 _trio_run._r.shuffle(batch)
                 while batch:
                     self._step(batch.pop())
+            if not ready:
+                return bool(runner.tasks)
         return False
 
     def _step(self, task: Any) -> None:
         """Resume one task until it waits, yields or ends, exactly as Trio's ``unrolled_run`` would."""
+        self._context.task = task
+        instruments = self._instruments
+        if "before_task_step" in instruments:
+            instruments.call("before_task_step", task)
         send = task._next_send_fn
         value = task._next_send
         task._next_send_fn = None
         task._next_send = None
-        self._context.task = task
         final_outcome: outcome.Outcome[object] | None = None
         try:
             trap = task.context.run(send, value)
@@ -116,13 +127,15 @@ class FastScheduler:
                 misuse = TypeError(f"a Trio task yielded a non-Trio object: {trap!r}")
                 self._runner.reschedule(task, misuse)
                 task._next_send_fn = task.coro.throw
+        if "after_task_step" in instruments:
+            instruments.call("after_task_step", task)
         del self._context.task
 
 
-def try_fast_scheduler() -> FastScheduler | None:
+def try_fast_scheduler(*, has_hook: bool) -> FastScheduler | None:
     """Return a scheduler for the running loop, or None if unsupported. Call this from a task."""
     try:
-        return FastScheduler()
+        return FastScheduler(has_hook)
     except AttributeError:
         return None
 

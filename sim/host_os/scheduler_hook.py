@@ -79,15 +79,20 @@ class HostScheduler:
 
         Trio runs a batch from its end.
         """
-        for host in self._hosts_no_longer_paused():
-            batch += self._deferred_by_paused_host.pop(host)
+        if self._deferred_by_paused_host:
+            for host in self._hosts_no_longer_paused():
+                batch += self._deferred_by_paused_host.pop(host)
         if self._woken_pollers:
             batch += self._woken_pollers
             self._woken_pollers.clear()
-        if self._priorities is None:
-            shuffle(batch)
-        else:
+        if self._priorities is not None:
             self._priorities.order(batch)
+        elif len(batch) > 1:
+            shuffle(batch)
+        if len(batch) == 1:  # the fast path for most batches
+            if not self._admit_or_defer(batch[0]):
+                batch.clear()
+            return
         # Admit the tasks in the order in which they will run. Each admission counts as a step of a host, and
         # a fault can pause the host at its nth step.
         runnable = [task for task in reversed(batch) if self._admit_or_defer(task)]

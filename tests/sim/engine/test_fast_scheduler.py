@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import sys
+import time
 
 import pytest
 import trio
 
+import tercet
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.sim.engine import engine as engines
 from tercet.sim.engine import fast_scheduler
 from tercet.sim.engine.engine import SECOND, Engine
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import WorldConfig, run_test
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.tiers import nightly
@@ -69,7 +73,7 @@ SHORT_PLAN = seeded_plan(seed=6, pause_ms=500, seconds=2.0, workloads=("watch", 
 )
 def test_fast_scheduler_matches_trio(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> None:
     quick = [_run(1), _run(2)], run_plan(plan)[0].digest
-    monkeypatch.setattr(engines, "try_fast_scheduler", lambda: None)
+    monkeypatch.setattr(engines, "try_fast_scheduler", lambda has_hook: None)
     assert ([_run(1), _run(2)], run_plan(plan)[0].digest) == quick
     assert quick[0][0] != quick[0][1]
     assert ["7"] in quick[0][0][1]
@@ -101,7 +105,7 @@ def test_fast_scheduler_is_disabled_if_trio_internals_differ(monkeypatch: pytest
         pass
 
     monkeypatch.setattr(fast_scheduler._trio_run.GLOBAL_RUN_CONTEXT, "runner", Other(), raising=False)
-    assert fast_scheduler.try_fast_scheduler() is None
+    assert fast_scheduler.try_fast_scheduler(has_hook=False) is None
 
 
 def test_awaiting_foreign_awaitable_raises_type_error() -> None:
@@ -118,3 +122,37 @@ def test_awaiting_foreign_awaitable_raises_type_error() -> None:
     with pytest.raises(TypeError, match="a future"):
         engine.run(main)
     assert engine.now == SECOND
+
+
+@pytest.mark.parametrize("plan", ["1,pause@2+5:c1", "2,pct,kill@3+2:c2"])
+def test_tasks_of_a_user_run_on_the_fast_scheduler_in_trios_order(
+    plan: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps: list[tuple[float, str]] = []
+    schedulers: set[str] = set()
+
+    class Recorder(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            steps.append((trio.current_time(), task.name))
+            schedulers.add(sys._getframe(2).f_code.co_name)
+
+    async def work() -> None:
+        for turn in range(9):
+            await trio.to_thread.run_sync(time.sleep, 0.001)
+            with trio.move_on_after(turn % 3 / 1000):
+                await trio.sleep_forever()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        trio.lowlevel.add_instrument(Recorder())
+        await world.run_clients(work)
+
+    def run() -> object:
+        steps.clear()
+        result = run_test(test, WorldConfig(members=0, clients=2, limit=9), read_plan(plan))
+        assert result.error is None
+        return result.digest, list(steps)
+
+    fast = run()
+    assert "_step" in schedulers
+    monkeypatch.setattr(engines, "try_fast_scheduler", lambda has_hook: None)
+    assert run() == fast
