@@ -295,24 +295,36 @@ class RequestFaults:
             yield self._attempt(_EARLY_CRASH if is_local else name, point, crash, until=request.last_send)
             reply = self._reply_before_healing(request)
             if is_local and reply is not None:
+                reply = self._first_in_batch(reply)
                 crash = replace(crash, event="return", count=self._numbers_on_link[reply])
                 yield self._attempt(name, point, crash, until=reply)
         if "pause" in self._kinds:
             yield from self._pauses(point, request)
         if is_local:
+            call = self._first_in_batch(request.last_send)
             # A member that only sends gets the request committed, but does not learn of that.
             for name, kinds, length in (
                 (_LOST_REPLY, ["deaf"], self._lengths.short),
                 (_PARTITION, ["isolate", "partition"], self._lengths.long),
             ):
                 if kind := self._first_allowed(kinds):
-                    fault = replace(point.fault(kind), duration=length)
-                    yield self._attempt(name, point, fault, until=request.last_send)
+                    fault = replace(point.fault(kind), duration=length, count=self._numbers_on_link[call])
+                    yield self._attempt(name, point, fault, until=call)
             if "slow-sender" in self._kinds:
                 yield self._attempt(_LATE, point, *self._late_forwarding(point), until=request.last_send)
         # No fault may affect the links of the test's own host, or of an exempt one.
         elif point.io.peer in self._baseline.hosts:
             yield from self._network_faults(point, request)
+
+    def _first_in_batch(self, index: int) -> int:
+        """Return the first of the equal operations that directly precede this one at the same time.
+
+        For example, two tasks call their member from one line. A fault that loses the first reply also loses
+        the second. So both attempts get the same plan, which runs only once.
+        """
+        while index > 0 and self._activity[index - 1] == self._activity[index]:
+            index -= 1
+        return index
 
     def _late_forwarding(self, point: FaultPoint) -> list[Fault]:
         """Return the faults that delay a request on its way from an embedded member to the leader."""

@@ -10,6 +10,12 @@ import trio
 from hypothesis import Phase, settings
 
 import tercet
+from tercet.sim.search.baselines import BaselinePool
+from tercet.sim.search.budget import Shard
+from tercet.sim.search.fault_lengths import choose_fault_lengths
+from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.runs import WorldConfig, run_test
+from tercet.sim.search.summary import Summary
 
 from tests.support.sim.embedded import embed
 
@@ -132,3 +138,25 @@ def test_bug_in_a_caller_is_found_in_at_most_twice_as_many_runs(caller: Caller) 
     embedded = runs_until_found(caller, members=0)
     print(f"{caller.__name__}: run {standalone} with standalone members, run {embedded} with embedded ones")
     assert embedded <= 2 * standalone
+
+
+def test_simultaneous_calls_from_one_line_share_the_runs_that_lose_their_replies() -> None:
+    async def put(db: tercet.Client, key: str) -> None:
+        await db.put(key, "value")
+
+    async def serve() -> None:
+        async with tercet.member("a", peers={"a": "a"}) as db, trio.open_nursery() as nursery:
+            await db.get("ready")
+            for key in ("driver", "guide"):
+                nursery.start_soon(put, db, key)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.host("a").run(serve)
+
+    baseline = run_test(test, WorldConfig(members=0, clients=0, limit=60), TestPlan())
+    pool = BaselinePool(("kill", "deaf"), choose_fault_lengths(baseline, None), Summary().points)
+    pool.add(baseline, Shard())
+    at_puts = [attempt for attempt in pool.at_requests if "Put" in str(attempt.points[0].request)]
+    for name, runs in {"kill": 1, "lost reply": 1, "crash before": 2}.items():
+        faults = [attempt.faults for attempt in at_puts if attempt.name == name]
+        assert (len(faults), len(set(faults))) == (2, runs), name
