@@ -15,6 +15,7 @@ import msgspec
 
 from tercet.net.cli.ctl.credentials import Credentials, GivenFlags, credential_options, read_credentials
 from tercet.net.common.command_hints import command
+from tercet.net.real.cgroup import available_workers
 from tercet.sim.commands import list_faults_callback, parse_seeds
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.knobs import ALL_KNOBS
@@ -61,6 +62,10 @@ _TRUST = click.option(
     "--trust", "trusted", multiple=True, metavar="VALUE",
     help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
 )  # fmt: skip
+_JOBS = click.option(
+    "--jobs", type=click.IntRange(1, 256),
+    help="Simulations at a time. Default: one per core, within the container's limits on CPU and memory.",
+)  # fmt: skip
 _INTERRUPTED = 130  # 128 + SIGINT, as in shells
 _DEFAULT_SEED_COUNT = 100
 _SHRINK_RUNS = 500
@@ -89,7 +94,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
     against: str
     endpoints: tuple[str, ...]  # URLs
     credentials: Credentials
-    jobs: int
+    jobs: int | None
     dask_scheduler: str
     check_determinism: bool
     minutes: float | None
@@ -195,7 +200,7 @@ def _parse_cluster_sizes(text: str) -> list[int]:
               help="Test an existing cluster. Its existing keys are not modified. The TLS and login options "
               "below are those of tercetctl.")  # fmt: skip
 @credential_options
-@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Worker processes.")
+@_JOBS
 @click.option("--dask-scheduler", metavar="HOST:PORT", default="",
               help="Run on this Dask scheduler's workers; needs the 'dask' extra.")  # fmt: skip
 @click.option(
@@ -276,7 +281,9 @@ def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunRes
         if outcome.plan.against:
             _shrink_real(target, outcome, _SHRINK_RUNS, _SHRINK_REAL_SECONDS, run_options.as_json)
         else:
-            _shrink_simulated(target, outcome.plan, _SHRINK_RUNS, _SHRINK_SECONDS, run_options.as_json)
+            _shrink_simulated(
+                target, outcome.plan, _SHRINK_RUNS, _SHRINK_SECONDS, run_options.jobs, run_options.as_json
+            )
 
 
 def _run_seeds(
@@ -326,9 +333,10 @@ def _start_runs(
         return run_observing(_showing_each_seed(plans, bar), folder, run_options.credentials)
     if run_options.against:
         return run_against(_showing_each_seed(plans, bar), folder, bar.show)
+    processes_per_job = 2 if run_options.check_determinism else 1
     return run_campaign(
         plans,
-        jobs=run_options.jobs,
+        jobs=run_options.jobs or max(available_workers() // processes_per_job, 1),
         dask_scheduler=run_options.dask_scheduler,
         folder=folder,
         check_determinism=run_options.check_determinism,
@@ -507,6 +515,7 @@ def _warn_if_only_killing(plan: Plan) -> None:
     help=f"Time limit. [default: {_SHRINK_SECONDS:g}, or {_SHRINK_REAL_SECONDS:g} for real processes]",
 )  # fmt: skip
 @click.option("--folder", type=_DIRECTORY, help="Directory for the shrunk run. [default: RUN/shrunk]")
+@_JOBS
 @_TRUST
 @click.option("--json", "as_json", is_flag=True)
 def shrink(
@@ -514,6 +523,7 @@ def shrink(
     runs: int,
     seconds: float | None,
     folder: Path | None,
+    jobs: int | None,
     trusted: tuple[str, ...],
     as_json: bool,
 ) -> None:
@@ -534,18 +544,22 @@ def shrink(
                 raise ValueError(f"{run_folder} has no failure that can be shrunk")
             verdict = _shrink_real(target, failure, runs, seconds or _SHRINK_REAL_SECONDS, as_json)
             sys.exit(EXIT_CODES[verdict])
-        outcome = _shrink_simulated(target, plan, runs, seconds or _SHRINK_SECONDS, as_json)
+        outcome = _shrink_simulated(target, plan, runs, seconds or _SHRINK_SECONDS, jobs, as_json)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     sys.exit(EXIT_CODES[outcome.verdict])
 
 
-def _shrink_simulated(target: Path, plan: Plan, runs: int, seconds: float, as_json: bool) -> RunResult:
+def _shrink_simulated(
+    target: Path, plan: Plan, runs: int, seconds: float, jobs: int | None, as_json: bool
+) -> RunResult:
     """Shrink a failing plan, then save and print the result. Raise ``ValueError`` if the plan passes."""
     click.echo(f"shrinking for at most {seconds:g} s; Ctrl-C keeps the best result so far", err=True)
     try:
         with ShrinkProgress(seconds) as bar:
-            shrunk, bar.smallest = shrink_run(plan, runs=runs, seconds=seconds, progress=bar.show)
+            shrunk, bar.smallest = shrink_run(
+                plan, runs=runs, seconds=seconds, jobs=jobs or available_workers(), progress=bar.show
+            )
     except KeyboardInterrupt:
         if bar.smallest is not None:
             _save_shrunk(target, bar, is_complete=False, as_json=as_json)

@@ -8,6 +8,7 @@ any plan with a schedule. Campaigns use its simpler faults in their own search.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import suppress
 from math import ceil
 from typing import Any, Protocol, TypeAlias, TypeVar
 
@@ -35,6 +36,33 @@ def replaced(value: V, **changes: Any) -> V:
     """Return a copy of a frozen struct with changed fields."""
     changed: V = msgspec.structs.replace(value, **changes)  # type: ignore[type-var]
     return changed
+
+
+class _Predicted(Exception):
+    """Stops the shrinker of ``predict_candidates``."""
+
+
+def predict_candidates(
+    shrink: Callable[[Callable[[P], V | None]], object], failures: Sequence[V | None], count: int
+) -> list[P]:
+    """Return up to ``count`` plans that a shrinker tries after its current one, if none of them fails.
+
+    Args:
+        shrink: Runs a new, deterministic shrinker with a function that returns a plan's failure or None.
+        failures: The values that this function has returned to the real shrinker so far.
+    """
+    plans: list[P] = []
+
+    def replay(plan: P) -> V | None:
+        position = len(plans)
+        if position > len(failures) + count:
+            raise _Predicted
+        plans.append(plan)
+        return failures[position] if position < len(failures) else None
+
+    with suppress(_Predicted):
+        shrink(replay)
+    return plans[len(failures) + 1 :]
 
 
 def shrink_schedule(plan: P, fails: Callable[[P], bool], *, runs: int = 200) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from itertools import chain, islice
 from math import inf
@@ -34,6 +34,7 @@ _OTHER_HASH_SEED: Final = 20_011
 _HARNESS_CHECKERS: Final = (Checker.DETERMINISM, Checker.HARNESS)  # failures that a rerun cannot confirm
 _UPDATE_SECONDS: Final = 1.0  # maximum interval between listener updates
 _QUEUED_PER_WORKER: Final = 3  # plans, including the one that runs
+_PENDING_PER_WORKER: Final = 50  # the same, plus the results that wait for a slow earlier run
 _CUT_SECONDS: Final = 0.001  # a shrunk run ends this long after its violation
 _SEARCHES_MAX: Final = 3  # for a concrete failure, per campaign; one bug often breaks several rules
 
@@ -112,7 +113,7 @@ def run_campaign(
     check_determinism: bool = False,
     listener: CampaignListener | None = None,
 ) -> Generator[RunResult, None, None]:
-    """Run plans in ``jobs`` processes and yield the results in completion order.
+    """Run plans in ``jobs`` processes and yield the results in the order of the plans.
 
     For the first hypothetical failure of each cause, the result is a concrete failure with the same seed and
     another plan, if ``find_concrete`` finds one.
@@ -144,7 +145,9 @@ def run_campaign(
             results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
 
         searched_causes: set[tuple[str, str]] = set()
-        for outcome, second_outcome in _run_in_completion_order(plans, pool, second_pool, listener):
+        queue: list[_Queued] = []
+        stack.callback(_save_uncounted_failures, queue, folder, listener)
+        for outcome, second_outcome in _run_queued(plans, queue, pool, second_pool, listener):
             if second_outcome is not None:
                 outcome = _checked_for_determinism(outcome, second_outcome)
             run_folder = _run_folder(folder, outcome)
@@ -192,32 +195,51 @@ class _Queued(NamedTuple):
         return _outcome_of(self.first), None if self.second is None else _outcome_of(self.second)
 
 
-def _run_in_completion_order(
-    plans: Iterable[Plan], pool: _Pool, second_pool: _Pool | None, listener: CampaignListener
+def _save_uncounted_failures(queue: list[_Queued], folder: Path | None, listener: CampaignListener) -> None:
+    """Save the plans that have failed while an earlier one was running, if the campaign stops before them."""
+    for queued in queue:
+        if folder is None or queued.unfinished() or queued.first.cancelled() or queued.first.exception():
+            continue
+        outcome = queued.first.result().outcome
+        if outcome is not None and outcome.verdict == "invalid":
+            run_folder = folder / "uncounted" / f"seed-{outcome.seed}"
+            save_plan(run_folder, outcome.plan)
+            listener.on_message(f"a later seed has failed, and is not counted; its plan is in {run_folder}")
+
+
+def _run_queued(
+    plans: Iterable[Plan],
+    queue: list[_Queued],
+    pool: _Pool,
+    second_pool: _Pool | None,
+    listener: CampaignListener,
 ) -> Iterator[tuple[RunResult, RunResult | None]]:
     """Yield each plan's result from ``pool``, and that from ``second_pool`` or None.
 
-    Only a few plans per worker are submitted at a time, because ``plans`` may be very long.
+    Only a few plans per worker are submitted at a time, because ``plans`` may be very long. They stay in
+    ``queue`` until they are yielded.
     """
     remaining_plans = iter(plans)
-    queue: list[_Queued] = []
     while True:
         capacity = pool.capacity
-        free_slots = max(0, _QUEUED_PER_WORKER * max(1, capacity) - len(queue))
-        for plan in islice(remaining_plans, free_slots):
+        workers = max(1, capacity)
+        running = [queued for queued in queue if queued.unfinished()]
+        free_slots = min(
+            _QUEUED_PER_WORKER * workers - len(running), _PENDING_PER_WORKER * workers - len(queue)
+        )
+        for plan in islice(remaining_plans, max(0, free_slots)):
             first = pool.submit(Job(plan))
             second = None if second_pool is None else second_pool.submit(Job(plan))
             queue.append(_Queued(plan.seed, first, second))
+            running.append(queue[-1])
         if not queue:
             return
-        listener.on_running([queued.seed for queued in queue[:capacity]], capacity)
+        listener.on_running([queued.seed for queued in running[:capacity]], capacity)
         unfinished = [queued.unfinished() for queued in queue]
-        if all(unfinished):  # no plan is ready to be yielded
+        if unfinished[0]:
             wait(chain.from_iterable(unfinished), _UPDATE_SECONDS, return_when=FIRST_COMPLETED)
-        finished = [queued for queued in queue if not queued.unfinished()]
-        for queued in finished:
-            queue.remove(queued)
-            yield queued.outcomes()
+        while queue and not queue[0].unfinished():
+            yield queue.pop(0).outcomes()
 
 
 def _replaced_by_concrete(
@@ -292,6 +314,7 @@ def shrink_run(
     *,
     runs: int = 200,
     seconds: float = inf,
+    jobs: int = 1,
     progress: Callable[[int, RunResult], None] = lambda runs, smallest: None,
 ) -> tuple[Shrunk, RunResult]:
     """Shrink a failing plan to one that has the same first violation and stops there. Also return its result.
@@ -304,6 +327,7 @@ def shrink_run(
     Args:
         runs: Maximum number of smaller plans to try.
         seconds: No smaller plan is tried after this much wall time.
+        jobs: The number of processes, >= 1, including this one. It affects only the speed.
         progress: Called before each run with the number tried so far and the smallest failure.
 
     Raises:
@@ -321,14 +345,16 @@ def shrink_run(
     progress(0, first)
     cause = _first_violation(first).cause()
     original = _trimmed(first, record, cause) or _reproduction(first, record)
-    shrunk = shrink_plan(
-        (original.outcome or first).plan,
-        lambda candidate: _trimmed(*run_plan(candidate), cause) or False,
-        runs=runs,
-        seconds=deadline - time.monotonic(),
-        reproduction=original,
-        progress=lambda tried, smallest: progress(tried, smallest.outcome or first),
-    )
+    with Pool(jobs - 1) if jobs > 1 else nullcontext() as pool:
+        shrunk = shrink_plan(
+            (original.outcome or first).plan,
+            lambda candidate: _trimmed(*run_plan(candidate), cause) or False,
+            runs=runs,
+            seconds=deadline - time.monotonic(),
+            reproduction=original,
+            progress=lambda tried, smallest: progress(tried, smallest.outcome or first),
+            pool=pool,
+        )
     return shrunk, shrunk.reproduction.outcome or first
 
 

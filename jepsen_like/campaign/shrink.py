@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from math import inf
 from typing import Final, TypeAlias
@@ -26,11 +27,20 @@ from tercet.sim.cluster import member_names
 from tercet.sim.ddmin import ddmin
 from tercet.sim.faults.catalog import KINDS, Fault, Trait
 from tercet.sim.faults.client_faults import hits_members
-from tercet.sim.shrink import ObservedFaults, fault_complexity, simpler_faults, simpler_kinds, timed_faults
+from tercet.sim.shrink import (
+    ObservedFaults,
+    fault_complexity,
+    predict_candidates,
+    simpler_faults,
+    simpler_kinds,
+    timed_faults,
+)
 
 from ..workloads.fixed_rate.driver import FIXED_RATE
 from ..workloads.recorder import Activity, Idle
 from .plan import Plan, RunResult, without_impossible_faults
+from .pool import Pool
+from .worker import Job, JobResult
 
 SLACK_SECONDS: Final = 1.0  # how much later than the known violation a smaller plan may fail
 _LAST_MS: Final = 5000  # the part of a long run that is tried alone
@@ -98,6 +108,7 @@ def shrink_plan(
     seconds: float = inf,
     reproduction: Reproduction | None = None,
     progress: Callable[[int, Reproduction], None] = lambda runs, smallest: None,
+    pool: Pool | None = None,
 ) -> Shrunk:
     """Shrink a failing plan. The order is ``run_size``.
 
@@ -108,25 +119,41 @@ def shrink_plan(
         seconds: No run starts after this much wall time.
         reproduction: What the run of ``plan`` revealed.
         progress: Called before each run with the number of earlier runs and the smallest failure.
+        pool: Runs the following candidates meanwhile. Those without a violation need no call of ``fails``.
     """
     deadline = time.monotonic() + seconds
-    tried = 0
+    original = reproduction or Reproduction()
+    failures: list[Reproduction | None] = []  # one for each candidate so far
+    started: dict[bytes, Future[JobResult]] = {}
+
+    def passes_in_worker(candidate: Plan, pool: Pool) -> bool:
+        """Return whether a worker finds no violation. If none has the candidate, start the following ones."""
+        if future := started.pop(msgspec.json.encode(candidate), None):
+            outcome = future.result().outcome
+            return outcome is not None and not outcome.violations
+        for obsolete in started.values():
+            obsolete.cancel()
+        started.clear()
+        count = min(pool.capacity, runs - len(failures) - 1)
+        for later in predict_candidates(lambda run: _Shrinker(plan, original, run).shrink(), failures, count):
+            started[msgspec.json.encode(later)] = pool.submit(Job(later))
+        return False
 
     def run_within_budget(candidate: Plan) -> Reproduction | None:
-        nonlocal tried
-        if tried >= runs or time.monotonic() >= deadline:
+        if len(failures) >= runs or time.monotonic() >= deadline:
             raise _BudgetSpent
-        progress(tried, shrinker.smallest[1])
-        tried += 1
-        failure = fails(candidate)
-        return Reproduction() if failure is True else failure or None
+        progress(len(failures), shrinker.smallest[1])
+        has_passed = pool is not None and passes_in_worker(candidate, pool)
+        failure = False if has_passed else fails(candidate)
+        failures.append(Reproduction() if failure is True else failure or None)
+        return failures[-1]
 
-    shrinker = _Shrinker(plan, reproduction or Reproduction(), run_within_budget)
+    shrinker = _Shrinker(plan, original, run_within_budget)
     is_complete = False
     with suppress(_BudgetSpent):
         shrinker.shrink()
         is_complete = True
-    return Shrunk(*shrinker.smallest, tried, is_complete)
+    return Shrunk(*shrinker.smallest, len(failures), is_complete)
 
 
 class _BudgetSpent(Exception):

@@ -244,7 +244,7 @@ def _reason(error: Exception) -> str:
 
 
 def load_outcomes(directory: Path) -> list[RunResult]:
-    """Return all results of a campaign in completion order."""
+    """Return all results of a campaign in the order of its seeds."""
     try:
         data = (directory / "campaign.jsonl").read_bytes()
     except OSError as error:

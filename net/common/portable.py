@@ -435,10 +435,21 @@ def _prctl() -> Callable[[int, int], object]:
     return lambda option, value: call(option, ctypes.c_ulong(value))
 
 
+def usable_cores() -> int:
+    """Return the number of cores on which this process may run."""
+    return len(_os.sched_getaffinity(0)) if hasattr(_os, "sched_getaffinity") else os.cpu_count() or 1
+
+
 def adopt_orphans() -> None:
     """On Linux, become the parent of orphaned descendants, as PID 1 is. The caller must reap them."""
     prctl = _prctl()
     prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def die_with_parent() -> None:
+    """On Linux, let the kernel kill this process when the thread that has started it ends."""
+    prctl = _prctl()
+    prctl(_PR_SET_PDEATHSIG, _signal.SIGKILL)
 
 
 def exited_child() -> int:

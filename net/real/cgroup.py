@@ -1,4 +1,4 @@
-"""The memory limits of this process's cgroups, in both versions of Linux's interface.
+"""The memory and CPU limits of this process's cgroups, in both versions of Linux's interface.
 
 Source: the kernel's admin-guide/cgroup-v2 and admin-guide/cgroup-v1/memory. Nothing is cached, because a
 process can be moved, and a limit changed, at any time.
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 
 from ..common import portable
 
 #: The rows of ``memory.stat`` that count as used. The kernel reclaims its caches before it kills a process.
 _UNRECLAIMABLE = ("active_anon", "inactive_anon", "unevictable")
+_WORKER_BYTES = 512 << 20  # for a process that runs simulations
 
 
 def has_free_memory(size: int, proc: Path = Path("/proc/self")) -> bool:
@@ -25,10 +26,27 @@ def has_free_memory(size: int, proc: Path = Path("/proc/self")) -> bool:
     return _free_bytes(proc) >= size
 
 
+def available_workers(proc: Path = Path("/proc/self")) -> int:
+    """Return how many worker processes fit the cores, the CPU quota and the memory limit; at least 1."""
+    cores = portable.usable_cores()
+    with suppress(OSError, ValueError):  # this is not Linux
+        for directory in _directories(proc, "cpu"):
+            with suppress(OSError, ValueError):  # this cgroup has no CPU controller
+                cores = ceil(min(cores, _cpu_quota_in(directory)))
+    return max(int(min(cores, _free_bytes(proc) / _WORKER_BYTES)), 1)
+
+
+def _cpu_quota_in(cgroup: Path) -> float:
+    """Return the quota in cores."""
+    names = ["cpu.max"] if (cgroup / "cpu.max").exists() else ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+    quota, period = " ".join((cgroup / name).read_text(encoding="utf-8") for name in names).split()
+    return inf if quota in ("max", "-1") else int(quota) / int(period)
+
+
 def _free_bytes(proc: Path) -> float:
     free_bytes = inf
     with suppress(OSError, ValueError):  # this is not Linux
-        for directory in _directories(proc):
+        for directory in _directories(proc, "memory"):
             with suppress(OSError, ValueError, KeyError):  # this cgroup has no memory controller
                 free_bytes = min(free_bytes, _free_bytes_in(directory))
     return free_bytes
@@ -45,18 +63,18 @@ def _free_bytes_in(cgroup: Path) -> float:
     return int(limit) - sum(int(rows[name]) for name in _UNRECLAIMABLE)
 
 
-def _directories(proc: Path) -> Iterator[Path]:
+def _directories(proc: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of the process's cgroups and of their visible ancestors."""
     cgroups = {}  # by type of file system
     for line in (proc / "cgroup").read_text(encoding="utf-8").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
             cgroups["cgroup2"] = Path(path)
-        elif "memory" in controllers.split(","):
+        elif controller in controllers.split(","):
             cgroups["cgroup"] = Path(path)
     for line in (proc / "mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
         _, _, _, root, mount_point, *_, file_system, _, options = line.split(" ")
-        if file_system == "cgroup" and "memory" not in options.split(","):
+        if file_system == "cgroup" and controller not in options.split(","):
             continue
         # A container may mount only its own part of the hierarchy, which starts at ``root``.
         if file_system in cgroups and cgroups[file_system].is_relative_to(root):

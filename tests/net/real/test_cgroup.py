@@ -46,6 +46,25 @@ def test_fullest_ancestor_decides_and_page_cache_is_free(tmp_path: Path, version
     assert not has_free_memory(601, tmp_path)
 
 
+@pytest.mark.parametrize("version", [1, 2])
+def test_workers_fit_the_cores_the_cpu_quota_and_the_memory(
+    tmp_path: Path, version: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cgroup.portable, "usable_cores", lambda: 64)
+    assert cgroup.available_workers(tmp_path) == 64
+    file_system = "cgroup cgroup rw,cpu,memory" if version == 1 else "cgroup2 cgroup2 rw"
+    (tmp_path / "cgroup").write_text("4:cpu,memory:/pod\n" if version == 1 else "0::/pod\n")
+    (tmp_path / "mountinfo").write_text(f"2 1 0:9 / {tmp_path} rw - {file_system}\n")
+    for quota, memory, workers in [(None, None, 64), (450, None, 5), (450, 2 << 30, 3), (450, 1000, 1)]:
+        write_cgroup(tmp_path / "pod", version, memory, used=100)
+        if version == 1:
+            (tmp_path / "cpu.cfs_quota_us").write_text(f"{quota or -1}\n")
+            (tmp_path / "cpu.cfs_period_us").write_text("100\n")
+        else:
+            (tmp_path / "cpu.max").write_text(f"{quota or 'max'} 100\n")
+        assert cgroup.available_workers(tmp_path) == workers
+
+
 def test_missing_or_malformed_files_mean_no_limit(tmp_path: Path) -> None:
     assert has_free_memory(1 << 50, tmp_path)
     (tmp_path / "cgroup").write_text("unknown\n")
