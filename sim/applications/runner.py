@@ -1,6 +1,6 @@
 """Make the runs of a test in the children of a fork server, if it has a command, a real server or a set-up.
 
-The user's pytest process and the fork server both have a ``ForkingRunner``.
+The user's pytest process and the fork server both have a ``ForkingRunner``. ``ParallelRunner`` adds workers.
 """
 
 from __future__ import annotations
@@ -9,28 +9,39 @@ import os
 import pickle
 import signal
 import warnings
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from multiprocessing.connection import Connection
+from statistics import median_low
 from time import monotonic, time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from hypothesis import currently_in_test_context
 from hypothesis.strategies import DataObject
 from msgspec.structs import replace
 
+from tercet.net.real.cgroup import available_workers
+
 from ..host_os import patches
+from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.kernel import Kernel
 from ..host_os.preemption import Preemptor
+from ..search.budget import OtherProcesses, cpu_seconds
 from ..search.hypothesis_calls import forget_current_example, target_scores
 from ..search.plan import TestPlan
 from ..search.runner import SET_UP_PLAN, AsyncTest, PytestSession, Runner
 from ..search.runs import (
+    EXPECTED_PLANS_MAX,
     Output,
     SimulationResult,
     raise_if_pytest_timeout,
     retry_if_preemption_hangs,
     stopped_run_error,
 )
+from ..search.variables import Variables, own_modules
 from ..testbed.world import SavedWorld, SimulatedWorld, WorldControl
 from .commands.import_cache import ImportCache, WarmUp
 from .commands.main import Commands
@@ -44,6 +55,7 @@ from .forked_runs.error_transfer import (
     rebuild_error,
 )
 from .forked_runs.fork_server import STATUS_FILE, ForkServer, ForkServerFailed, Response, serve
+from .forked_runs.workers import Workers
 
 if TYPE_CHECKING:  # that module imports pytest, which is optional
     from ..search.fixtures import ItemChanges
@@ -52,6 +64,16 @@ __tracebackhide__ = True  # pytest shows only the test's frames
 
 #: A forked child that has not ended this many real seconds after it should have stopped is killed.
 _KILL_AFTER_SECONDS: Final = 15.0
+#: By default, workers start only if a run takes much longer than a fork, and the rest of the search much
+#: longer than the start of pytest. These are CPU seconds.
+_PARALLEL_RUN_SECONDS_MIN: Final = 0.1
+_PARALLEL_SEARCH_SECONDS_MIN: Final = 12.0
+_SAMPLE_SECONDS_MIN: Final = (
+    0.7  # of the runs on which that estimate is based; the first one includes imports
+)
+_SAMPLE_RUNS: Final = 16
+_TYPICAL_SHRINK_RUNS: Final = 30
+_DEFAULT_JOBS_MAX: Final = 8  # a search rarely knows more of its next plans
 
 
 class _NeedsForkServer(BaseException):
@@ -67,6 +89,7 @@ class _RunRequest(NamedTuple):
     generated_arguments: bytes  # the pickled arguments from ``@given``
     unsafe_sites: set[str]  # see ``Preemptor``
     stop_at: float  # see ``Kernel``; all processes of a machine share that clock
+    checks_variables: bool  # without workers, the user's process would make this run
 
 
 class _WarningDescription(NamedTuple):
@@ -88,6 +111,7 @@ class _RunOutcome(NamedTuple):
     log: str
     warnings: list[_WarningDescription]
     item_changes: ItemChanges
+    changed_variable: str | None  # only with ``checks_variables``
 
 
 class _InheritedState(NamedTuple):
@@ -175,30 +199,39 @@ class ForkingRunner(Runner):
         """Let a child of the fork server make a run, and reproduce its output, warnings and error here."""
         # The child has its own fixtures, which may need the same resources as those of this process.
         self._session.fixtures.discard()
-        request = _RunRequest(
+        request = self._request_for(plan)._replace(has_trace=trace is not None, records_calls=records_calls)
+        response = self._await_response(plan, partial(self.fork_server.request, request))
+        return self._unpack_response(response, plan, trace)
+
+    def _request_for(self, plan: TestPlan) -> _RunRequest:
+        return _RunRequest(
             plan=plan,
-            has_trace=trace is not None,
-            records_calls=records_calls,
+            has_trace=False,
+            records_calls=False,
             generated_arguments=self._pickle_generated_arguments(),
             # These are the lines at which a preemption has hung an earlier run. The child must avoid them.
             unsafe_sites=Preemptor.unsafe_sites,
             stop_at=self._stop_time_of_next_run(),
+            checks_variables=not self.fork_server.is_needed,
         )
+
+    def _await_response(self, plan: TestPlan, wait: Callable[[Callable[[str], None]], Response]) -> Response:
+        """Call ``wait`` with a function that shows the run's status, and enforces its time limit."""
+        stop_at = self._stop_time_of_next_run()
         started_at = monotonic()
 
         def on_wait(status: str) -> None:
             self.progress.refresh(status)
             # The child cannot stop itself while it is in a fixture, or in C code that holds the GIL.
-            if monotonic() > request.stop_at + _KILL_AFTER_SECONDS:
+            if monotonic() > stop_at + _KILL_AFTER_SECONDS:
                 raise stopped_run_error(plan, monotonic() - started_at, status)
 
         try:
-            response = self.fork_server.request(request, on_wait)
+            return wait(on_wait)
         except BaseException as interruption:
             # If pytest-timeout has interrupted the wait, say which plan was running.
             raise_if_pytest_timeout(interruption, plan)
             raise
-        return self._unpack_response(response, plan, trace)
 
     def _unpack_response(
         self, response: Response, plan: TestPlan, trace: Callable[[bytes], None] | None
@@ -214,6 +247,12 @@ class ForkingRunner(Runner):
             self._session.fixtures.add_output(Output(response.stdout, response.stderr))
             raise _child_died_error(response, plan)
         outcome: _RunOutcome = pickle.loads(response.pickled_value)
+        return self._unpack_outcome(outcome, response, trace)
+
+    def _unpack_outcome(
+        self, outcome: _RunOutcome, response: Response, trace: Callable[[bytes], None] | None
+    ) -> SimulationResult:
+        """Continue ``_unpack_response`` with the response's value."""
         output = Output(response.stdout, response.stderr, outcome.log)
         # An aborted run ends the search, so no report will print its output later.
         is_aborted = outcome.result is None
@@ -268,6 +307,7 @@ class ForkingRunner(Runner):
         # The simulator searches all loaded modules for functions to replace, such as ``time.time``. Do that
         # once here, or each child would repeat it.
         patches.prepare()
+        own_modules()  # likewise
         serve(connection, self._run_in_child, self._adopt_child_state)
 
     def _run_in_child(self, request: _RunRequest) -> tuple[_RunOutcome, _InheritedState]:
@@ -295,9 +335,18 @@ class ForkingRunner(Runner):
         trace = trace_chunks.append if request.has_trace else None
 
         def run(arguments: dict[str, Any]) -> SimulationResult:
+            if (
+                self._set_up_function is not None
+                and request.plan != SET_UP_PLAN
+                and self._saved_world is None
+            ):
+                raise ForkServerFailed("the set-up has failed in a worker")
             generated = pickle.loads(request.generated_arguments)
             return self._run_test_or_set_up(arguments | generated, request.plan, trace, request.records_calls)
 
+        variables = None
+        if request.checks_variables:
+            variables = Variables([*self._arguments.values(), *fixtures.lasting_values()])
         result = None
         with warnings.catch_warnings(record=True) as caught:
             try:
@@ -318,6 +367,7 @@ class ForkingRunner(Runner):
             log=fixtures.take_log(),
             warnings=[self._describe_warning(warning) for warning in caught],
             item_changes=fixtures.item_changes(),
+            changed_variable=None if variables is None else variables.find_change(),
         )
 
     def _describe_error(self, error: BaseException) -> ErrorDescription:
@@ -351,20 +401,153 @@ def _child_died_error(response: Response, plan: TestPlan) -> ForkServerFailed:
     return error
 
 
-class ForkingSession(PytestSession):
-    """A session with a fork server, which the first forked run starts."""
+class _NeedsOneCore(Exception):
+    """The runs of workers cannot replace those of the search. The message gives the reason."""
 
-    runner_class = ForkingRunner
+
+class ParallelRunner(ForkingRunner):
+    """Lets workers make the runs of a long search.
+
+    Only a passing run of a worker counts. Any other is repeated as if there were no workers, so that errors
+    keep their types and frames, and the test's variables get their changes.
+    """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.fork_server = ForkServer(self.command, self.working_directory, os.environ)
+        self._expected_plans: Iterable[TestPlan] | None = None
+        self._recent_run_seconds: deque[float] = deque(maxlen=_SAMPLE_RUNS)
+        #: The first run, until a worker has repeated it.
+        self._unconfirmed_baseline: SimulationResult | None = None
+        # The search of one example is short, and the runs of a real server vary with the machine's load.
+        if currently_in_test_context() or self._world_config.servers:
+            self._session.jobs = 1
+
+    def expect(self, plans: Iterable[TestPlan]) -> None:
+        self._expected_plans = plans
+
+    def failures_of_workers(self) -> list[TestPlan]:
+        responses = {} if self._session.workers is None else self._session.workers.responses
+        values = {plan: response.pickled_value for plan, response in responses.items()}
+        return [plan for plan, value in values.items() if value and pickle.loads(value).error is not None]
+
+    def _run(
+        self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
+    ) -> SimulationResult:
+        """Make a run, with the workers if the search has announced what follows it."""
+        expected_plans = self._expected_plans
+        self._expected_plans = None
+        try:
+            if expected_plans is not None and (workers := self._workers_if_useful()):
+                return self._run_with_workers(workers, plan, list(islice(expected_plans, EXPECTED_PLANS_MAX)))
+        except _NeedsOneCore as reason:
+            self._stop_workers(str(reason))
+        started_at = cpu_seconds()
+        result = super()._run(plan, trace, records_calls)
+        if plan != SET_UP_PLAN:
+            if not self._recent_run_seconds and not self.fork_server.is_needed:
+                self._unconfirmed_baseline = result
+            self._recent_run_seconds.append(cpu_seconds() - started_at)
+        return result
+
+    def _workers_if_useful(self) -> Workers | None:
+        """Return the workers, or None for a serial search. Choose their number once it proves to be long."""
+        session = self._session
+        if session.jobs is None and self._is_search_long():
+            session.jobs = min(available_workers(), _DEFAULT_JOBS_MAX)
+            if session.jobs > 1 and (name := session.fixtures.find_possibly_shared()):
+                raise _NeedsOneCore(f"the fixture {name} may use a real resource; if not, pass --tercet-jobs")
+        if session.workers is None and session.jobs is not None and session.jobs > 1:
+            servers = [session.create_server() for _ in range(session.jobs)]
+            set_up_plan = None if self._set_up_function is None else SET_UP_PLAN
+            session.workers = Workers(servers, self._request_for, set_up_plan)
+        return session.workers
+
+    def _is_search_long(self) -> bool:
+        if sum(self._recent_run_seconds) < _SAMPLE_SECONDS_MIN:
+            return False
+        seconds = median_low(self._recent_run_seconds)
+        is_shrinking = self.progress.phase == "shrinking"
+        runs_left = _TYPICAL_SHRINK_RUNS if is_shrinking else self.progress.outlook().runs_left
+        return seconds >= _PARALLEL_RUN_SECONDS_MIN and seconds * runs_left >= _PARALLEL_SEARCH_SECONDS_MIN
+
+    def _stop_workers(self, reason: str) -> None:
+        self.progress.print(f"The search continues on one core: {reason}")
+        self._session.stop_workers()
+
+    def _run_with_workers(
+        self, workers: Workers, plan: TestPlan, later_plans: list[TestPlan]
+    ) -> SimulationResult:
+        """Return the run of ``plan``, while the workers start ``later_plans``."""
+        if self.progress.phase == "shrinking" and not workers.has_started(plan):
+            # Many variants fail, and would then run twice.
+            with _requiring_live_workers():
+                workers.start(later_plans[: len(workers.servers) - 1])
+            return super()._run(plan, trace=None, records_calls=False)
+        if (baseline := self._unconfirmed_baseline) is not None:
+            # A worker may have another hash seed, and lacks the effects of earlier tests.
+            outcome, _ = self._await_worker(workers, baseline.plan, [plan, *later_plans])
+            if outcome.error is not None or outcome.result is None or not outcome.result.repeats(baseline):
+                raise _NeedsOneCore("the first run differs in another process; try PYTHONHASHSEED=0")
+            self._unconfirmed_baseline = None
+        outcome, response = self._await_worker(workers, plan, later_plans)
+        if outcome.error is None:
+            OtherProcesses.cpu_seconds += response.cpu_seconds
+            result = self._unpack_outcome(outcome, response, trace=None)
+        else:
+            error = rebuild_error(outcome.error)
+            if isinstance(error, RunStopped):  # no time is left to repeat it
+                raise error
+            result = super()._run(plan, trace=None, records_calls=False)
+            if result.error is None:
+                self._stop_workers(f"only a worker has raised {error!r} with --tercet-replay '{plan}'")
+        del workers.responses[plan]
+        return result
+
+    def _await_worker(
+        self, workers: Workers, plan: TestPlan, later_plans: list[TestPlan]
+    ) -> tuple[_RunOutcome, Response]:
+        with _requiring_live_workers():
+            response = self._await_response(plan, partial(workers.run, plan, later_plans))
+        if not response.pickled_value:
+            raise _NeedsOneCore("a worker has died during a run")
+        outcome: _RunOutcome = pickle.loads(response.pickled_value)
+        if outcome.changed_variable is not None:
+            raise _NeedsOneCore(f"a run changes {outcome.changed_variable}")
+        return outcome, response
+
+
+@contextmanager
+def _requiring_live_workers() -> Iterator[None]:
+    try:
+        yield
+    except (ForkServerFailed, OSError):
+        raise _NeedsOneCore("a worker has exited, or could not start") from None
+
+
+class ForkingSession(PytestSession):
+    """A session with a fork server, which the first forked run starts."""
+
+    runner_class = ParallelRunner
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.create_server = partial(ForkServer, self.command, self.working_directory, dict(os.environ))
+        self.fork_server = self.create_server()
+        self.workers: Workers | None = None
 
     @property
     def hash_seed_of_forks(self) -> int | None:
         return self.fork_server.hash_seed if self.fork_server.is_needed else None
 
+    def stop_workers(self) -> None:
+        """Make all further runs one at a time."""
+        self.jobs = 1
+        if self.workers is not None:
+            self.workers.close()
+            self.workers = None
+
     def close(self) -> None:
+        self.stop_workers()
         self.fork_server.close()
 
 

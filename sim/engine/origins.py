@@ -70,6 +70,8 @@ _FILE_STAND_INS: Final = (
     "tercet.sim.applications.memory_map.",
     "tercet.sim.applications.sqlite.",
 )
+#: The objects of these packages change in every run, or cache what they have computed.
+_SELF_CHANGING: Final = (*_TERCET, *_TEST_RUNNER, "pluggy.", "logging.", "typing.", "pathlib.")
 
 #: The directories into which pip and Debian install packages.
 INSTALL_DIRECTORIES: Final = ("site-packages", "dist-packages")
@@ -203,3 +205,13 @@ def is_installed(file: str) -> bool:
 def is_user_code(module: object, file: str) -> bool:
     """Return whether the module in ``file`` is code under test that is not in an installed package."""
     return not is_library(module) and not is_installed(file)
+
+
+def is_test_runner(module: object) -> bool:
+    """Return whether a module belongs to pytest, or to another tool that runs the test."""
+    return f"{module}.".startswith(_TEST_RUNNER)
+
+
+def has_self_changing_objects(module: object) -> bool:
+    """Return whether instances of a module's classes change although the test records nothing in them."""
+    return f"{module}.".startswith(_SELF_CHANGING)

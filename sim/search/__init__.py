@@ -18,5 +18,6 @@ stand-ins. It uses private parts of pytest in ``fixtures``, and of Hypothesis ma
 - A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
 - A *shard* is one of several processes that divide a search.
 - The *fork server* is a second pytest process that forks a child for each run.
+- A *worker* is a further fork server, which makes runs before the search needs them.
 - *PCT* (probabilistic concurrency testing) schedules tasks by random priorities.
 """

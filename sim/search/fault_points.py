@@ -16,7 +16,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
-from itertools import chain, count, zip_longest
+from itertools import chain, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
 from ..engine.seeds import stream
@@ -148,11 +148,23 @@ class PointSeeds:
 
     def __init__(self, baseline_seed: int) -> None:
         self._baseline_seed = baseline_seed  # of the run without faults, in which the points were found
-        self._new_seeds = count()  # 0, 1, 2 and so on; one may equal the baseline's seed, which does no harm
+        self._last_new_seed = -1  # a new seed may equal the baseline's, which does no harm
         #: The pairs of a kind of fault and a ``FaultPoint.location_key`` that have had a run.
         self._tried_locations: set[Hashable] = set()
         #: The seed of the first run by kind and point. A run that crashes again in the recovery reuses it.
         self._first_seed_at: dict[tuple[str, FaultPoint], int] = {}
+
+    def copy(self) -> PointSeeds:
+        """Return an independent object that makes the same choices from now on."""
+        other = PointSeeds(self._baseline_seed)
+        other._last_new_seed = self._last_new_seed
+        other._tried_locations = self._tried_locations.copy()
+        other._first_seed_at = self._first_seed_at.copy()
+        return other
+
+    def _new_seed(self) -> int:
+        self._last_new_seed += 1
+        return self._last_new_seed
 
     def choose(self, kind: str, points: Sequence[FaultPoint]) -> int:
         """Return the seed for a run that has a fault of this kind at each of ``points``.
@@ -162,7 +174,7 @@ class PointSeeds:
         """
         # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
         if is_power_cut(kind):
-            return next(self._new_seeds)
+            return self._new_seed()
         first_point = points[0]
         if len(points) == 1:
             return self._choose_for_single_fault(kind, first_point)
@@ -179,7 +191,7 @@ class PointSeeds:
         """
         kind_and_location = (kind, point.location_key)
         if kind_and_location in self._tried_locations:
-            seed = next(self._new_seeds)
+            seed = self._new_seed()
         else:
             seed = self._baseline_seed
             self._tried_locations.add(kind_and_location)
@@ -193,7 +205,7 @@ class PointSeeds:
         """
         # A power cut is worth that risk, because the seed also decides which unsynced writes it loses.
         if is_power_cut(kind):
-            return next(self._new_seeds)
+            return self._new_seed()
         return self._baseline_seed
 
 

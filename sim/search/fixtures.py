@@ -25,13 +25,20 @@ from _pytest.unraisableexception import collect_unraisable
 
 from tercet.net.common.exception_groups import only_leaf
 
+from ..engine.origins import is_test_runner
 from ..host_os import patches
 from .runs import Output
+from .variables import is_own_module
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
 #: With these exceptions, a test ends without having failed.
 _SKIP_EXCEPTIONS: Final = (pytest.skip.Exception, pytest.xfail.Exception, unittest.SkipTest)
+#: The functions of pytest's fixtures that affect only their own process. The last supplies a parameter.
+_PRIVATE_FIXTURES: Final = frozenset(
+    {"tmp_path", "tmp_path_factory", "monkeypatch", "caplog", "capsys", "capfd", "recwarn", "subtests",
+     "get_direct_param_fixture_func"}
+)  # fmt: skip
 
 
 class ItemChanges(NamedTuple):
@@ -210,6 +217,23 @@ class Fixtures:
             plugin.report_handler.stream.write(output.log)
 
     # -- forked runs ------------------------------------------------------------------------------
+
+    def find_possibly_shared(self) -> str | None:
+        """Return the name of a fixture that may use a real resource, such as a port or a file, or None."""
+        for definition in self._item._request._fixture_defs.values():
+            function = definition.func
+            if is_test_runner(function.__module__):
+                is_private = function.__name__ in _PRIVATE_FIXTURES
+            else:  # some installed plugins add a fixture to every test
+                is_private = definition._autouse and not is_own_module(function.__module__)
+            if not is_private:
+                return str(definition.argname)
+        return None
+
+    def lasting_values(self) -> list[object]:
+        """Return the values of the fixtures that are set up. Between runs, those have a wider scope."""
+        results = (definition.cached_result for definition in self._item._request._fixture_defs.values())
+        return [result[0] for result in results if result is not None]
 
     @contextmanager
     def rejecting_lost_checks(self) -> Iterator[None]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from hypothesis import HealthCheck, Phase, settings
@@ -97,6 +97,11 @@ def forget_current_example() -> None:
     _current_build_context.value = None
 
 
+def outside_current_example() -> AbstractContextManager[None]:
+    """Let the body run another Hypothesis test, which Hypothesis would reject as nested."""
+    return _current_build_context.with_value(None)
+
+
 def draw_integer(low: int, high: int) -> int:
     """Draw an integer for the current example without a strategy.
 
@@ -167,4 +172,5 @@ def target_coverage(marks: Iterable[str]) -> None:
     Args:
         marks: The names of the notable places in the members' code that the run has reached.
     """
-    target_scores({"coverage marks": len(set(marks))})
+    if count := len(set(marks)):
+        target_scores({"coverage marks": count})

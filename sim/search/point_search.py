@@ -8,9 +8,10 @@ The points of the attempts come from ``fault_points`` and ``baselines``. A *swee
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain, cycle, islice
+from math import inf
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -36,7 +37,7 @@ from .fault_points import (
 from .plan import TestPlan, sorted_by_time
 from .point_coverage import Outcome, PointCoverage
 from .request_faults import plan_late_at_takeover
-from .runs import SimulationResult
+from .runs import EXPECTED_PLANS_MAX, ExpectPlans, SimulationResult
 from .stages import Stage, is_power_cut
 
 #: The share of a stage's budget that goes to the faults at requests, if the test has any.
@@ -102,9 +103,13 @@ class _Allowance:
         #: Required runs beyond the allowance are still charged, up to this further fraction of the budget.
         self.borrowed = 0.0
 
-    def has_left(self, share: float = 1.0) -> bool:
-        """Return whether less than this share of the allowance is spent, and the search has budget left."""
-        return self.spent < self.fraction * share and self._budget.spent < 1
+    def has_left(self, share: float = 1.0, after_runs: int = 0) -> bool:
+        """Return whether less than this share of the allowance is spent, and the search has budget left.
+
+        With ``after_runs``, estimate whether that will hold after this many further runs.
+        """
+        further = after_runs / max(self._budget.expected_runs, 1) if after_runs else 0
+        return self.spent + further < self.fraction * share and self._budget.spent + further < 1
 
     def run(self, plan: TestPlan) -> SimulationResult:
         """Run a plan. Beyond the allowance, do not charge it, so that the random runs keep their share."""
@@ -117,10 +122,28 @@ class _Allowance:
         return result
 
 
+class _AttemptQueue(Iterator[Attempt]):
+    """An iterator whose next attempts can be inspected. It may be infinite."""
+
+    def __init__(self, attempts: Iterable[Attempt]) -> None:
+        self._rest = iter(attempts)
+        self._peeked: deque[Attempt] = deque()
+
+    def __next__(self) -> Attempt:
+        return self._peeked.popleft() if self._peeked else next(self._rest)
+
+    def peek(self) -> list[Attempt]:
+        self._peeked.extend(islice(self._rest, EXPECTED_PLANS_MAX - len(self._peeked)))
+        return list(self._peeked)
+
+
 class _Attempts:
     """Makes the attempts of one stage, and records which of them have hit their points."""
 
-    def __init__(self, stage: Stage, baseline: SimulationResult, coverage: PointCoverage) -> None:
+    def __init__(
+        self, stage: Stage, baseline: SimulationResult, coverage: PointCoverage, expect: ExpectPlans
+    ) -> None:
+        self._expect = expect
         self.stage = stage
         self._baseline = baseline
         self._coverage = coverage
@@ -129,29 +152,53 @@ class _Attempts:
         self._outcomes: dict[TestPlan, Outcome] = {}
 
     def run_while_allowed(
-        self, attempts: Iterable[Attempt], allowance: _Allowance, *, share: float = 1.0, required: int = 0
+        self,
+        attempts: Iterable[Attempt],
+        allowance: _Allowance,
+        *,
+        share: float = 1.0,
+        required: int = 0,
+        limit: float = inf,
+        followed_by: Iterable[TestPlan] = (),
     ) -> Iterator[tuple[Attempt, SimulationResult]]:
         """Make attempts until ``share`` of the allowance is spent, and yield each new run with its attempt.
 
-        If ``attempts`` is an iterator, those that were not made remain in it.
+        If ``attempts`` is an ``_AttemptQueue``, those that were not made remain in it.
 
         An attempt whose plan has been run before is usually not run again. It then gets the earlier outcome
         and counts toward ``required``, but is not yielded.
 
         Args:
             required: This many of the first attempts are made even beyond the allowance.
+            limit: No more attempts than this are made.
+            followed_by: The plans that the caller expects to run afterward.
         """
-        remaining = iter(attempts)
+        remaining = attempts if isinstance(attempts, _AttemptQueue) else _AttemptQueue(attempts)
         attempt_count = 0
-        while attempt_count < required or allowance.has_left(share):
+
+        def is_allowed(position: int, after_runs: int = 0) -> bool:
+            return position < limit and (position < required or allowance.has_left(share, after_runs))
+
+        def later_plans(current: TestPlan) -> Iterator[TestPlan]:
+            seeds = self._seeds.copy()
+            plans = {current}
+            for position, later in enumerate(remaining.peek(), attempt_count):
+                plan = self._plan_of(later, seeds)
+                if is_allowed(position, len(plans)) and not self._is_redundant(later, plan):
+                    plans.add(plan)
+                    yield plan
+            yield from followed_by
+
+        while is_allowed(attempt_count):
             attempt = next(remaining, None)
             if attempt is None:
                 return
             attempt_count += 1
-            plan = self._plan_of(attempt)
+            plan = self._plan_of(attempt, self._seeds)
             if self._is_redundant(attempt, plan):
                 self._coverage.add_made(attempt, self._outcomes[plan])
                 continue
+            self._expect(later_plans(plan))
             result = allowance.run(plan)
             self._outcomes[plan] = self._outcome_of(attempt, result)
             self._coverage.add_made(attempt, self._outcomes[plan])
@@ -160,12 +207,10 @@ class _Attempts:
                 self._coverage.add_planned([follow_up])
                 yield from self.run_while_allowed([follow_up], allowance, required=min(required, 1))
 
-    def run_all_allowed(
-        self, attempts: Iterable[Attempt], allowance: _Allowance, required: int
-    ) -> Iterator[SimulationResult]:
-        """Like ``run_while_allowed``, but spend the whole allowance, and yield only the runs."""
-        for _, result in self.run_while_allowed(attempts, allowance, required=required):
-            yield result
+    def new_plan_of(self, attempt: Attempt) -> TestPlan | None:
+        """Return the plan of an attempt at a request, or None if it has been run."""
+        plan = self._plan_of(attempt, self._seeds)
+        return None if plan in self._outcomes else plan
 
     def _is_redundant(self, attempt: Attempt, plan: TestPlan) -> bool:
         """Return whether an earlier run of the plan can stand for this attempt.
@@ -190,14 +235,14 @@ class _Attempts:
         file_system = self.stage.file_system if self._baseline.uses_files else TestPlan().file_system
         return TestPlan(seed, sorted_by_time(faults), file_system=file_system)
 
-    def _plan_of(self, attempt: Attempt) -> TestPlan:
+    def _plan_of(self, attempt: Attempt, seeds: PointSeeds) -> TestPlan:
         if attempt.baseline is not None:
             # With another plan, the send with the same number could be another request.
             schedule = sorted_by_time({*attempt.baseline.schedule, *attempt.faults})
             return replace(attempt.baseline, schedule=schedule)
         # A lasting failure of a call has its own name, so that it also gets the first run's seed once.
         name = attempt.name if len(attempt.points) == 1 else attempt.faults[0].kind
-        return self._plan(attempt.faults, self._seeds.choose(name, attempt.points))
+        return self._plan(attempt.faults, seeds.choose(name, attempt.points))
 
     def _outcome_of(self, attempt: Attempt, result: SimulationResult) -> Outcome:
         """Return whether the attempt's faults have hit their points, and have lasted as long as planned."""
@@ -249,8 +294,10 @@ class PointSearch:
         lengths: FaultLengths,
         shard: Shard,
         coverage: PointCoverage,
+        expect: ExpectPlans,
     ) -> None:
         """List the baseline's fault points."""
+        self._expect = expect
         self._run_and_charge = run_and_charge
         self._baseline = baseline
         self._pool = pool
@@ -291,7 +338,7 @@ class PointSearch:
             stage_end: The value of ``budget.spent`` at which the stage ends.
             shares_budget: Whether the random runs spend ``budget`` too. Otherwise one call makes all of them.
         """
-        attempts = _Attempts(stage, self._baseline, self._coverage)
+        attempts = _Attempts(stage, self._baseline, self._coverage, self._expect)
         has_requests = stage.tries_single_faults and bool(self._pool.at_requests)
         line_calls, other_calls = self._plan_failing_calls(stage)
         self._coverage.add_planned(line_calls + other_calls)
@@ -341,7 +388,10 @@ class PointSearch:
         required_calls = min(len(line_calls), self._required_attempts())
         if not shares_budget:
             required_calls = min(len(line_calls), int(budget.runs_max * _REQUIRED_CALLS_PER_SEED))
-        yield from attempts.run_all_allowed(line_calls + other_calls, call_allowance, required_calls)
+        call_runs = attempts.run_while_allowed(
+            line_calls + other_calls, call_allowance, required=required_calls
+        )
+        yield from (result for _, result in call_runs)
 
         if not shares_budget:
             yield try_random_runs(stage_end)
@@ -381,9 +431,15 @@ class PointSearch:
     def _try_other_seeds(self, allowance: _Allowance) -> Iterator[SimulationResult]:
         """If the test has conflicting writes, make a few runs without faults, which may reorder them."""
         first_seed = self._baseline.plan.seed + 1 + (self._shard.number - 1) * _OTHER_SEEDS
-        for seed in range(first_seed, first_seed + self._shard.part_of(_OTHER_SEEDS)):
-            if self._pool.orders and (self.may_exceed_budget or allowance.has_left(_OTHER_SEEDS_SHARE)):
-                yield allowance.run(TestPlan(seed))
+        plans = [TestPlan(first_seed + offset) for offset in range(self._shard.part_of(_OTHER_SEEDS))]
+
+        def is_allowed(after_runs: int) -> bool:
+            return self.may_exceed_budget or allowance.has_left(_OTHER_SEEDS_SHARE, after_runs)
+
+        while plans and self._pool.orders and is_allowed(after_runs=0):
+            plan = plans.pop(0)
+            self._expect(later for runs, later in enumerate(plans, 1) if is_allowed(runs))
+            yield allowance.run(plan)
 
     def _aim_at_pool(self, attempts: _Attempts, allowance: _Allowance) -> Iterator[SimulationResult]:
         """Make and yield the pool's attempts, at requests and at orders in turn. Each run may add more."""
@@ -392,18 +448,36 @@ class PointSearch:
             # An optional attempt waits for the other queue.
             name = min(allowed, key=lambda name: queues[name][0].priority.is_optional)
             self._taken[name] += 1
-            for result in attempts.run_all_allowed([queues[name].pop(0)], allowance, required=1):
+            attempt = queues[name].pop(0)
+            later_plans = self._later_plans_of_pool(queues, name, attempts, allowance)
+            for _, result in attempts.run_while_allowed(
+                [attempt], allowance, required=1, followed_by=later_plans
+            ):
                 queues[name] = queues.pop(name)  # move it to the end
                 yield result
 
-    def _may_take(self, name: str, queue: list[Attempt], allowance: _Allowance) -> bool:
+    def _later_plans_of_pool(
+        self, queues: dict[str, list[Attempt]], current_name: str, attempts: _Attempts, allowance: _Allowance
+    ) -> Iterator[TestPlan]:
+        """Yield the plans that ``_aim_at_pool`` runs after the current one, unless a run adds better ones."""
+        names = sorted(queues, key=lambda name: name == current_name)
+        turns = interleaved([(name, attempt) for attempt in queues[name]] for name in names)
+        plans: set[TestPlan] = set()
+        for name, attempt in sorted(turns, key=lambda turn: turn[1].priority.is_optional):
+            if self._may_take(name, [attempt], allowance, after_runs=len(plans) + 1):
+                plan = attempts.new_plan_of(attempt)
+                if plan is not None:
+                    plans.add(plan)
+                    yield plan
+
+    def _may_take(self, name: str, queue: list[Attempt], allowance: _Allowance, after_runs: int = 0) -> bool:
         if not queue:
             return False
         has_enough_orders = self._taken["orders"] >= self._shard.part_of(_ATTEMPTS_AT_ORDERS)
         if queue[0].priority.is_optional or (name == "orders" and has_enough_orders):
-            return allowance.has_left(_OPTIONAL_SHARE)
+            return allowance.has_left(_OPTIONAL_SHARE, after_runs)
         is_required = self._is_required(name, queue[0]) and self._taken[name] < self._required_attempts()
-        return allowance.has_left() or is_required
+        return allowance.has_left(after_runs=after_runs) or is_required
 
     def _is_required(self, queue_name: str, attempt: Attempt) -> bool:
         if self._baseline.has_members and attempt.priority.rank > _REQUIRED_RANKS_WITH_MEMBERS[queue_name]:
@@ -521,7 +595,7 @@ class _CrashSweep:
         one_pass = [_attempt_at(kind, point) for point in shard.share_of(line_points + other_points)]
         coverage.add_planned(one_pass)
         #: The single crashes that are left: first one for each source line, then the others.
-        self._single_crashes = self._with_repetitions(one_pass)
+        self._single_crashes = _AttemptQueue(self._with_repetitions(one_pass))
 
     def _with_repetitions(self, one_pass: list[Attempt]) -> Iterator[Attempt]:
         """Return the attempts, followed by those that are worth repeating with other seeds."""
@@ -545,7 +619,7 @@ class _CrashSweep:
             for point in last_file_point_of_each_host(self._baseline_points):
                 yield self._attempts.run_lagged_crash(point, self._kind, self.allowance)
         yield from self._run_and_collect_recoveries(
-            islice(self._single_crashes, self._line_count), required=required_max
+            self._single_crashes, required=required_max, limit=self._line_count
         )
 
     def crash_at_other_points(self) -> Iterator[SimulationResult]:
@@ -565,10 +639,12 @@ class _CrashSweep:
         return Attempt(f"{self._kind} during recovery", points, faults)
 
     def _run_and_collect_recoveries(
-        self, attempts: Iterable[Attempt], *, share: float = 1.0, required: int = 0
+        self, attempts: Iterable[Attempt], *, share: float = 1.0, required: int = 0, limit: float = inf
     ) -> Iterator[SimulationResult]:
         """Make attempts, and remember where a second crash could interrupt the recovery from each."""
-        runs = self._attempts.run_while_allowed(attempts, self.allowance, share=share, required=required)
+        runs = self._attempts.run_while_allowed(
+            attempts, self.allowance, share=share, required=required, limit=limit
+        )
         for attempt, result in runs:
             if len(attempt.points) == 1:
                 [first_point] = attempt.points

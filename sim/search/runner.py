@@ -8,7 +8,7 @@ programs' file, lock and SQL calls to the result.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -86,6 +86,13 @@ class Runner:
 
     def prepare(self) -> None:
         """Let a subclass choose the process that makes the runs."""
+
+    def expect(self, plans: Iterable[TestPlan]) -> None:
+        """Announce the plans that will probably follow the next run. A subclass may start them early."""
+
+    def failures_of_workers(self) -> list[TestPlan]:
+        """Return the plans that were started early and have failed, but whose runs were not yet returned."""
+        return []
 
     def run_plan(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None = None, *, records_calls: bool = False
@@ -260,6 +267,7 @@ class PytestSession:
     shows_locals: bool  # ``--showlocals``
     command: list[str]  # runs only this test in a new pytest process
     working_directory: Path  # of that command
+    jobs: int | None  # the number of runs at a time; None lets the runner choose
     #: In the fork server, its connection. None in the user's process.
     connection: Connection | None = None
     #: In the fork server, a real directory that lasts as long as the server.

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from time import monotonic
 from traceback import walk_tb
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -120,6 +120,9 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
 
 #: Runs a test once with a plan.
 RunPlan: TypeAlias = Callable[[TestPlan], SimulationResult]
+#: Announces the plans that will probably follow the next run. They are evaluated only if there are workers.
+ExpectPlans: TypeAlias = Callable[[Iterable[TestPlan]], None]
+EXPECTED_PLANS_MAX: Final = 32  # further ones are ignored
 
 
 def _behavior(run: SimulationResult) -> object:

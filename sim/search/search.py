@@ -11,11 +11,13 @@ choices come from Hypothesis or from a given list of seeds. ``shrinking`` simpli
 from __future__ import annotations
 
 import gc
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial, wraps
+from itertools import chain, islice
 from math import ceil, inf
+from secrets import token_hex
 from typing import Final, NamedTuple, NoReturn
 
 import hypothesis
@@ -39,13 +41,13 @@ from .baselines import BaselinePool
 from .budget import SearchBudget, Shard, cpu_seconds
 from .distinct_failures import DistinctFailures, error_signature
 from .fault_lengths import choose_fault_lengths
-from .hypothesis_calls import draw_integer, target_coverage, target_scores
+from .hypothesis_calls import draw_integer, outside_current_example, target_coverage, target_scores
 from .last_failure import LastFailure
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption
 from .point_search import PointSearch
 from .progress_line import Outlook
-from .runs import RunPlan, SimulationResult
+from .runs import EXPECTED_PLANS_MAX, ExpectPlans, RunPlan, SimulationResult
 from .shrinking import error_type, shrink
 from .stages import Stage, is_power_cut, stages_for
 from .summary import Summary
@@ -131,10 +133,12 @@ class Search:
         tries_fault_points: bool = True,
         last_failure: LastFailure | None = None,
         hands_over: bool = False,
+        expect: ExpectPlans = lambda plans: None,
     ) -> None:
         """Derive the stages, the lengths of faults and the fault points from the baseline."""
         self._longest_fault_seconds = longest_fault_seconds
         self._run = run
+        self._expect = expect
         self._baseline = baseline
         self._kinds = kinds
         self._members = members
@@ -150,6 +154,10 @@ class Search:
         #: The budget that the search will spend, and with fixed seeds, how many it has yet to run.
         self._budget: SearchBudget | None = None
         self._seeds_left: int | None = None
+        #: The first plans of the stage's fixed seeds that have yet to run.
+        self._next_seed_plans: deque[TestPlan] = deque()
+        #: Returns the plans that Hypothesis will probably generate in the current batch.
+        self._predict_batch: Callable[[], list[TestPlan]] = list
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
         #: How many batches of random runs each stage has had, by its name.
@@ -162,7 +170,14 @@ class Search:
         self._pool = BaselinePool(aimed_kinds if tries_fault_points else (), self._lengths, summary.points)
         self._pool.add(baseline, shard)
         self._point_search = PointSearch(
-            self._run_and_count, baseline, self._pool, self._lengths, shard, summary.points
+            self._run_and_count,
+            baseline,
+            self._pool,
+            self._lengths,
+            shard,
+            summary.points,
+            # The seeds occupy the workers while the next attempts depend on a run in progress.
+            expect=lambda plans: expect(chain(plans, self._next_seed_plans)),
         )
 
     def outlook(self) -> Outlook:
@@ -294,7 +309,9 @@ class Search:
         self._budget = point_budget
         self._seeds_left = len(seeds)
         for stage, stage_end in self._stages_with_ends():
-            try_seeds = partial(self._try_seeds, stage, [seed for seed in seeds if stage_of[seed] is stage])
+            plans = self._plans_of_seeds(stage, [seed for seed in seeds if stage_of[seed] is stage])
+            self._next_seed_plans.extend(islice(plans, EXPECTED_PLANS_MAX))
+            try_seeds = partial(self._try_seeds, plans)
             runs = self._point_search.make_runs(
                 stage, point_budget, stage_end, try_seeds, shares_budget=False
             )
@@ -315,7 +332,14 @@ class Search:
         """Announce that shrinking begins, and return the shrunk failure. See ``shrink``."""
         if failure.plan != self._shrunk_plan:
             self._on_shrink()
-            failure = shrink(self._run, failure, error_key, kinds=self._kinds, on_smaller=self._on_smaller)
+            failure = shrink(
+                self._run,
+                failure,
+                error_key,
+                kinds=self._kinds,
+                on_smaller=self._on_smaller,
+                expect=self._expect,
+            )
         self._last_failure.save(failure.plan, is_shrunk=True)
         return failure
 
@@ -385,13 +409,19 @@ class Search:
         schedule = placer.maybe_add_dns_fault(schedule, seed)
         return TestPlan(seed=seed, schedule=schedule, pct=pct, preempt=preempt, file_system=stage.file_system)
 
-    def _try_seeds(self, stage: Stage, seeds: list[int], _end: float) -> SimulationResult | None:
-        """Make one random run for each seed, whatever the budget, and return the first failure."""
+    def _plans_of_seeds(self, stage: Stage, seeds: list[int]) -> Iterator[TestPlan]:
         placer = self._create_placer(stage)
         for seed in seeds:
             schedule = placer.generate_schedule(stream(seed, "schedule"))
             uses_pct = seed % 2 == 1  # half of the runs schedule their tasks by random priorities
-            plan = self._random_plan(stage, placer, schedule, seed, pct=uses_pct)
+            yield self._random_plan(stage, placer, schedule, seed, pct=uses_pct)
+
+    def _try_seeds(self, further_plans: Iterator[TestPlan], _end: float) -> SimulationResult | None:
+        """Make one random run for each seed, whatever the budget, and return the first failure."""
+        while self._next_seed_plans:
+            plan = self._next_seed_plans.popleft()
+            self._next_seed_plans.extend(islice(further_plans, 1))
+            self._expect(self._next_seed_plans)
             result = self._run_and_count(plan)
             assert self._seeds_left is not None
             self._seeds_left -= 1
@@ -453,6 +483,9 @@ class Search:
         failed: list[SimulationResult] = []
         test = self._create_plan_test(budget, end, failed)
         batch_settings = _batch_settings(user_settings, _batch_size(budget, end))
+        if seed is None and not user_settings.derandomize:
+            seed = token_hex()  # the prediction needs the same one
+        self._predict_batch = cache(partial(_predict_plans, test, plans, batch_settings, key=key, seed=seed))
         run_batch = _as_hypothesis_test(test, plans, batch_settings, key=key, seed=seed)
         abort_error = None
         try:
@@ -524,12 +557,44 @@ class Search:
         Raises:
             _SearchAborted: The run has no result, for example because a fixture could not be set up.
         """
+        self._expect(self._plans_after(plan))
         try:
             result = self._run_and_count(plan, budget)
         except BaseException as error:
             raise _SearchAborted(error) from None
         failure = None if result.error is None else result
-        return _Verdict(result.is_rejected, result.scores, result.coverage, failure)
+        # Steering makes each plan depend on the runs before it, so that no worker can start it early. That
+        # costs nothing only if the test itself already steers with ``target``.
+        coverage = result.coverage if result.scores else frozenset()
+        return _Verdict(result.is_rejected, result.scores, coverage, failure)
+
+    def _plans_after(self, plan: TestPlan) -> Iterator[TestPlan]:
+        """Yield the rest of the batch, unless Hypothesis has departed from the prediction."""
+        plans = self._predict_batch()
+        if plan in plans:
+            yield from plans[plans.index(plan) + 1 :]
+
+
+def _predict_plans(
+    test: Callable[[TestPlan], None],
+    plans: st.SearchStrategy[TestPlan],
+    test_settings: settings,
+    *,
+    key: str,
+    seed: str | None,
+) -> list[TestPlan]:
+    """Return the plans that ``_as_hypothesis_test`` generates if all of them pass without a score."""
+    generated: dict[TestPlan, None] = {}
+
+    @wraps(test)  # with ``derandomize``, Hypothesis derives its seed from the function
+    def record(plan: TestPlan) -> None:
+        generated[plan] = None
+
+    without_effects = settings(test_settings, database=None, verbosity=Verbosity.quiet)
+    if Phase.generate in test_settings.phases:
+        with outside_current_example():
+            _as_hypothesis_test(record, plans, without_effects, key=key, seed=seed)()
+    return list(generated)
 
 
 def _first_failure(results: Iterable[SimulationResult | None]) -> SimulationResult | None:

@@ -28,13 +28,14 @@ from ..shrink import (
     ObservedFaults,
     Size,
     fault_complexity,
+    predict_candidates,
     shrink_schedule,
     simpler_kinds,
     with_fault_replaced,
 )
 from .budget import cpu_seconds
 from .plan import TestPlan, sorted_by_time
-from .runs import RunPlan, SimulationResult
+from .runs import EXPECTED_PLANS_MAX, ExpectPlans, RunPlan, SimulationResult
 
 #: To remove a fault, the shrinker makes this many attempts for each fault in the schedule.
 _ATTEMPTS_PER_FAULT: Final = 5
@@ -77,6 +78,7 @@ def shrink(
     *,
     kinds: Collection[str] = KINDS,
     on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
+    expect: ExpectPlans = lambda plans: None,
 ) -> SimulationResult:
     """Return the simplest run that was found to fail like ``failure``: with fewer and weaker faults.
 
@@ -87,7 +89,39 @@ def shrink(
         kinds: The kinds of fault that the test allows.
         on_smaller: Receives each new smallest run, so that the caller has it after an interruption.
     """
-    shrinker = _Shrinker(run, failure, error_key, on_smaller)
+    assert failure.error is not None
+    original_error_key = error_key(failure.error)
+    deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
+    failures: list[SimulationResult | None] = []
+
+    def later_variants() -> Iterator[TestPlan]:
+        yield from predict_candidates(
+            lambda replay: _apply_passes(_Shrinker(replay, failure), kinds), failures, EXPECTED_PLANS_MAX
+        )
+
+    def reproduce(plan: TestPlan) -> SimulationResult | None:
+        """Return the run of a plan if it fails in the same way, and record that for the predictions."""
+        nonlocal deadline
+        # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
+        if cpu_seconds() > deadline:
+            return None
+        expect(later_variants())
+        try:
+            result = run(plan)
+        except RunStopped:  # a variant may never end, and the failure that is known must not be lost
+            deadline = -inf  # run no further variant
+            return None
+        if result.error is None or error_key(result.error) != original_error_key:
+            failures.append(None)
+            return None
+        failures.append(replace(result, error=None))  # the traceback would keep the world alive
+        return result
+
+    return _apply_passes(_Shrinker(reproduce, failure, on_smaller), kinds)
+
+
+def _apply_passes(shrinker: _Shrinker, kinds: Collection[str]) -> SimulationResult:
+    """Return the smallest failure after all passes."""
     shrinker.make_preemptions_explicit()
     shrinker.remove_faults()
     shrinker.adopt_variants_repeatedly(_variants_with_simpler_trigger)
@@ -125,34 +159,20 @@ class _Shrinker:
 
     def __init__(
         self,
-        run: RunPlan,
+        reproduce: Callable[[TestPlan], SimulationResult | None],
         failure: SimulationResult,
-        error_key: Callable[[BaseException], Hashable],
-        on_smaller: Callable[[SimulationResult], None],
+        on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
     ) -> None:
-        """Start from ``failure``. The limit of ``_SHRINK_CPU_SECONDS`` counts from now."""
-        assert failure.error is not None
+        """Start from ``failure``. ``reproduce`` returns the run of a plan if it fails in the same way."""
         #: The simplest failing run so far.
         self.smallest = failure
-        self._run = run
-        self._error_key = error_key
+        self._reproduce = reproduce
         self._on_smaller = on_smaller
-        #: A variant fails in the same way if its error has this key.
-        self._original_error_key = error_key(failure.error)
-        #: No variant is run after this value of ``cpu_seconds``.
-        self._deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
 
     def _adopt_if_failing(self, plan: TestPlan) -> bool:
         """Run a plan, and return whether it was adopted: it fails in the same way, and is no larger."""
-        # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
-        if cpu_seconds() > self._deadline:
-            return False
-        try:
-            result = self._run(plan)
-        except RunStopped:  # a variant may never end, and the failure that is known must not be lost
-            self._deadline = -inf  # run no further variant
-            return False
-        if result.error is None or self._error_key(result.error) != self._original_error_key:
+        result = self._reproduce(plan)
+        if result is None:
             return False
         if _size(result) > _size(self.smallest):  # the seed may have chosen more preemptions
             return False

@@ -115,7 +115,8 @@ def simulate(
     above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
     threads, or faults and I/O, goes on until it has made 2,000 runs or used 40 CPU seconds. A test that
     passes prints what the search covered. Under pytest, Hypothesis's database keeps the last failure, which
-    the next search tries right after its run without faults, also with ``seeds``.
+    the next search tries right after its run without faults, also with ``seeds``. A long search under
+    pytest uses the available cores; ``--tercet-jobs`` sets their number.
 
     With ``@given(...)`` above it, the test also receives generated data, and each example runs in a few
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
@@ -419,6 +420,8 @@ class DecoratedTest:
                 if runner.plan_in_progress is not None and runner.progress.phase == "searching":
                     command = self._replay_command(runner.plan_in_progress)
                     runner.progress.print(f"The run in progress: {command}")
+                    for plan in runner.failures_of_workers():
+                        runner.progress.print(f"A worker has found a failure: {self._replay_command(plan)}")
                 raise
             except RunStopped as stopped:
                 # The time limit has interrupted a further example, after earlier runs have passed. The test
@@ -808,6 +811,7 @@ class DecoratedTest:
 
         return Search(
             run=runner.run_plan,
+            expect=runner.expect,
             baseline=baseline,
             kinds=_parse_fault_kinds(self.faults, has_members=baseline.has_members),
             members=self.world_config.members,

@@ -33,11 +33,11 @@ def is_own(frame: FrameType) -> bool:
     module = names.get("__name__")
     if module == "__main__":  # of a command, which may run an installed module
         module = getattr(names.get("__spec__"), "name", module)
-    return ORIGINS[module] == TESTED and _is_own_module(str(module), names.get("__file__"))
+    return ORIGINS[module] == TESTED and is_own_file(str(module), names.get("__file__"))
 
 
 @cache
-def _is_own_module(module: str, file: str | None) -> bool:
+def is_own_file(module: str, file: str | None) -> bool:
     """Return whether a module of the code under test is the user's, and not an installed package's."""
     if file is None:  # libraries generate code in such namespaces, but users type it into ``__main__``
         return module == "__main__"

@@ -85,6 +85,12 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         help="search for this much wall time in each simulated test or shard, and list the distinct failures",
     )
     group.addoption(
+        "--tercet-jobs",
+        metavar="N",
+        type=positive_count,
+        help="make N runs of a search at a time (default: one per core in a long search, at most 8)",
+    )
+    group.addoption(
         "--tercet-shards",
         metavar="N",
         type=positive_count,
@@ -312,6 +318,7 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
         shows_all_output=option("capture", "no") in ("no", "tee-sys")
         or option("--tercet-replay") is not None,
         shows_locals=option("showlocals", False),
+        jobs=option("--tercet-jobs") if _allows_workers(item.config) else 1,
     )
     address = option("--tercet-fork-server")
     if address:  # this process is the fork server
@@ -319,6 +326,15 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
         session.connection = Connection(int(descriptor))
         session.directory = Path(directory, "servers")
     return session
+
+
+def _allows_workers(config: pytest.Config) -> bool:
+    """Return False if pytest-xdist uses the cores, or a debugger or coverage tool needs to see each run."""
+    is_observed = sys.gettrace() or config.getoption("usepdb", False) or config.getoption("trace", False)
+    if monitoring := getattr(sys, "monitoring", None):  # since Python 3.12
+        tools = (monitoring.DEBUGGER_ID, monitoring.COVERAGE_ID)
+        is_observed = is_observed or any(map(monitoring.get_tool, tools))
+    return sys.platform == "linux" and not is_observed and not _is_xdist_worker(config)
 
 
 def _argument_for(item: pytest.Item, name: str) -> str:

@@ -23,13 +23,13 @@ import tempfile
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
-from tercet.net.common.portable import adopt_orphans, require_unix
+from tercet.net.common.portable import adopt_orphans, die_with_parent, require_unix
 
 from ...search.budget import OtherProcesses
 
@@ -104,7 +104,10 @@ class ForkServer:
             ForkServerFailed: The server has exited, for example because a fixture has failed there.
         """
         try:
-            response = self._exchange(request, on_wait)
+            self.send(request)
+            while not wait_for_responses([self]):
+                on_wait(self.status())
+            response = self.receive()
         except BaseException:
             # If Ctrl-C interrupts the wait, the server still sends its response, and the next request would
             # receive that instead of its own. So stop the server; the next request starts a new one.
@@ -114,18 +117,32 @@ class ForkServer:
         OtherProcesses.cpu_seconds += response.cpu_seconds
         return response
 
-    def _exchange(self, request: object, on_wait: Callable[[str], None]) -> Response:
-        """Start the server unless it runs, send it a request, and wait for the response."""
+    def send(self, request: object) -> None:
+        """Start the server unless it runs, and send it a request. It must have responded to the last one."""
         connection = self._connection or self._start()
-        try:
+        with suppress(ConnectionError, FileNotFoundError):  # ``receive`` reports that it has exited
             self._status_file.write_bytes(b"")
             connection.send(request)
-            while not connection.poll(_POLL_SECONDS):
-                on_wait(self._status_file.read_text("utf-8", "replace").partition("\n")[0])
-            response: Response = connection.recv()
-        except (EOFError, ConnectionError):
+
+    def status(self) -> str:
+        """Return the description of the run in progress, or ""."""
+        with suppress(FileNotFoundError):  # the server is exiting
+            return self._status_file.read_text("utf-8", "replace").partition("\n")[0]
+        return ""
+
+    def receive(self) -> Response:
+        """Wait for the response. Raise ``ForkServerFailed`` if the server has exited."""
+        assert self._connection is not None
+        try:
+            response: Response = self._connection.recv()
+        except (EOFError, OSError):
             raise self._server_exited_error() from None
         return response
+
+    def disconnect(self) -> None:
+        """Make the server exit, without waiting for that. Call ``close`` afterward."""
+        if self._connection is not None:
+            self._connection.close()
 
     def close(self) -> None:
         """Stop the server if it runs, and wait until its processes and files are gone."""
@@ -167,6 +184,13 @@ class ForkServer:
             "the second pytest process, which makes the runs of this test, has exited. It must be able to"
             f" collect the test under the same ID, and to set up its fixtures. Its last output:\n{output}"
         )
+
+
+def wait_for_responses(servers: Iterable[ForkServer], seconds: float = _POLL_SECONDS) -> list[ForkServer]:
+    """Wait until some of the servers have responded or exited, and return those. Empty after a timeout."""
+    connections = {server: server._connection for server in servers if server._connection is not None}
+    ready = wait(list(connections.values()), seconds)
+    return [server for server, connection in connections.items() if connection in ready]
 
 
 def _server_options(descriptor: int, directory: str) -> list[str]:
@@ -420,6 +444,7 @@ def _child_main(handle: Handler, request: bytes, files: _ChildFiles) -> NoReturn
     try:
         # Lead a new process group, which the server kills as a whole after the run.
         os.setpgid(0, 0)
+        die_with_parent()  # a server that is killed cannot do that
         # Undo the server's handler, which raises KeyboardInterrupt.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         _redirect_output(files)

@@ -176,7 +176,7 @@ def test_interrupted_command_saves_the_result_of_the_runs_so_far(
         return run_plan(candidate)
 
     monkeypatch.setattr(runner, "run_plan", run_until_clients_are_removed)
-    done = CliRunner().invoke(campaign, ["shrink", str(tmp_path)])
+    done = CliRunner().invoke(campaign, ["shrink", str(tmp_path), "--jobs=1"])
     assert "shrinking stopped early" in done.output
     saved = load_run(tmp_path / "shrunk").outcome
     assert saved.verdict == "invalid"
