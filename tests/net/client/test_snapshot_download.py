@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
 from tercet.core.errors import TercetError
-from tercet.core.etcd.snapshot import Export, Import
+from tercet.core.etcd.snapshot import Export
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client import snapshot_download
@@ -16,29 +16,13 @@ from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.snapshot_download import STALL_SECONDS, Download, SnapshotFailed, download_snapshot
 from tercet.net.server.services import snapshots
 
+from tests.support.net.client.interruptions import MemoryFile
 from tests.support.net.client.world import ClusterEnv, with_cluster
 
 pytestmark = pytest.mark.costly
 
 SECOND = 10**9
 STALE = "may lack acknowledged writes"
-
-
-class MemoryFile:
-    def __init__(self, on_data: Callable[[], object] = list) -> None:
-        self.data = b""
-        self._on_data = on_data
-
-    def write(self, data: bytes) -> None:
-        self.data += data
-        if data:
-            self._on_data()
-
-    def read(self, offset: int, length: int) -> bytes:
-        return self.data[offset : offset + length]
-
-    def stored_keys(self) -> set[bytes]:
-        return {record.key for record in Import(self.read, len(self.data)).records()}
 
 
 def client_of(env: ClusterEnv, *names: str) -> RpcClient:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -38,7 +38,9 @@ from tercet.net.world import World
 from tercet.sim.host_os.fs.paths import current_file_system
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.journal import MODELS, Model
-from tercet.sim.world.world import SimWorld
+from tercet.sim.world.world import Program, SimWorld
+
+from tests.support.sweep import Step, sweep
 
 
 def empty_snapshot() -> bytes:
@@ -142,35 +144,28 @@ def test_make_dirs_reports_an_io_error_of_a_sync() -> None:
     on_simulated_host(program)
 
 
-Step = Callable[[World], Awaitable[None]]
+def interrupt_and_repeat(prepare: Program, operation: Program, check: Program, *, steps_min: int) -> None:
+    """For each disk operation: fail it, repeat ``operation``, cut the power and check."""
 
-
-def interrupt_and_repeat(prepare: Step, operation: Step, check: Step) -> int:
-    """For each disk operation: fail it, repeat ``operation``, cut the power and check. Return the count."""
-
-    async def attempt(sim: SimWorld, failing: int) -> bool:
-        host = sim.host("n")
+    async def attempt(sim: SimWorld, step: Step) -> None:
         await sim.start("n", prepare).done.wait()
-        host.arm("disk-error", failing)
-        await sim.start("n", failing_operation).done.wait()
-        has_failed = not host.is_armed("disk-error")
-        host.disarm()
+        with step.armed(sim.host("n"), "disk-error"):
+            await sim.start("n", failing_operation).done.wait()
         await sim.start("n", operation).done.wait()
         await sim.sleep(1)
         sim.crash("n", "lose")
         await sim.start("n", check).done.wait()
-        assert sim.failures == [], f"after an error in disk operation {failing}"
-        return has_failed
+        assert sim.failures == []
 
     async def failing_operation(world: World) -> None:
         with suppress(OSError, StorageFailed):
             await operation(world)
 
-    for failing in count(1):
-        sim = SimWorld(failing, file_system="posix")
-        if not sim.run(attempt, sim, failing):
-            break
-    return failing - 1
+    def run(step: Step) -> None:
+        sim = SimWorld(step.number, file_system="posix")
+        sim.run(attempt, sim, step)
+
+    sweep(run, steps_min=steps_min)
 
 
 def test_vote_survives_a_power_cut_after_an_interrupted_first_start() -> None:
@@ -190,7 +185,7 @@ def test_vote_survives_a_power_cut_after_an_interrupted_first_start() -> None:
         )
         assert recovered.hard_state == HardState(7, 2)
 
-    assert interrupt_and_repeat(nothing, vote, check) > 10
+    interrupt_and_repeat(nothing, vote, check, steps_min=10)
 
 
 def test_migration_survives_a_power_cut_after_an_interrupted_attempt() -> None:
@@ -208,7 +203,7 @@ def test_migration_survives_a_power_cut_after_an_interrupted_attempt() -> None:
         assert world.disk.exists("/data/member/backend")
         assert world.disk.list("/data/member/wal.etcd")
 
-    assert interrupt_and_repeat(create_etcd_directory, migrate, check) > 20
+    interrupt_and_repeat(create_etcd_directory, migrate, check, steps_min=20)
 
 
 @pytest.mark.costly

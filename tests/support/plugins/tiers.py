@@ -34,6 +34,11 @@ def tier_of(item: pytest.Item) -> Tier:
     return Tier.BASIC
 
 
+def costly(*values: Any) -> Any:
+    """Return a case of a parametrized test that the basic tier omits."""
+    return pytest.param(*values, marks=pytest.mark.costly)
+
+
 def nightly(*values: Any) -> Any:
     """Return a case of a parametrized test that only the nightly tier runs."""
     return pytest.param(*values, marks=pytest.mark.nightly)

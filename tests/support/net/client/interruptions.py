@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import tercet
+from tercet.core.etcd.snapshot import Import
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
@@ -10,6 +13,23 @@ from tercet.net.world import World
 from .world import ClusterEnv
 
 SAME_TOKEN = "etcd-cluster"  # a restore with it keeps the cluster ID
+
+
+class MemoryFile:
+    def __init__(self, on_data: Callable[[], object] = list) -> None:
+        self.data = b""
+        self._on_data = on_data
+
+    def write(self, data: bytes) -> None:
+        self.data += data
+        if data:
+            self._on_data()
+
+    def read(self, offset: int, length: int) -> bytes:
+        return self.data[offset : offset + length]
+
+    def stored_keys(self) -> set[bytes]:
+        return {record.key for record in Import(self.read, len(self.data)).records()}
 
 
 def disconnect(setting: ClusterEnv, member: str = "n1") -> None:

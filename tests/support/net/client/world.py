@@ -26,7 +26,7 @@ class ClusterEnv:
         """Return a client for the host that the caller runs on."""
         return tercet.connect(*self.cluster.endpoints, **options)
 
-    def start(self, host: str, program: Callable[[tercet.Client], Awaitable[None]]) -> None:
+    def start(self, host: str, program: Callable[[tercet.Client], Awaitable[object]]) -> None:
         """Run ``program`` with a connected client on ``host``."""
 
         async def run(_: World) -> None:
