@@ -26,7 +26,7 @@ OTHER_DIRECTORIES = (
 #: Suites with their own environment or runner, which keep their programs with them.
 SELF_CONTAINED = ("kubernetes", "sim/host_os/published", "tools", "upstream")
 #: Suites that test several modules of the package above them.
-SUITES_IN_A_PACKAGE = ("net/client/blocks", "sim/host_os/differential")
+SUITES_IN_A_PACKAGE = ("net/client/blocks", "net/sweeps", "sim/host_os/differential")
 #: The number of test files beyond which a package's own directory must leave some to its subpackages.
 LOOSE_FILES_MAX = 20
 

@@ -1,4 +1,4 @@
-"""Inject a power failure at every disk operation of the WAL, and again during its recovery."""
+"""Particular sequences of faults in the WAL. ``tests/net/sweeps`` injects a fault at each step."""
 
 from __future__ import annotations
 
@@ -36,10 +36,6 @@ def after(appended: int) -> Log:
     return entries
 
 
-#: The numbers of disk operations in which a recovery can be rewriting and syncing the log's tail.
-RESUMING = range(12, 16)
-
-
 class CrashRun:
     """A host that appends to its WAL until the power fails."""
 
@@ -47,7 +43,6 @@ class CrashRun:
         self.sim = SimWorld(seed, ("n",))
         self.acknowledged = 0
         self.recovered: Recovered | None = None
-        self.crashed_resuming = False  # the second crash came after the recovery had read the log
 
     async def append_all(self, world: World) -> None:
         storage, _ = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
@@ -59,71 +54,6 @@ class CrashRun:
     async def open_only(self, world: World) -> None:
         storage, self.recovered = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
         storage.close()
-
-    async def run(self, operation: str, crash_at: int, crash_again_at: int) -> bool:
-        """Crash at the given operations, first while appending and then during recovery.
-
-        ``disk`` crashes before an operation, and ``sync`` at the end of a sync. Return whether the first
-        crash happened.
-        """
-        host = self.sim.host("n")
-        host.arm(operation, crash_at)
-        await self.sim.start("n", self.append_all).done.wait()
-        crashed = self.acknowledged < len(SIZES)
-        self.sim.crash("n", "lose")  # a clean run must not lose anything either
-        if crash_again_at:
-            host.arm("disk", crash_again_at)
-            await self.sim.start("n", self.open_only).done.wait()
-            self.crashed_resuming = not host.up and "wal.recover.read" in host.points
-            self.sim.crash("n")
-        await self.sim.start("n", self.open_only).done.wait()
-        first = self.recovered
-        await self.sim.start("n", self.open_only).done.wait()
-        assert first is not None and self.recovered is not None
-        assert (first.hard_state, first.entries) == (self.recovered.hard_state, self.recovered.entries)
-        assert self.recovered.torn_bytes == 0  # truncated by the first recovery
-        self.recovered = first
-        return crashed
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("operation", ["disk", "sync"])
-@pytest.mark.parametrize("crash_again_at", [0, 2, 9, 10, 11, *RESUMING])
-def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, crash_again_at: int) -> None:
-    crashes = 0
-    crashed_resuming = False
-    for crash_at in range(1, 400):
-        trial = CrashRun(seed=1000 * crash_again_at + crash_at)
-        crashed = trial.sim.run(trial.run, operation, crash_at, crash_again_at)
-        assert trial.sim.failures == []
-        assert trial.recovered is not None
-        appended = trial.acknowledged
-        allowed = [after(appended), after(min(appended + 1, len(SIZES)))]
-        assert trial.recovered.entries in allowed
-        if trial.recovered.entries:
-            number = trial.recovered.entries[-1].term
-            assert trial.recovered.hard_state == batch(number)[0]
-        crashes += crashed
-        crashed_resuming |= trial.crashed_resuming
-        if not crashed:
-            break
-    else:
-        raise AssertionError("no run finished without a crash")
-    assert crashes > {"disk": 40, "sync": 10}[operation]
-    assert crashed_resuming == (crash_again_at in RESUMING)
-
-
-@pytest.mark.costly
-def test_injected_power_losses_produce_torn_records() -> None:
-    """Guard against the tests above passing vacuously."""
-    torn = 0
-    for seed in range(240):
-        trial = CrashRun(seed)
-        trial.sim.run(trial.run, "sync", 1 + seed % 12, 0)
-        assert trial.recovered is not None
-        assert trial.recovered.entries in (after(trial.acknowledged), after(trial.acknowledged + 1))
-        torn += trial.recovered.torn_bytes > 0
-    assert torn >= 10
 
 
 def test_unsynced_record_of_killed_process_is_durable_after_recovery() -> None:
