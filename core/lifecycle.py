@@ -51,7 +51,7 @@ class NodeReport(Struct, frozen=True):
     founding_entries: tuple[Entry, ...] = ()  # empty once they are compacted
     last_term: int = 0
     last_index: int = 0
-    revision: int = 0  # of the applied entries
+    revision: int = 0  # of the applied entries; 0 on a node that waits at its start
     is_running: bool = False  # it takes part in Raft
     has_leader: bool = False  # never on a learner, which has no election timeout to forget a leader
     has_removed_sender: bool = False  # the node that has requested this report was removed for good
@@ -206,9 +206,10 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
         return Restart()
     if not has_address(stored.peer_urls, own.url):
         return Wait(
-            f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. To separate a copy, run "
-            "'tercetutl recover --skip-peer-check' on it. Otherwise correct peers or, if "
-            f"{own.name} has moved and will never run there again, {_advise_move(own, nodes, reports)}"
+            f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. Only if this is a copy "
+            "whose original still runs, separate it with 'tercetutl recover --skip-peer-check'. Otherwise "
+            f"correct peers or, if {own.name} has moved and will never run there again, "
+            f"{_advise_move(own, nodes, reports)}"
         )
     if own.url.startswith("http:") and all(url.startswith("https:") for url in stored.peer_urls):
         return Wait(
@@ -246,9 +247,11 @@ def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports)
     loss = "The recovery may lose acknowledged writes, because no majority responds with its data"
     if newest.is_quorum(survivors):
         loss = LOSES_NO_WRITE
+    # While the newest survivor is stopped for its recovery, the others name the next newest.
     recovery = (
-        f"start all other nodes that still exist. If there is still no leader, stop {newest.name}, run "
-        f"'tercetutl recover' on the newest data, which is its own, and start it. {loss}"
+        "start all other nodes that still exist. If there is still no leader, and you are not already "
+        f"recovering another node, stop {newest.name}, run 'tercetutl recover' on the newest data, which is "
+        f"that of {newest.name}, and start it. {loss}"
     )
     return "; ".join([recovery, *address_problems(own, reports)])
 

@@ -237,9 +237,9 @@ class Survey:
     def table(self) -> list[str]:
         """Return the lines of a table with the data of each member, followed by the unusable directories."""
         sources = [(survivor.report, survivor.data_dir) for survivor in self.survivors]
-        sources += [(peer, "running") for peer in self.running.values()]
+        sources += [(peer, "running" if peer.is_running else "waiting") for peer in self.running.values()]
         rows: list[tuple[str, object, object, object, str]] = [
-            (self.name_of(node.member_id), node.last_term, node.last_index, node.revision, source)
+            (self.name_of(node.member_id), node.last_term, node.last_index, node.revision or "?", source)
             for node, source in sources
         ]
         for member in self.newest.report.members:

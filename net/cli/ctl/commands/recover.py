@@ -68,9 +68,12 @@ async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls
     except RecoveryRejected as error:
         raise Failure(ERROR, str(error)) from None
     name = survey.name_of(newest.report.member_id)
+    next_step = "add new members"
+    if newest.report.peers:
+        next_step = "then move the data of the other nodes aside and restart them"
     write(
         f"Recovered: {name} is now the only member. Start it on {newest.data_dir} with its usual settings, "
-        "and add new members. Never start the other members on their old data.\n"
+        f"and {next_step}. Never start the other members on their old data.\n"
     )
 
 

@@ -56,7 +56,10 @@ async def take_step(site: Deployment, node: Node, alive: list[Node]) -> bool:
     elif recovery := re.search(r"stop (\w+), run 'tercetutl recover'", advice):
         assert "loses no write" in advice
         newest = site.nodes[recovery[1]]
-        assert "loses no write" in await site.recover(newest)
+        output = await site.recover(newest)
+        assert "loses no write" in output
+        assert "move the data of the other nodes aside" in output
+        assert not re.search(" 0 +(running|waiting)", output)  # a waiting node does not know its revision
         await site.start(newest)
     elif re.search("move (this data|state) aside", advice, re.IGNORECASE):
         await site.wipe(node)
@@ -149,6 +152,9 @@ async def test_moved_minority_warns_that_its_recovery_may_lose_writes(site: Depl
     await site.start(a)
     await site.expect(a, "may lose acknowledged writes")
     assert "cannot reach b" in site.messages(a)
+    # The newest survivor may be silent only because the operator has stopped it for its recovery.
+    assert "you are not already recovering another node, stop a" in site.messages(a)
+    assert "Only if this is a copy whose original still runs" in site.messages(a)
     assert "May be lost" in await site.recover(a)
 
 
