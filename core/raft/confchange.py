@@ -65,10 +65,9 @@ def _reconfigure_leader(
 ) -> RaftState:
     """Update the leader's progress tracking and quorums for the new configuration."""
     known = {peer.node_id: peer for peer in leadership.progress}
-    next_index = max(state.log.last_index, state.log.base_index + 1)
     progress = tuple(
         [
-            known.get(member) or new_member_progress(member, next_index, index)
+            known.get(member) or new_member_progress(member, state.log.last_index, index)
             for member in state.configuration.members
         ]
     )
@@ -82,7 +81,7 @@ def _reconfigure_leader(
     state = replication.recount(replace(state, leadership=leadership), out)
     # Of voters 1 and 2, a read waits for 2, which has just been removed. Leader 1 is now a quorum by itself,
     # and no heartbeat response will arrive to confirm the read.
-    return _confirm_pending_reads(state, out)
+    return read_index.confirm(state, out)
 
 
 def new_member_progress(member: int, next_index: int, session: int) -> Progress:
@@ -92,8 +91,3 @@ def new_member_progress(member: int, next_index: int, session: int) -> Progress:
     leader discard responses from an earlier process with the same id (bug ack-from-old-session).
     """
     return Progress(member, 0, next_index, session=session, active=True)
-
-
-def _confirm_pending_reads(state: RaftState, out: EffectsBuilder) -> RaftState:
-    assert state.leadership is not None
-    return read_index.confirm(state, out) if state.leadership.reads else state

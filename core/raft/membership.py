@@ -113,8 +113,6 @@ def _apply_changes(
         node_id = change.node_id
         if node_id <= 0:
             raise ImpossibleChange("conf/bad-id", f"member {node_id}")
-        if change.kind == ChangeKind.ADD_LEARNER and node_id in learning:
-            continue
         for group in (voting, learning, learning_next):
             group.pop(node_id, None)
         if change.kind == ChangeKind.ADD_VOTER:

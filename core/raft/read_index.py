@@ -104,8 +104,6 @@ def start_waiting(state: RaftState, out: EffectsBuilder) -> RaftState:
     """Start a round for the reads that waited for the first commit of this term."""
     leadership = state.leadership
     assert leadership is not None
-    if not leadership.reads:
-        return state
     next_round = leadership.read_round + 1
     pending = tuple(
         replace(read, read_index=state.commit_index, round=next_round) for read in leadership.reads

@@ -55,8 +55,6 @@ core/raft/membership.py:
   enter_joint: A probe must change the configuration of a member that has none yet, which is rare.
 core/raft/quorum.py:
   configuration_of: It rejects invalid arguments, which members never pass.
-core/raft/read_index.py:
-  start_waiting: Its callers have waiting reads.
 core/raft/state.py:
   Config.__post_init__: It rejects invalid arguments, which members never pass.
 core/wal/reader.py:
