@@ -154,6 +154,7 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         length = self.last_index - self.base_index
         return self.buffer is other.buffer or self.buffer[:length] == other.buffer[:length]
 
+    __ne__ = object.__ne__  # negates ``__eq__``; that of Struct would compare identities
     __hash__ = None  # type: ignore[assignment]
 
 

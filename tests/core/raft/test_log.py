@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import combinations_with_replacement
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -86,3 +88,27 @@ def test_conflict_search_skips_whole_terms() -> None:
 def test_log_rejects_gaps_and_decreasing_terms(bad: tuple[Entry, ...]) -> None:
     with pytest.raises(ValueError, match="cannot follow"):
         log_of(bad)
+
+
+def test_compacted_and_truncated_view_has_exactly_its_own_entries() -> None:
+    whole = tuple(Entry(index, index, b"x", kind=index % 2) for index in range(1, 7))
+    for first_base, base, last in combinations_with_replacement(range(7), 3):
+        expected = whole[base:last]
+        for log in (
+            log_of(whole).compacted(first_base).compacted(base).truncated(last),
+            log_of(whole).compacted(first_base).truncated(last).compacted(base),
+        ):
+            assert log == log_of(expected, base, base)
+            assert log.entries(base + 1, last) == log.batch(base + 1, 9, 99) == expected
+            assert log.changes(base + 1, last) == tuple(entry for entry in expected if entry.kind)
+            assert log.last_not_after_term(last, 0) == base
+            assert len(log.digest()) == 16
+            added = entries(last + 1, 9)
+            assert log.append(added).entries(base + 1, last + 1) == expected + added
+
+
+def test_logs_are_unequal_only_if_their_entries_differ() -> None:
+    log = log_of((Entry(1, 1, b"a"), Entry(1, 2)))
+    assert log != log_of((Entry(1, 1, b"b"), Entry(1, 2)))
+    assert log != log.truncated(1)
+    assert (log != log_of(content(log))) is False
