@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from tercet.core.raft import (
     AppendReply,
+    ChangeKind,
     Config,
+    Effects,
     HardState,
     HeartbeatReply,
+    MemberDown,
     Role,
     Tick,
     VoteReply,
@@ -17,7 +21,7 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.election import election_timeout
 
-from tests.support.core.raft.nodes import Node, follower, leader, sent
+from tests.support.core.raft.nodes import Node, conf_entry, follower, leader, sent
 
 
 def test_vote_in_the_current_term_is_persisted_before_it_is_sent() -> None:
@@ -207,3 +211,48 @@ def test_pre_vote_for_the_current_term_does_not_count_toward_the_next() -> None:
     assert node.effects.rejections[0].rule == "message/late-reply"
     node.receive(VoteReply(sender=3, to=1, term=3, vote_granted=True, pre_vote=True))
     assert (node.state.role, node.state.current_term) == (Role.CANDIDATE, 3)
+
+
+def test_followers_of_an_exited_leader_campaign_two_ticks_apart() -> None:
+    for node_id, ticks in [(1, 2), (3, 4), (4, 6)]:
+        node = Node(restart(Config(node_id=node_id, voters=(1, 2, 3, 4)), HardState(1)))
+        node.receive(node.heartbeat(1, sender=2))
+        node.do(MemberDown(2))
+        assert not node.tick(ticks - 1)
+        assert node.tick(1)
+
+
+@pytest.mark.parametrize(("voters", "pre_vote"), [((1, 2, 3), False), ((2, 3), True)])
+def test_only_a_voter_with_pre_vote_campaigns_early(voters: tuple[int, ...], pre_vote: bool) -> None:
+    node = follower(voters=voters, pre_vote=pre_vote)
+    node.receive(node.heartbeat(1, sender=2))
+    node.do(MemberDown(2))
+    assert node.state.leader_id == 0
+    assert not node.tick(9)
+
+
+def test_leader_ignores_a_report_of_its_own_exit() -> None:
+    assert leader().do(MemberDown(1)) == Effects()
+
+
+def test_follower_keeps_its_leader_when_a_pre_vote_reveals_a_committed_change() -> None:
+    node = follower(check_quorum=True)
+    change = conf_entry(1, ChangeKind.ADD_VOTER, 4)
+    node.receive(replace(node.append(1, 0, 0), entries=(change,)))
+    node.persist()
+    effects = node.receive(replace(node.vote_request(2, 1, 1), pre_vote=True, commit_index=1, commit_term=1))
+    assert effects.committed == (change,)
+    assert node.state.leader_id == 2
+
+
+def test_leader_commits_only_by_counting_replicas() -> None:
+    node = leader([1])
+    effects = node.receive(replace(node.vote(3, granted=False), commit_index=1, commit_term=1))
+    assert effects.committed == ()
+
+
+def test_pre_candidate_waits_for_a_whole_timeout() -> None:
+    node = follower(pre_vote=True)
+    node.time_out()
+    assert not node.tick(node.state.election_timeout - 1)
+    assert node.tick(1)

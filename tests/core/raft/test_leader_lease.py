@@ -37,7 +37,7 @@ from tercet.core.raft.leader_lease import promise_ms, valid
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.model.disk import Disk
 
-from tests.support.core.raft.nodes import Node, leader, sent
+from tests.support.core.raft.nodes import Node, change_of, follower, leader, sent
 from tests.support.plugins.tiers import nightly
 
 IDS = (1, 2, 3)
@@ -338,3 +338,27 @@ def test_voter_change_resets_the_lease_and_in_flight_rounds() -> None:
 def test_invalid_lease_and_flow_settings_are_rejected(settings: dict[str, object]) -> None:
     with pytest.raises(ValueError, match="need"):
         Config(node_id=1, voters=(1,), **settings)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("promised_ms", "ticks"), [(1000, 11), (1001, 12)])
+def test_earlier_promise_is_rounded_up_to_whole_ticks(promised_ms: int, ticks: int) -> None:
+    node = follower(election_ticks=2, tick_ms=100, earlier_promise_ms=promised_ms)
+    assert not node.tick(ticks - 1)
+    assert node.tick(1)
+
+
+def test_change_before_the_first_tick_gives_no_lease() -> None:
+    node = leader(read_only_lease=True, check_quorum=True)
+    node.receive(node.ack(2, 1), node.ack(3, 1))
+    node.do(ProposeConfChange(change_of(ChangeKind.ADD_LEARNER, 4)))
+    node.persist()
+    node.receive(node.ack(2, 2))
+    assert node.apply().configuration is not None
+    assert node.do(ReadIndex(7)).reads == ()
+
+
+def test_deposed_leader_has_no_lease() -> None:
+    node = leasing(1, 2, 3)
+    assert acknowledge(node, 2, beat(node))
+    node.receive(node.heartbeat(9))
+    assert not valid(node.state)

@@ -101,3 +101,8 @@ def test_joint_configuration_accepts_learners_next_and_auto_leave() -> None:
 
 def test_members_lists_all_ids_sorted() -> None:
     assert configuration_of((3, 1), (2, 1), (7,)) == Configuration((1, 3), (1, 2), (7,), (1, 2, 3, 7))
+
+
+def test_old_voters_need_their_own_majority_when_all_of_them_remain() -> None:
+    growing = configuration_of((1, 2, 3), outgoing=(1,))
+    assert reached(growing, [4, 9, 9]) == 4

@@ -6,6 +6,7 @@ import sys
 from itertools import combinations_with_replacement, product
 
 import pytest
+from msgspec.structs import replace
 
 from tercet.core.raft import (
     AppendReply,
@@ -19,6 +20,8 @@ from tercet.core.raft import (
     EntryKind,
     HardState,
     HeartbeatReply,
+    MemberDown,
+    Message,
     Persisted,
     ProgressState,
     Propose,
@@ -36,7 +39,7 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.log import log_of
 
-from tests.support.core.raft.nodes import Node, entries_of, follower, leader, sent
+from tests.support.core.raft.nodes import Node, entries_of, follower, leader, rules_of, sent
 
 VOTERS = (1, 2, 3)
 META = SnapshotMeta(5, 3, VOTERS)
@@ -401,3 +404,54 @@ def test_digest_depends_on_the_snapshot() -> None:
     plain = restart(CONFIG, HardState(3), entries, 6, META)
     other = restart(CONFIG, HardState(3), entries, 6, SnapshotMeta(5, 3, VOTERS, learners=(9,)))
     assert state_digest(plain) != state_digest(other)
+
+
+def test_same_snapshot_may_release_more_entries_later() -> None:
+    node = applied(4)
+    meta = snapshot_meta(node.state)
+    node.do(SnapshotReady(meta, 1), SnapshotReady(meta, 3))
+    assert node.state.log.base_index == 3
+
+
+def test_second_local_snapshot_that_ends_during_an_installation_is_ignored() -> None:
+    node = applied(2)
+    node.do(SnapshotReady(SnapshotMeta(1, 1, VOTERS), 0))
+    local = snapshot_meta(node.state)
+    node.receive(snapshot(5, 3))
+    assert rules_of(node.do(SnapshotReady(local, 2))) == ["snapshot/stale"]
+
+
+def test_old_write_of_the_snapshots_last_entry_does_not_make_the_snapshot_durable() -> None:
+    node = follower([1])
+    node.receive(snapshot(5, 3))
+    node.do(Persisted(5, 3))
+    assert node.receive(node.heartbeat(5)).hard_state == HardState(5, 0, 0)
+
+
+def test_installation_is_not_acknowledged_in_a_later_term_of_the_same_leader() -> None:
+    node = follower([1])
+    node.receive(snapshot(5, 3), node.heartbeat(6, sender=2))
+    assert not sent(node.do(SnapshotInstalled(5)), AppendReply)
+
+
+def test_installation_is_not_acknowledged_to_a_leader_that_has_exited() -> None:
+    node = follower([1])
+    node.receive(snapshot(5, 3))
+    assert not sent(node.do(MemberDown(2), SnapshotInstalled(5)), AppendReply)
+
+
+@pytest.mark.parametrize("message", [snapshot(5, 3), follower().append(4, 5, 3)], ids=["snapshot", "append"])
+def test_request_during_an_installation_resets_the_election_timer(message: Message) -> None:
+    node = follower([1])
+    node.receive(snapshot(5, 3))
+    node.tick(5)
+    node.receive(message)
+    node.do(SnapshotInstalled(5))
+    assert not node.tick(node.state.election_timeout - 1)
+    assert node.tick(1)
+
+
+def test_digest_depends_on_the_base_of_the_log() -> None:
+    state = follower().state
+    digests = {state_digest(replace(state, log=log_of((), *base))) for base in [(1, 1), (1, 2), (2, 1)]}
+    assert [len(digest) for digest in digests] == [16, 16, 16]

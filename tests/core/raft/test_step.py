@@ -29,10 +29,13 @@ from tercet.core.raft import (
     Role,
     Tick,
     VoteReply,
+    check_transition,
     restart,
     state_digest,
     step,
 )
+
+from tests.support.core.raft.nodes import follower
 
 
 def node(node_id: int = 1, voters: tuple[int, ...] = (1, 2, 3)) -> RaftState:
@@ -272,3 +275,10 @@ def test_every_rule_has_a_sentence_and_a_source() -> None:
 def test_messages_round_trip_through_msgpack() -> None:
     message = append(3, 1, 1, 3).message
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=AppendRequest) == message
+
+
+def test_vote_may_change_only_with_the_term() -> None:
+    before = follower(term=1, voted_for=2).state
+    check_transition(before, follower(term=2, voted_for=3).state)
+    with pytest.raises(AssertionError):
+        check_transition(before, follower(term=1, voted_for=3).state)

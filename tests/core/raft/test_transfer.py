@@ -20,7 +20,7 @@ from tercet.core.raft import (
     restart,
 )
 
-from tests.support.core.raft.nodes import Node, entries_of, leader, sent
+from tests.support.core.raft.nodes import Node, entries_of, follower, leader, rules_of, sent
 
 
 def leader_of_three(*, election_ticks: int = 10) -> Node:
@@ -89,3 +89,27 @@ def test_timeout_now_is_sent_once_the_target_is_up_to_date() -> None:
     assert not sent(node.do(TransferLeader(2)), TimeoutNow)
     (message,) = sent(node.receive(node.ack(2, 2)), TimeoutNow)
     assert message.to == 2
+
+
+@pytest.mark.parametrize(("paused", "running"), [(2, 3), (3, 2)])
+def test_automatic_target_is_not_a_paused_voter(paused: int, running: int) -> None:
+    node = leader_of_three()
+    node.receive(node.ack(3, 1), node.heartbeat_reply(paused, is_paused=True))
+    assert [message.to for message in sent(node.do(TransferLeader(0)), TimeoutNow)] == [running]
+
+
+def test_sole_voter_has_no_automatic_target() -> None:
+    assert rules_of(leader(voters=(1,)).do(TransferLeader(0))) == ["transfer/not-a-voter"]
+
+
+def test_timeout_now_of_an_earlier_term_is_ignored() -> None:
+    effects = follower(term=2).receive(TimeoutNow(sender=2, to=1, term=1))
+    assert (effects.soft_state, effects.send, effects.send_after_persist) == (None, (), ())
+
+
+def test_node_that_cannot_campaign_takes_timeout_now_as_a_sign_of_a_live_leader() -> None:
+    node = follower(voters=(2, 3), check_quorum=True)
+    node.tick(9)
+    node.receive(TimeoutNow(sender=2, to=1, term=1))
+    node.tick(9)
+    assert rules_of(node.receive(node.vote_request(2, 0, 0))) == ["vote/leader-alive"]

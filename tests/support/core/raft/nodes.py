@@ -9,11 +9,16 @@ from tercet.core.raft import (
     AppendReply,
     AppendRequest,
     Applied,
+    Change,
+    ChangeKind,
+    ConfChange,
     Config,
     Effects,
     Entry,
+    EntryKind,
     Event,
     HardState,
+    HeartbeatReply,
     HeartbeatRequest,
     Message,
     Persisted,
@@ -24,6 +29,7 @@ from tercet.core.raft import (
     Tick,
     VoteReply,
     VoteRequest,
+    encode_conf_change,
     restart,
     step,
 )
@@ -32,13 +38,16 @@ _M = TypeVar("_M")
 
 __all__ = [
     "Node",
+    "change_of",
     "cluster",
+    "conf_entry",
     "entries_of",
     "follower",
     "leader",
     "leaders",
     "progress_of",
     "rejection",
+    "rules_of",
     "sent",
     "settle",
 ]
@@ -47,6 +56,15 @@ __all__ = [
 def entries_of(terms: Sequence[int], first: int = 1) -> tuple[Entry, ...]:
     """Return entries with these terms, starting at index ``first``."""
     return tuple(Entry(term, first + k, b"%d" % (first + k)) for k, term in enumerate(terms))
+
+
+def change_of(kind: ChangeKind, node_id: int) -> ConfChange:
+    return ConfChange((Change(kind, node_id),))
+
+
+def conf_entry(index: int, kind: ChangeKind, node_id: int) -> Entry:
+    """Return an entry of term 1 that changes one member."""
+    return Entry(1, index, encode_conf_change(change_of(kind, node_id)), EntryKind.CONF_CHANGE)
 
 
 class Node:
@@ -139,6 +157,14 @@ class Node:
     def ack(self, sender: int, match_index: int) -> AppendReply:
         node_id, term = self.state.config.node_id, self.state.current_term
         return AppendReply(sender=sender, to=node_id, term=term, success=True, match_index=match_index)
+
+    def heartbeat_reply(self, sender: int, context: int = 0, *, is_paused: bool = False) -> HeartbeatReply:
+        node_id, term = self.state.config.node_id, self.state.current_term
+        return HeartbeatReply(sender=sender, to=node_id, term=term, context=context, is_paused=is_paused)
+
+
+def rules_of(effects: Effects) -> list[str]:
+    return [each.rule for each in effects.rejections]
 
 
 def sent(effects: Effects, kind: type[_M]) -> list[_M]:
