@@ -34,6 +34,25 @@ def test_take_granted_returns_each_existing_lease_once() -> None:
     assert lessor.take_granted() == []
 
 
+def test_take_granted_discards_the_grants_of_earlier_terms() -> None:
+    lessor = Lessor()
+    for lease_id, term in [(9, 1), (4, 2), (7, 2), (5, 3)]:
+        lessor.grant(lease_id, 10, term)
+    assert [lease.id for lease in lessor.take_granted(2)] == [4, 7, 5]
+    assert lessor.take_granted() == []
+
+
+def test_take_removed_returns_once_each_lease_that_was_taken_as_granted() -> None:
+    lessor = Lessor()
+    lessor.grant(1, 10)
+    lessor.take_granted()
+    lessor.grant(2, 10)
+    for lease_id in (1, 1, 2, 3):
+        lessor.remove(lease_id)
+    assert lessor.take_removed() == [1]
+    assert lessor.take_removed() == []
+
+
 def test_keys_attach_only_to_existing_leases() -> None:
     lessor = Lessor()
     lessor.grant(1, 10)
@@ -89,3 +108,37 @@ def test_repeated_renewals_keep_the_heap_bounded() -> None:
         deadlines.set(moment % 8, float(moment))
     assert len(deadlines._heap) <= 128
     assert deadlines.due(1e9, 100) == [moment % 8 for moment in range(9_992, 10_000)]
+
+
+def test_earliest_deadlines_are_due_after_every_renewal() -> None:
+    """There are enough renewals to rebuild the heap several times."""
+    deadlines = Deadlines[int]()
+    for lease_id in (1, 2, 3):
+        deadlines.set(lease_id, 0)
+    deadlines.set(0, -1)  # stays at the top, so that stale entries accumulate
+    for moment in range(300):
+        deadlines.set(1 + moment % 3, moment)
+        assert deadlines.due(moment, 1) == [0]
+    assert deadlines.due(300, 3) == [0, 1, 2]
+
+
+def test_renewing_many_leases_takes_a_linear_number_of_comparisons() -> None:
+    comparisons = 0
+
+    class Time(float):
+        def __lt__(self, other: float) -> bool:
+            nonlocal comparisons
+            comparisons += 1
+            return super().__lt__(other)
+
+    deadlines = Deadlines[int]()
+    for moment in range(2_000):
+        deadlines.set(moment % 200, Time(moment))
+    assert comparisons < 10 * 2_000
+
+
+def test_cleared_deadlines_are_never_due() -> None:
+    deadlines = Deadlines[int]()
+    deadlines.set(1, 5)
+    deadlines.clear()
+    assert (len(deadlines), deadlines.get(1), deadlines.due(9, 9)) == (0, None, [])
