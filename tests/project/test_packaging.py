@@ -127,6 +127,16 @@ def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -
     assert re.fullmatch(r"\w+, \d+, \d+, .*\n", status)
 
 
+@pytest.mark.costly
+def test_snapshots_from_a_fast_clock_do_not_displace_the_new_one(tmp_path: Path) -> None:
+    for number in range(48):
+        (tmp_path / f"99990101T0000{number:02}Z.db").write_text("old")
+    with Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={8 << 20}"]) as cluster:
+        assert run_backup(cluster.endpoints, tmp_path)
+    assert len(list(tmp_path.glob("2*.db"))) == 1
+    assert len(list(tmp_path.glob("9*.db"))) == 47
+
+
 @contextmanager
 def disk_with_snapshots(mount_point: Path, size_mib: int) -> Iterator[Path]:
     """Yield a new file system with four snapshots of the timer, of 4 MiB each, and a manual one."""

@@ -47,15 +47,30 @@ def backup(directory: Path) -> None:
     growth_bytes = int(_QUOTA_FACTOR * quota_bytes) + _LOG_BYTES - status["dbSize"]
     _make_room(directory, growth_bytes + used_bytes)
     _save(directory, used_bytes)
-    for snapshot in sorted(directory.glob(_NAME_PATTERN))[:-_SNAPSHOTS_MAX]:
+    excess_count = max(0, len(list(directory.glob(_NAME_PATTERN))) - _SNAPSHOTS_MAX)
+    for snapshot in _older_snapshots(directory)[:excess_count]:
         snapshot.unlink()
+
+
+def _current_name() -> str:
+    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
+
+
+def _older_snapshots(directory: Path) -> list[Path]:
+    """Return the snapshots that may be deleted, in the order of deletion."""
+    snapshots = sorted(directory.glob(_NAME_PATTERN))
+    current_name = _current_name()
+    past = [snapshot for snapshot in snapshots if snapshot.name <= current_name]
+    # After the clock was set back, the last one of either group may be the newest.
+    future = snapshots[len(past) :]
+    return future[:-1] + past[:-1]
 
 
 def _make_room(directory: Path, needed_bytes: int) -> None:
     """Delete the oldest snapshots until ``needed_bytes`` are free, or only the newest is left."""
     # Measure once, because some file systems report freed space only after a delay.
     free_bytes = shutil.disk_usage(directory).free
-    for snapshot in sorted(directory.glob(_NAME_PATTERN))[:-1]:
+    for snapshot in _older_snapshots(directory):
         if free_bytes >= needed_bytes:
             return
         free_bytes += snapshot.stat().st_size
@@ -74,6 +89,6 @@ def _save(directory: Path, used_bytes: int) -> None:
         )
     # A snapshot may be larger than the database was a moment ago. tercetctl inherits this limit.
     resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, room_bytes))
-    path = directory / f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
+    path = directory / _current_name()
     if subprocess.call([*_TERCETCTL, "snapshot", "save", path]):
         raise click.ClickException("no snapshot was saved")
