@@ -115,8 +115,8 @@ class AdminLog:
             fields = {"alarm": alarm.name, "from": f"{alarm.member:x}", **context}
             if alarm in alarms:
                 self._probe.log("warn", "alarm raised", **fields)
-            else:
-                self._probe.log("info", "alarm disarmed", **fields)
+            else:  # at the same level, or a log of only warnings would suggest that the alarm lasts
+                self._probe.log("warn", "alarm disarmed", **fields)
 
 
 def _logged_value(request: Message, path: str) -> object:

@@ -74,6 +74,9 @@ def test_every_member_logs_each_change_once_and_without_secrets() -> None:
                 some.items() <= every.items() for (_, some), (_, every) in zip(expected, found, strict=True)
             )
             assert not any(secret in repr(sim.host(name).lines) for secret in (SECRET, token, "$2a$"))
+            assert {level for _, level, text, _ in sim.host(name).lines if text.startswith("alarm ")} == {
+                "warn"
+            }
 
     in_cluster(test, bcrypt_cost=4)
 
