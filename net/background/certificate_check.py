@@ -21,6 +21,7 @@ class CertificateCheck:
 
     def __init__(self, world: World, config: MemberConfig) -> None:
         self._world = world
+        self._name = config.name
         # Automatic certificates are not verified, so they keep working after their expiry.
         self._ports = [tls for tls in (config.client_tls, config.peer_tls) if not tls.empty and not tls.auto]
         self._logged_at = 0.0
@@ -49,7 +50,10 @@ class CertificateCheck:
             hint = 'follow the runbook "Replace the CA"'
         else:
             subject = "certificate"
-            hint = "renew it, as with 'tercet certs --renew', and copy the files; the member reloads them"
+            hint = (
+                f"renew it, as with 'tercet certs --renew --member {self._name}=HOST', and copy the files; "
+                "the member reloads them. Clients get no warning, so also renew theirs, with '--client USER'"
+            )
         verb = "expires" if now < expiring.expiry.timestamp() else "expired"
         warning = f"has a {subject} that {verb} on {expiring.expiry:%Y-%m-%d at %H:%M} UTC"
         if warning != self.warning or now - self._logged_at >= _LOG_INTERVAL_SECONDS:

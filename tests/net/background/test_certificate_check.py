@@ -103,4 +103,8 @@ def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> 
             nursery.cancel_scope.cancel()
 
     run_on_host(simulation, program)
-    assert sum("certificate that expires" in text for _, _, text, _ in simulation.sim.host("host").lines) == 2
+    lines = simulation.sim.host("host").lines
+    hints = [str(fields["hint"]) for _, _, text, fields in lines if "certificate that expires" in text]
+    assert len(hints) == 2
+    assert f"--member {config.name}=" in hints[0]
+    assert "--client" in hints[0]
