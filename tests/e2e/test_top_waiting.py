@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import signal
 import subprocess
 from pathlib import Path
 
@@ -62,3 +64,24 @@ def test_top_shows_why_a_discovered_member_waits(tmp_path: Path) -> None:
         ]
         moved.start()
         wait_for_view(Settings((running.endpoint,), 1, None, None), "n2 is waiting: this data belongs at")
+
+
+@pytest.mark.costly
+def test_top_shows_that_a_restarted_member_waits_for_a_quorum(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 2) as cluster:
+
+        def leave_uncommitted_entry() -> Member | None:
+            """Return a member that has one, or None if the leader has stepped down before the write."""
+            leader = cluster.leader()
+            (follower,) = (member for member in cluster.members if member is not leader)
+            follower.stop(signal.SIGKILL)
+            leader.http("/v3/kv/put", {"key": base64.b64encode(b"uncommitted").decode()}, timeout=2)
+            if any(b"uncommitted" in path.read_bytes() for path in Path(leader.data_dir).rglob("*.wal")):
+                return leader
+            follower.start()
+            return None
+
+        member = wait_until("a member has an uncommitted entry", leave_uncommitted_entry)
+        member.stop(signal.SIGKILL)
+        member.start()
+        wait_for_view(Settings((member.endpoint,), 1, None, None), "is waiting: it has not caught up")

@@ -25,7 +25,7 @@ from rich.table import Table
 from rich.text import Text
 
 from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import USER_EMPTY, RpcError, RpcRejected, Status
+from tercet.core.rpc_errors import NOT_READY, USER_EMPTY, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import (
     MemberDetails,
@@ -118,9 +118,15 @@ class StatusPoller:
         try:
             with closing(HTTPConnection(read_url(url).authority)) as connection:
                 connection.sock = dial_http1(self._settings, url, _REASON_SECONDS)
-                connection.request("GET", "/readyz")
+                connection.request("GET", "/readyz/serializable_read")  # this check waits for no quorum
                 with connection.getresponse() as response:
-                    return msgspec.json.decode(response.read(RECEIVE_BYTES), type=_GatewayError).message
+                    body = response.read(RECEIVE_BYTES)
+            if NOT_READY.message.encode() in body:
+                return (
+                    f"{url} is waiting: it has not caught up since its start, which may need a quorum. "
+                    "Start the other members, or see its log"
+                )
+            return msgspec.json.decode(body, type=_GatewayError).message
         except (OSError, ValueError, HTTPException, msgspec.MsgspecError):  # a running member sends no JSON
             return ""
 
@@ -309,7 +315,9 @@ def render(status: ClusterStatus) -> Group:
         return Group(Text(f"Request rejected: {status.error_message}", "bold red"))
     waits = [Text(reason, "yellow") for reason in sorted(set(status.wait_reasons.values()))]
     if not status.members:
-        return Group(Text(f"Cluster unreachable: {status.error_message}", "bold red"), *waits)
+        # The connection error of a waiting node would suggest a wrong port or certificate.
+        cause = "no endpoint serves clients yet" if waits else status.error_message
+        return Group(Text(f"Cluster unreachable: {cause}", "bold red"), *waits)
     health = status.health()
     writes = "" if status.writes is None else f"   {status.writes:,.0f} writes/s"
     table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, 3, 0, 0))

@@ -309,7 +309,7 @@ class _StartingNode:
             return Response(200, [TEXT], b"ok\n")
         # As from a closed ``StartupGate``, so that a client knows that it can try another member.
         message = NOT_READY.message
-        if request.path == "/readyz":  # ``tercet top`` shows this
+        if request.path.startswith("/readyz"):  # ``tercet top`` shows this
             message = f"{self._own.name} is waiting: {self._inquirer.reason}"
         error = ErrorFormat().response(GatewayFailure(NOT_READY.code, message))
         return Response(error.status, error.headers, error.body)

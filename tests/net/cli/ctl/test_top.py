@@ -82,6 +82,11 @@ def test_once_prints_each_member_on_one_line(monkeypatch: pytest.MonkeyPatch) ->
     assert output.splitlines()[-1].split()[-2:] == [version, "http://10.0.0.1:2379"]
 
 
+def test_top_omits_the_connection_error_of_a_waiting_node() -> None:
+    status = ClusterStatus((), error_message="check --cert", wait_reasons={"n1:2379": "n1 is waiting"})
+    assert shown(status) == ["Cluster unreachable: no endpoint serves clients yet", "n1 is waiting"]
+
+
 def test_top_reports_unreachable_cluster() -> None:
     assert shown(ClusterStatus((), error_message="connection refused")) == [
         "Cluster unreachable: connection refused"
