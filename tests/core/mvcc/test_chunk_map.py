@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tercet.core.mvcc import chunk_map
 from tercet.core.mvcc.chunk_map import ChunkMap
-from tercet.core.mvcc.chunks import CHUNK_BYTES
-from tercet.core.mvcc.incremental import finish
+from tercet.core.mvcc.chunks import CHUNK_BYTES, CHUNK_RECORDS
+from tercet.core.mvcc.incremental import (
+    finish,
+)
+from tercet.sim.faults.knobs import override_knobs
+
+from tests.support.core.mvcc.stores import (
+    step_count,
+)
 
 
 @given(st.lists(st.integers(1, 20), max_size=60))
@@ -63,3 +71,53 @@ def test_repacking_selects_chunks_with_obsolete_records_and_small_neighbors() ->
         assert chunks.repacking and chunks.take_dirty() == first
         chunks.remove(first)
     assert (chunks.repacking, chunks.has_dirty) == (0, False)
+
+
+def test_new_map_reflects_no_compaction() -> None:
+    assert ChunkMap().purged == -1
+
+
+def test_chunk_has_the_sizes_of_its_values() -> None:
+    chunks = ChunkMap()
+    for first, sizes, mean, largest in [(10, [], 0, 0), (20, [7], 7, 7), (30, [2, 9, 3], 4, 9)]:
+        chunks.add(first, sizes)
+        assert (chunks[first].live_count, chunks[first].mean_size, chunks[first].largest) == (
+            len(sizes),
+            mean,
+            largest,
+        )
+
+
+def test_obsolete_records_accumulate_and_make_a_cleaned_chunk_dirty_again() -> None:
+    chunks = ChunkMap()
+    for first in (10, 20):
+        chunks.add(first, [5] * 4, [first])
+    for position in (11, 12):
+        chunks.drop([9, position])
+        assert (chunks.dirty_count, chunks.take_dirty()) == (1, 10)
+    assert (chunks.obsolete_bytes, chunks[10].gone) == (20, [10, 11, 12])
+
+
+@pytest.mark.parametrize(("sizes", "repacking"), [
+    ([CHUNK_BYTES // 2], 6), ([CHUNK_BYTES // 2 + 1], 0),
+    ([1] * (CHUNK_RECORDS // 2), 6), ([1] * (CHUNK_RECORDS // 2 + 1), 0),
+])  # fmt: skip
+@override_knobs({"chunks.block_chunks": 3})
+def test_neighbors_that_fit_in_a_chunk_are_selected_once_and_in_steps(
+    sizes: list[int], repacking: int
+) -> None:
+    chunks = ChunkMap()
+    for first in range(0, 6000, 1000):
+        chunks.add(first, sizes)
+    assert step_count(chunks.select_for_repacking()) == 1 + 3
+    assert chunks.repacking == chunks.dirty_count == repacking
+
+
+@override_knobs({"chunks.block_chunks": 3})
+def test_position_of_a_removed_chunk_belongs_to_the_previous_one() -> None:
+    chunks = ChunkMap()
+    for first in range(8):
+        chunks.add(first, [1])
+    for first in range(1, 7):
+        chunks.remove(first)
+        assert (chunks.chunk_of(first), chunks.chunk_after(0)) == (0, first + 1)

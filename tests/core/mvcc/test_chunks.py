@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,6 +21,7 @@ from tercet.core.mvcc.chunks import (
     data_in,
     decode_gone,
     decode_index,
+    decode_index_with_sizes,
     encode_data,
     encode_gone,
     encode_index,
@@ -28,9 +31,12 @@ from tercet.core.mvcc.chunks import (
     split_into_chunks,
     stored_chunks,
 )
-from tercet.core.mvcc.record import Record
+from tercet.core.mvcc.record import (
+    Record,
+)
 
 from tests.support.core.memory_rows import MemoryRows
+from tests.support.core.steps import work_of
 
 
 def record(revision: int, sub: int = 0, data: bytes = b"data") -> Record:
@@ -194,3 +200,50 @@ def test_gone_positions_round_trip(positions: set[RecordPosition]) -> None:
 def test_gone_row_of_the_wrong_length_is_corruption() -> None:
     with pytest.raises(Corruption, match="dropped records has 13 bytes"):
         decode_gone(bytes(13))
+
+
+@pytest.mark.parametrize("positions", [
+    [(5, 0), (6, 0), (7, 0), (8, 0)],
+    [(5, 7), (5, 8), (5, 9), (6, 0), (6, 1), (6, 2), (6, 3)],
+])  # fmt: skip
+def test_lookup_in_a_usual_chunk_needs_no_search(positions: list[tuple[int, int]]) -> None:
+    row = encode_data([record(*position) for position in positions])
+    search_work = work_of(partial(data_in, row, 5, 99))
+    for position in positions:
+        if position != (6, 0):  # where a transaction starts depends on the length of the previous one
+            assert work_of(partial(data_in, row, *position)) < search_work
+
+
+def test_index_has_the_sizes_of_the_values() -> None:
+    assert decode_index_with_sizes(encode_index(sized(3, 0, 5)))[1] == [3, 0, 5]
+
+
+def test_every_chunk_is_filled_to_the_limit() -> None:
+    assert lengths(sized(*[CHUNK_BYTES // 2] * 6)) == [2, 2, 2]
+
+
+@pytest.mark.parametrize("count", [1, 40])
+def test_corruption_names_the_missing_record(count: int) -> None:
+    chunk = sized(*range(count))
+    with pytest.raises(Corruption, match=r" 77\.3\b"):
+        find_all(encode_data(chunk), [*map(position_of, chunk), position_of(record(77, 3))], [])
+
+
+def test_chunk_of_empty_values_is_intact_and_one_byte_less_is_corruption() -> None:
+    memory = MemoryRows()
+    key = memory.store(sized(0, 0))
+    assert len(list(stored_chunks(memory))) == 1
+    memory.rows[DATA_BUCKET, key] = memory.rows[DATA_BUCKET, key][:-1]
+    with pytest.raises(Corruption):
+        list(stored_chunks(memory))
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_chunk_without_records_is_corruption(has_index: bool) -> None:
+    memory = MemoryRows()
+    key = memory.store(sized(1))
+    memory.rows[DATA_BUCKET, key] = encode_data([])
+    if not has_index:
+        del memory.rows[INDEX_BUCKET, key]
+    with pytest.raises(Corruption):
+        list(stored_chunks(memory))

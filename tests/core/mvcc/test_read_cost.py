@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar
@@ -18,6 +17,8 @@ from tercet.core.mvcc.pagination import serve_range_in_pages
 from tercet.core.mvcc.store import Store
 from tercet.core.mvcc.write_txn import WriteTxn
 from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from tests.support.core.steps import work_of
 
 T = TypeVar("T")
 
@@ -158,24 +159,6 @@ def test_lists_counts_and_resumed_watches_match_a_naive_model(rng: Any, reads: l
         for _ in range(rng.randrange(15)):
             scenario.disturb()
         checks[read]()
-
-
-def work_of(operation: Callable[[], object]) -> int:
-    """Return the number of lines of Python that an operation runs."""
-    lines = 0
-
-    def count(*_: object) -> Any:
-        nonlocal lines
-        lines += 1
-        return count
-
-    previous = sys.gettrace()
-    sys.settrace(count)
-    try:
-        operation()
-    finally:
-        sys.settrace(previous)
-    return lines
 
 
 def write(store: Store, prefix: bytes, keys: int, per_revision: int = 1) -> None:

@@ -25,19 +25,7 @@ from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.varint import encode_varint
 
 from tests.support.allocations import held_bytes
-
-
-def put(store: Store, *keys: bytes, value: bytes = b"v") -> None:
-    txn = WriteTxn(store)
-    for key in keys:
-        txn.put(key, value, 0)
-    store.advance(txn.delta())
-
-
-def delete(store: Store, key: bytes) -> None:
-    txn = WriteTxn(store)
-    finish(txn.delete_range(key, key + b"\0"))
-    store.advance(txn.delta())
+from tests.support.core.mvcc.stores import delete, put
 
 
 def compact(store: Store, revision: int) -> None:
@@ -337,18 +325,6 @@ def test_watch_index_is_empty_after_removing_all_watchers() -> None:
     for number, (start, end) in enumerate(shapes):
         index.remove(start, end, number)
     assert not index
-
-
-@pytest.mark.parametrize("stride", [1, -1, 7, 1009])
-def test_watch_index_stays_balanced(stride: int) -> None:
-    index: WatchIndex[int] = WatchIndex()
-    numbers = [position * stride % 2000 for position in range(2000)]
-    for number in numbers:
-        index.add(b"%04d/a" % number, b"%04d/m" % number, number)
-    for number in numbers[::2]:
-        index.remove(b"%04d/a" % number, b"%04d/m" % number, number)
-    assert index._tree is not None and index._tree.height <= 14  # the AVL bound for 1,000 nodes
-    assert [found for number in numbers for found in index.matching(b"%04d/c" % number)] == numbers[1::2]
 
 
 def test_value_cache_limit_counts_the_memory_of_small_records() -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import sys
+from collections.abc import Callable
 from typing import Any
 
 from tercet.core.mvcc.incremental import Steps, finish
@@ -33,3 +35,25 @@ def calls_per_step(steps: Steps[Any]) -> list[int]:
     finally:
         sys.setprofile(before)
     return counts
+
+
+def work_of(operation: Callable[[], object]) -> int:
+    """Return the number of lines of Python that an operation runs."""
+    lines = 0
+
+    def count(*_: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return count
+
+    was_collecting = gc.isenabled()
+    gc.disable()  # a collection runs callbacks and finalizers, whose lines would count
+    previous = sys.gettrace()
+    sys.settrace(count)
+    try:
+        operation()
+    finally:
+        sys.settrace(previous)
+        if was_collecting:
+            gc.enable()
+    return lines
