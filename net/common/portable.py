@@ -515,6 +515,12 @@ def limit_own_memory(size: int) -> None:
             _resource.setrlimit(_resource.RLIMIT_AS, (size, size))
 
 
+def limit_own_file_size(size: int) -> None:
+    """Limit the files that this process and its later children write to ``size`` bytes. Needs Unix."""
+    with suppress(ValueError):  # the limit is already lower
+        _resource.setrlimit(_resource.RLIMIT_FSIZE, (size, size))
+
+
 def raise_open_files_limit() -> None:
     """Raise the limit on descriptors as far as permitted. Shells keep it low for the sake of select()."""
     if _resource is None:

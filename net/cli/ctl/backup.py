@@ -12,7 +12,7 @@ from typing import Final
 
 import click
 
-from ...common.portable import require_unix
+from ...common.portable import limit_own_file_size, require_unix
 from ...storage.quota import DEFAULT_QUOTA_BYTES
 
 _TERCETCTL: Final = (sys.executable, "-m", "tercet.net.cli.ctl")
@@ -80,15 +80,13 @@ def _make_room(directory: Path, needed_bytes: int) -> None:
 
 def _save(directory: Path, used_bytes: int) -> None:
     """Save a snapshot, unless the member could then no longer defragment or extend its log."""
-    import resource  # not on Windows
-
     room_bytes = shutil.disk_usage(directory).free - used_bytes - _LOG_BYTES_MIN
     if room_bytes < used_bytes:
         raise click.ClickException(
             f"{directory} lacks {used_bytes - room_bytes:,} bytes for a snapshot; enlarge the disk"
         )
     # A snapshot may be larger than the database was a moment ago. tercetctl inherits this limit.
-    resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, room_bytes))
+    limit_own_file_size(room_bytes)
     path = directory / _current_name()
     if subprocess.call([*_TERCETCTL, "snapshot", "save", path]):
         raise click.ClickException("no snapshot was saved")
