@@ -126,6 +126,9 @@ def shrink_plan(
     failures: list[Reproduction | None] = []  # one for each candidate so far
     started: dict[bytes, Future[JobResult]] = {}
 
+    def shrink_with(replay: Callable[[Plan], Reproduction | None]) -> None:
+        _Shrinker(plan, original, replay).shrink()
+
     def passes_in_worker(candidate: Plan, pool: Pool) -> bool:
         """Return whether a worker finds no violation. If none has the candidate, start the following ones."""
         if future := started.pop(msgspec.json.encode(candidate), None):
@@ -135,7 +138,7 @@ def shrink_plan(
             obsolete.cancel()
         started.clear()
         count = min(pool.capacity, runs - len(failures) - 1)
-        for later in predict_candidates(lambda run: _Shrinker(plan, original, run).shrink(), failures, count):
+        for later in predict_candidates(shrink_with, failures, count):
             started[msgspec.json.encode(later)] = pool.submit(Job(later))
         return False
 

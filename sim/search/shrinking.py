@@ -94,10 +94,11 @@ def shrink(
     deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
     failures: list[SimulationResult | None] = []
 
+    def shrink_with(replay: Callable[[TestPlan], SimulationResult | None]) -> None:
+        _apply_passes(_Shrinker(replay, failure), kinds)
+
     def later_variants() -> Iterator[TestPlan]:
-        yield from predict_candidates(
-            lambda replay: _apply_passes(_Shrinker(replay, failure), kinds), failures, EXPECTED_PLANS_MAX
-        )
+        yield from predict_candidates(shrink_with, failures, EXPECTED_PLANS_MAX)
 
     def reproduce(plan: TestPlan) -> SimulationResult | None:
         """Return the run of a plan if it fails in the same way, and record that for the predictions."""
