@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
@@ -16,14 +17,18 @@ from tercet.core.auth.values import Identity
 from tercet.core.command import ApplyResult, Command, encode_command
 from tercet.core.errors import TercetError
 from tercet.core.lease.lessor import Lessor
+from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.log import log_of
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.background import lease_expiry
 from tercet.net.background.lease_expiry import LeaseExpirer
+from tercet.net.common.work import DEADLINE_SECONDS
 from tercet.sim.simulation import Simulation
 
 from tests.support.net.membership import leader_of
+from tests.support.net.work_report import RecordedWork
 from tests.support.simulated_cluster import run_checked
 
 
@@ -71,6 +76,8 @@ class Leader:
 
     term = leader_id = 1
     is_leader = True
+    pending_proposals = 0
+    limits = SimpleNamespace(request_timeout=5.0)
 
     def __init__(self, clock: MockClock, checkpoint_interval: float | None) -> None:
         self.pause = clock.jump
@@ -85,6 +92,9 @@ class Leader:
         self.has_quorum = True
         self.reads: list[Any] = []
         self.checkpoints: list[Any] = []
+        self.checkpoint_log: list[tuple[float, dict[int, int]]] = []  # time, and remaining TTL by lease
+        self.holds_expiries = False
+        self.expiries: list[Any] = []  # the callbacks of those that are held
         self.expired_at: dict[int, float] = {}
         world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=trio.current_time, sleep=trio.sleep))
         member: Any = self
@@ -92,11 +102,56 @@ class Leader:
             world, member, member, election_timeout=1.0, checkpoint_interval=checkpoint_interval
         )
 
+    @property
+    def now(self) -> float:
+        return trio.current_time()
+
+    def grant(self, lease_id: int, ttl: int) -> None:
+        self.lessor.grant(lease_id, ttl, self.term)
+        self.expirer.on_grant()
+
+    def enter_next_term(self, *, is_leader: bool = True, has_caught_up: bool = True) -> None:
+        self.term += 1
+        self.is_leader = is_leader
+        if has_caught_up:
+            self.machine.applied_term = self.term
+        for listener in self.on_soft_state:
+            listener(None)
+
+    async def start_renewal(self, nursery: trio.Nursery, lease_id: int = 7) -> list[object]:
+        """Run a renewal until it waits. The result receives its TTL or its error."""
+        outcome: list[object] = []
+
+        async def renew() -> None:
+            try:
+                outcome.append(await self.expirer.renew(lease_id))
+            except TercetError as error:
+                outcome.append(error)
+
+        nursery.start_soon(renew)
+        await wait_all_tasks_blocked()
+        return outcome
+
+    async def time_to_live(self, lease_id: int) -> tuple[int, int]:
+        request = rpc.LeaseTimeToLiveRequest(ID=lease_id).SerializeToString()
+        response = rpc.LeaseTimeToLiveResponse.FromString(await self.calls["lease/time-to-live"](request))
+        return response.TTL, response.grantedTTL
+
+    async def apply_checkpoint(self) -> None:
+        """Apply the oldest pending checkpoint."""
+        _, remaining_ttls = self.checkpoint_log[-len(self.checkpoints)]
+        for lease_id, remaining in remaining_ttls.items():
+            self.lessor.checkpoint(lease_id, remaining)
+        self.checkpoints.pop(0)(ApplyResult(1, 1, 1))
+        await wait_all_tasks_blocked()
+
     def commit(self, kind: Command, payload: bytes) -> None:
         """Commit an entry without applying it."""
+        self.commit_data(encode_command(kind, 1, 1, payload))
+
+    def commit_data(self, data: bytes, kind: EntryKind = EntryKind.NORMAL) -> None:
         self.commit_index += 1
-        data = encode_command(kind, 1, 1, payload)
-        entry = Entry(term=1, index=self.commit_index, kind=EntryKind.NORMAL, data=data)
+        entry = Entry(term=1, index=self.commit_index, kind=kind, data=data)
         self.state.log = self.state.log.append((entry,))
 
     def read_index(self, done: Any) -> None:
@@ -114,8 +169,15 @@ class Leader:
     def propose(self, kind: int, payload: bytes, done: Any) -> None:
         if kind == Command.LEASE_CHECKPOINT:
             self.checkpoints.append(done)
+            checkpoints = rpc.LeaseCheckpointRequest.FromString(payload).checkpoints
+            self.checkpoint_log.append((self.now, {lease.ID: lease.remaining_TTL for lease in checkpoints}))
             return
-        lease_id = internal.LeaseExpire.FromString(payload).ID
+        request = internal.LeaseExpire.FromString(payload)
+        assert self.is_leader and request.term == self.term
+        if self.holds_expiries:
+            self.expiries.append(done)
+            return
+        lease_id = request.ID
         self.expired_at[lease_id] = trio.current_time()
         self.lessor.remove(lease_id)
         done(ApplyResult(1, 1, 1))
@@ -128,7 +190,8 @@ def on_leader(test: Callable[[Leader, trio.Nursery], Awaitable[None]], interval:
         leader = Leader(clock, interval)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leader.expirer.run)
-            await test(leader, nursery)
+            with trio.fail_after(100):
+                await test(leader, nursery)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=clock)
@@ -284,3 +347,420 @@ def test_former_leader_does_not_forward_its_checkpoint() -> None:
         assert outcomes == [rpc_errors.NOT_LEADER]
 
     run_checked(simulation, test)
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_only_a_leader_that_has_applied_the_earlier_terms_serves_and_expires_leases(is_leader: bool) -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        leader.enter_next_term(is_leader=is_leader, has_caught_up=not is_leader)
+        leader.has_quorum = False  # a rejection needs no ReadIndex round
+        leader.grant(8, 1)
+        assert await leader.start_renewal(nursery) == [rpc_errors.NOT_LEADER]
+        with pytest.raises(TercetError, match="not leader"):
+            await leader.expirer.renew_batch([7])
+        with pytest.raises(TercetError, match="not leader"):
+            await leader.time_to_live(7)
+        with pytest.raises(TercetError, match="not leader"):
+            leader.expirer.remaining(7)
+        await trio.sleep(6)
+        assert not leader.expired_at
+
+    on_leader(test)
+
+
+def test_new_leader_resumes_older_leases_from_their_checkpoints_with_a_grace_period() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.grant(8, 20)
+        leader.lessor.checkpoint(8, 5)
+        leader.grant(9, 20)
+        await trio.sleep(2.25)
+        leader.lessor.remove(9)
+        leader.lessor.grant(9, 2, term=2)
+        leader.enter_next_term()
+        await trio.sleep(8)
+        assert leader.expired_at == {7: 2.25 + 3 + 1, 8: 2.25 + 5 + 1, 9: 2.25 + 2}
+
+    on_leader(test)
+
+
+def test_new_leader_visits_leases_in_pages_and_serves_those_that_it_has_not_reached(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        for lease_id in range(8, 14):
+            leader.grant(lease_id, 3)
+        await trio.sleep(0.25)
+        leader.enter_next_term()
+        assert await leader.expirer.renew_batch([7, 99]) == [3, 0]
+        await trio.sleep(5)
+        assert sorted(leader.expired_at.values()) == [3.25, 4.25, 4.25, 4.5, 4.5, 4.5, 4.5]
+
+    monkeypatch.setattr(lease_expiry, "PAGE_KEYS", 2)
+    on_leader(test)
+
+
+def test_leases_are_listed_by_deadline_only_on_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        for lease_id, ttl in ((8, 1), (6, 9), (5, 3)):
+            leader.lessor.grant(lease_id, ttl, term=1)
+        assert list(finish(leader.expirer.ids())) == [8, 5, 7, 6]
+        leader.enter_next_term()
+        leader.enter_next_term(is_leader=False)
+        assert list(finish(leader.expirer.ids())) == [5, 6, 7, 8]
+
+    monkeypatch.setattr(lease_expiry, "PAGE_KEYS", 1)
+    on_leader(test)
+
+
+def test_ttl_counts_from_the_grant_or_from_the_renewal_of_a_peer() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(0.25)
+        leader.grant(8, 1)
+        leader.grant(9, 4)
+        await trio.sleep(2)
+        response = await leader.calls["lease/renew"](rpc.LeaseKeepAliveRequest(ID=7).SerializeToString())
+        assert rpc.LeaseKeepAliveResponse.FromString(response) == rpc.LeaseKeepAliveResponse(ID=7, TTL=3)
+        renew_batch = leader.calls["lease/renew-batch"]
+        assert msgspec.msgpack.decode(await renew_batch(msgspec.msgpack.encode([8, 9]))) == [0, 4]
+        with pytest.raises(TercetError):
+            await renew_batch(msgspec.msgpack.encode([7] * (lease_expiry.RENEWALS_PER_BATCH + 1)))
+        await trio.sleep(5)
+        assert leader.expired_at == {8: 1.25, 7: 5.25, 9: 6.25}
+        assert (leader.expirer.renewals, leader.expirer.expired) == (2, 3)
+
+    on_leader(test)
+
+
+def test_time_to_live_rounds_down_and_hides_the_grace_period() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.enter_next_term()
+        assert await leader.time_to_live(7) == (3, 3)
+        assert await leader.time_to_live(8) == (-1, 0)
+        await trio.sleep(3.875)
+        assert await leader.time_to_live(7) == (0, 3)
+        leader.holds_expiries = True
+        leader.pause(0.125)
+        assert leader.expirer.remaining(7) is None
+        assert await leader.time_to_live(7) == (-1, 0)
+
+    on_leader(test)
+
+
+def test_time_to_live_waits_for_committed_entries() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.commit(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=8, TTL=5).SerializeToString())
+        with trio.move_on_after(1) as scope:
+            await leader.time_to_live(8)
+        assert scope.cancelled_caught
+
+    on_leader(test)
+
+
+def test_lease_is_not_reported_as_expired_while_its_renewal_waits() -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        await trio.sleep(2.875)
+        leader.has_quorum = False
+        await leader.start_renewal(nursery)
+        leader.pause(0.125)
+        assert leader.expirer.remaining(7) == 3
+
+    on_leader(test)
+
+
+def test_renewal_that_arrives_at_the_deadline_is_too_late() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(2.875)
+        leader.pause(0.125)
+        assert await leader.expirer.renew(7) == 0
+        assert leader.expired_at == {7: 3}
+
+    on_leader(test)
+
+
+@pytest.mark.parametrize("is_elected_again", [False, True])
+def test_renewal_fails_if_the_term_ends_before_leadership_is_confirmed(is_elected_again: bool) -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        leader.has_quorum = False
+        outcome = await leader.start_renewal(nursery)
+        leader.enter_next_term(is_leader=is_elected_again)
+        leader.reads.pop()(None)
+        await trio.sleep(5)
+        assert outcome == [rpc_errors.NOT_LEADER]
+        assert leader.expired_at == ({7: 4} if is_elected_again else {})
+
+    on_leader(test)
+
+
+def test_cancelled_renewal_restarts_the_ttl_only_if_it_was_on_time() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.grant(8, 4)
+        await trio.sleep(2.875)
+        leader.pause(0.125)
+        leader.has_quorum = False
+        with trio.move_on_after(0.25):
+            await leader.expirer.renew_batch([99, 7, 8])
+        await trio.sleep(5)
+        assert leader.expired_at == {7: 3, 8: 7.25}
+
+    on_leader(test)
+
+
+def test_renewal_reports_a_failed_read_even_if_its_lease_was_revoked_meanwhile() -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        await trio.sleep(0.25)
+        leader.has_quorum = False
+        outcome = await leader.start_renewal(nursery)
+        leader.lessor.remove(7)
+        leader.reads.pop()(rpc_errors.TIMEOUT)
+        await wait_all_tasks_blocked()
+        assert outcome == [rpc_errors.TIMEOUT]
+
+    on_leader(test)
+
+
+def test_lease_with_a_proposed_expiry_is_neither_extended_nor_expired_twice() -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        leader.holds_expiries = True
+        await trio.sleep(3.125)
+        leader.pause(2)
+        assert await leader.expirer.renew_batch([7]) == [None]
+        outcome = await leader.start_renewal(nursery)
+        await trio.sleep(0.25)
+        assert len(leader.expiries) == 1 and not outcome
+        leader.expiries.pop()(rpc_errors.TIMEOUT)
+        await wait_all_tasks_blocked()
+        assert outcome == [rpc_errors.NOT_LEADER]
+
+    on_leader(test)
+
+
+def test_expiry_of_an_earlier_term_does_not_keep_a_lease_alive() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.holds_expiries = True
+        await trio.sleep(3.25)
+        leader.enter_next_term()
+        leader.expiries.pop()(rpc_errors.NOT_LEADER)
+        leader.holds_expiries = False
+        await trio.sleep(5)
+        assert leader.expired_at == {7: 7.25}
+
+    on_leader(test)
+
+
+def test_rejected_expiry_is_repeated_only_at_the_sweep_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(4.25)
+        assert proposed_at == [3, 3.5, 4]
+
+    def reject(leader: Leader, _kind: int, _payload: bytes, done: Any) -> None:
+        proposed_at.append(leader.now)
+        done(rpc_errors.TOO_MANY_REQUESTS)
+
+    proposed_at: list[float] = []
+    monkeypatch.setattr(Leader, "propose", reject)
+    on_leader(test)
+
+
+def test_only_an_unapplied_ending_of_its_own_lease_delays_a_renewal() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.grant(1, 5)
+        leader.commit(Command.LEASE_EXPIRE, internal.LeaseExpire(ID=7, term=1).SerializeToString())
+        assert await leader.expirer.renew_batch([7, 1]) == [None, 5]
+        revoke = rpc.LeaseRevokeRequest(ID=1).SerializeToString()
+        leader.commit(Command.LEASE_GRANT, revoke)
+        leader.commit(Command.LEASE_REVOKE, b"\xff")
+        leader.commit_data(b"")
+        for kind in set(EntryKind) - {EntryKind.NORMAL}:
+            leader.commit_data(encode_command(Command.LEASE_REVOKE, 1, 1, revoke), kind)
+        assert await leader.expirer.renew_batch([7, 1]) == [None, 5]
+        leader.applied_index = 1  # without an effect, as for the expiry of a former leader
+        assert await leader.expirer.renew_batch([7, 1]) == [3, 5]
+        leader.commit(Command.LEASE_REVOKE, revoke)
+        leader.applied_index = leader.commit_index
+        leader.commit(Command.TXN, b"")
+        assert await leader.expirer.renew_batch([7, 1]) == [3, 5]
+
+    on_leader(test)
+
+
+@pytest.mark.parametrize(
+    ("late_seconds", "expired_at"), [(0.25, {7: 3, 8: 4}), (0.375, {7: 4.75, 8: 4}), (0.5, {7: 5, 8: 5})]
+)
+def test_short_pause_extends_a_lease_by_its_length_and_the_grace_period(
+    late_seconds: float, expired_at: dict[int, float]
+) -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.grant(8, 4)
+        await trio.sleep(2.25)
+        leader.pause(0.25 + late_seconds)
+        await trio.sleep(5)
+        assert leader.expired_at == expired_at
+
+    on_leader(test)
+
+
+def test_pause_extends_the_leases_behind_one_that_is_expiring() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.grant(8, 4)
+        leader.holds_expiries = True
+        await trio.sleep(3.25)
+        leader.pause(2)
+        assert await leader.expirer.renew_batch([7, 8]) == [None, 4]
+
+    on_leader(test)
+
+
+def test_lease_is_extended_for_three_pauses_after_each_renewal() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(0.25)
+        for _pause in range(3):
+            leader.pause(5)
+            assert leader.expirer.remaining(7) == 3
+        assert await leader.expirer.renew_batch([7]) == [3]
+        for remaining in (3, 3, 3, None):
+            leader.pause(5)
+            assert leader.expirer.remaining(7) == remaining
+
+    on_leader(test)
+
+
+def test_pause_does_not_extend_a_lease_that_is_granted_after_it() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(0.25)
+        leader.pause(5)
+        assert leader.expirer.remaining(7) == 3
+        leader.grant(8, 1)
+        await trio.sleep(2)
+        assert leader.expired_at == {8: 6.25}
+
+    on_leader(test)
+
+
+@pytest.mark.parametrize(("wait_seconds", "expired_at"), [(0.25, 3), (0.375, 4.375)])
+def test_only_a_long_wait_of_a_renewal_extends_other_leases(wait_seconds: float, expired_at: float) -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        await trio.sleep(3 - wait_seconds)
+        leader.has_quorum = False
+        await leader.start_renewal(nursery, 99)
+        await trio.sleep_until(3.125)
+        leader.reads.pop()(None)
+        await trio.sleep(3)
+        assert leader.expired_at == {7: expired_at}
+
+    on_leader(test)
+
+
+def test_checkpoints_lower_the_ttl_of_long_leases_once_per_interval() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.holds_expiries = True
+        await trio.sleep(0.25)
+        leader.grant(8, 10)
+        leader.grant(9, 2)  # too short
+        await trio.sleep(1.5)
+        leader.grant(10, 10)  # too new for the first checkpoint
+        await trio.sleep_until(4.2)
+        assert leader.checkpoint_log == [(2, {7: 1, 8: 9}), (pytest.approx(4, abs=0.1), {8: 7, 10: 8})]
+
+    on_leader(test, interval=2)
+
+
+def test_checkpoints_are_proposed_in_paced_pages_and_skip_revoked_leases(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        for lease_id in range(8, 12):
+            leader.grant(lease_id, 10)
+        await trio.sleep(2.01)
+        leader.lessor.remove(9)
+        await trio.sleep(0.5)
+        assert [page for _, page in leader.checkpoint_log] == [{10: 8, 11: 8}, {8: 8}, {7: 1}]
+        assert [time for time, _ in leader.checkpoint_log] == pytest.approx([2, 2.05, 2.1])
+
+    monkeypatch.setattr(lease_expiry, "_CHECKPOINTS_PER_SWEEP", 2)
+    on_leader(test, interval=2)
+
+
+def test_renewal_is_acknowledged_only_after_its_checkpoint_is_cleared() -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        await trio.sleep(2.25)
+        await leader.apply_checkpoint()
+        assert await leader.expirer.renew_batch([7]) == [None]
+        for failure in (rpc_errors.TIMEOUT, ApplyResult(1, 1, 1, error=rpc_errors.TIMEOUT)):
+            outcome = await leader.start_renewal(nursery)
+            leader.checkpoints.pop()(failure)
+            await wait_all_tasks_blocked()
+            assert outcome == [rpc_errors.TIMEOUT]
+        outcome = await leader.start_renewal(nursery)
+        assert not outcome
+        await leader.apply_checkpoint()
+        assert outcome == [3]
+        assert [lease.remaining for lease in leader.lessor] == [0]
+
+    on_leader(test, interval=2)
+
+
+def test_renewal_fails_if_another_checkpoint_follows_the_one_that_it_clears() -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        leader.grant(8, 20)
+        await trio.sleep(2.25)
+        outcome = await leader.start_renewal(nursery, 8)
+        await trio.sleep(2.5)
+        await leader.apply_checkpoint()
+        await leader.apply_checkpoint()
+        assert outcome == [rpc_errors.NOT_LEADER]
+        assert 8 in leader.lessor
+
+    on_leader(test, interval=2)
+
+
+@pytest.mark.parametrize("event", ["election", "reused ID", "not applied"])
+def test_proposed_checkpoint_delays_no_renewal_once_it_cannot_shorten_the_lease(event: str) -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        await trio.sleep(2.25)
+        if event == "election":
+            leader.enter_next_term()
+        elif event == "reused ID":
+            leader.lessor.remove(7)
+            leader.grant(7, 3)
+        else:
+            leader.checkpoints.pop()(ApplyResult(1, 1, 1, error=rpc_errors.CORRUPT))
+        assert await leader.expirer.renew_batch([7]) == [3]
+
+    on_leader(test, interval=2)
+
+
+def test_waiting_renewal_and_late_sweep_are_reported_as_pending_work() -> None:
+    async def test(leader: Leader, nursery: trio.Nursery) -> None:
+        report_work = leader.expirer.report_work
+        await trio.sleep(0.25)
+        leader.has_quorum = False
+        await leader.start_renewal(nursery)
+        seconds = 3 * leader.limits.request_timeout + DEADLINE_SECONDS
+        assert [wait.seconds for wait in RecordedWork(report_work).waits] == [seconds, seconds]
+        leader.reads.pop()(None)
+        await wait_all_tasks_blocked()
+        for late_sweeps in (0, 1):
+            leader.pause(0.25)
+            assert len(RecordedWork(report_work).waits) == late_sweeps
+
+    on_leader(test)
+
+
+def test_overdue_lease_and_lost_expiry_are_reported_as_pending_work() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        report_work = leader.expirer.report_work
+        leader.holds_expiries = True
+        leader.grant(8, 20)
+        await trio.sleep(3.25)
+        leader.lessor.grant(9, 20, term=1)  # has no deadline yet
+        work = RecordedWork(report_work, is_audit=True, expects_idle=True)
+        assert work.leftovers == [([7, 9], leader.lessor.get(7))]
+        assert work.counter_errors == [1]
+        work = RecordedWork(report_work)
+        assert not work.leftovers and not work.counter_errors
+        leader.pending_proposals = 1
+        leader.is_leader = False
+        work = RecordedWork(report_work, is_audit=True, expects_idle=True)
+        assert not work.leftovers and not work.counter_errors
+
+    on_leader(test)
