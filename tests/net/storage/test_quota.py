@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
+import pytest
 import trio
 
 from tercet.core import rpc_errors
 from tercet.core.machine import Alarm, ApplyResult, Command, Machine
-from tercet.core.mvcc.incremental import Pace, finish
+from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, finish
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_cost
@@ -115,3 +117,85 @@ def test_v2_write_counts_twice_and_until_a_commit_must_have_included_it() -> Non
     assert not quota.admit_v2(10_000)
     quota.refresh()
     assert quota.admit_v2(10_000)
+
+
+def test_cost_of_a_transaction_adds_up_a_branch_in_pages() -> None:
+    put = rpc.RequestOp(request_put=rpc.PutRequest())
+    nested = rpc.RequestOp(request_txn=rpc.TxnRequest(failure=[put]))
+    request = rpc.TxnRequest(success=[*[put] * PAGE_KEYS, nested])
+    assert finish(txn_cost(request, Pace())) == 256 * (PAGE_KEYS + 1)
+    assert len(list(txn_cost(request, Pace()))) == 1
+    assert finish(txn_cost(rpc.TxnRequest(), Pace())) == 0
+
+
+@pytest.mark.parametrize("limit", [100_000, DEFAULT_QUOTA_BYTES])
+def test_room_counts_all_admitted_bytes_until_the_next_commit(limit: int) -> None:
+    member = Member()
+    quota = Quota(member, member.database_size, limit)
+    quota.count(1)
+    assert not quota.reject_if_full(20, lambda _: None)
+    assert quota.admit_v2(22)
+    quota.count(4_000)
+    assert quota.room() == limit - 24_321
+    member.size = 30_000
+    assert quota.room() == limit - (34_321 if quota.near_limit else 24_321)
+    quota.refresh()
+    assert quota.room() == limit - 30_000
+
+
+def test_only_a_negative_limit_disables_the_quota() -> None:
+    member = Member()
+    unlimited = Quota(member, member.database_size, -1)
+    assert unlimited.room() == inf and unlimited.admit_v2(1 << 40)
+    smallest = Quota(member, member.database_size, 1)
+    assert not smallest.admit_v2(1)
+    assert not smallest.reject_if_full(0, lambda _: None)
+    assert smallest.reject_if_full(1, lambda _: None)
+
+
+def test_full_cluster_rejects_growth_without_an_alarm() -> None:
+    member = Member()
+    errors: list[RpcError] = []
+    quota = Quota(member, member.database_size, 0)
+    for reserve_room_bytes, room in ((-5, 0), (5, 5)):
+        member.fitness.reserve_room_bytes = reserve_room_bytes
+        assert quota.disk_room() == room
+    member.fitness.is_cluster_full = True
+    quota.refresh()
+    assert quota.near_limit and quota.disk_room() == 0
+    assert not quota.admit_v2(1)
+    assert not quota.reject_if_full(0, errors.append)
+    assert quota.reject_if_full(1, errors.append)
+    assert errors == [rpc_errors.NO_SPACE] and not member.proposed
+
+
+@pytest.mark.parametrize(("kind", "is_full"), [(rpc.NOSPACE, True), (rpc.CORRUPT, False)])
+def test_space_alarm_of_another_member_stops_v2_writes(kind: int, is_full: bool) -> None:
+    member = Member()
+    member.machine.alarms = (Alarm(9, kind),)
+    quota = Quota(member, member.database_size, 0)
+    assert quota.near_limit == is_full
+    assert quota.admit_v2(1) != is_full
+
+
+@pytest.mark.parametrize("bound", ["quota", "disk"])
+def test_v2_writes_stop_at_three_quarters(bound: str) -> None:
+    member = Member()
+    if bound == "disk":
+        member.fitness.room_bytes = 20_000
+    quota = Quota(member, member.database_size, 40_000 if bound == "quota" else 0)
+    largest = (30_000 - member.size - 256) // 2
+    assert not quota.admit_v2(largest + 1)
+    assert quota.admit_v2(largest)
+
+
+@pytest.mark.parametrize(("size", "can_disarm"), [(90_000, True), (90_001, False)])
+def test_member_raises_no_alarm_that_it_would_disarm(size: int, can_disarm: bool) -> None:
+    member = Member()
+    member.size = size
+    errors: list[RpcError] = []
+    assert not Quota(member, member.database_size, 100_000).can_disarm()
+    quota = Quota(member, member.database_size, 100_000, auto_disarm=True)
+    assert quota.can_disarm() == can_disarm and quota.can_disarm(freed_bytes=1)
+    assert quota.reject_if_full(50_000, errors.append)
+    assert errors == [rpc_errors.NO_SPACE] and bool(member.proposed) != can_disarm

@@ -91,3 +91,31 @@ def test_view_stays_open_if_new_data_extends_the_file(member: Member) -> None:
     member.views.enforce()
     assert len(list(view.scan("rows"))) == ROWS
     view.close()
+
+
+@pytest.mark.parametrize(
+    ("opened_at", "used_bytes", "has_room", "file_bytes_max"),
+    [
+        pytest.param((300, 200), 100, True, 600, id="halfway to the quota"),
+        pytest.param((300, 200), 400, True, 700, id="more data"),
+        pytest.param((800, 200), 200, True, 800, id="free pages"),
+        pytest.param((1000, 200), 200, True, 2000, id="full file"),
+        pytest.param((1200, 1100), 1100, True, 2200, id="data above the quota"),
+        pytest.param((300, 200), 200, False, 300, id="full disk"),
+    ],
+)
+def test_size_at_which_a_view_is_revoked(
+    member: Member, opened_at: tuple[int, int], used_bytes: int, has_room: bool, file_bytes_max: int
+) -> None:
+    sizes = opened_at
+    views = OpenViews(member.probe, lambda: sizes, 1000, lambda: has_room)
+    view = views.track(member.backend.view())
+    sizes = (file_bytes_max, used_bytes)
+    views.enforce()
+    assert view.get("rows", b"000") == VALUE
+    sizes = (file_bytes_max + 1, used_bytes)
+    views.enforce()
+    with pytest.raises(ViewRevoked):
+        view.get("rows", b"000")
+    with pytest.raises(ViewRevoked):
+        next(view.scan("rows"))

@@ -1,0 +1,137 @@
+"""The room that a member derives from the measurements of its two disks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from tercet.net.common.safeguards import VARIABLE, Safeguard
+from tercet.net.node.fitness import NEAR_FULL_BYTES, Problem
+from tercet.net.storage.disk_space import SpaceMonitor
+from tercet.net.world import DiskSpace
+
+from tests.support.net.fitness import FakeFitness
+from tests.support.net.node_bench import RecordingProbe
+
+RESERVE = 800
+
+
+class Member:
+    """A backend of 1000 bytes, of which 400 are in use. A disk with None free reports no size."""
+
+    def __init__(self, data_free: int | None, wal_free: int | None = None, quota: int = -1) -> None:
+        self.free = {"data": data_free, "wal": wal_free}
+        self.sizes = (1000, 400)
+        self.on_measure: Callable[[], None] = lambda: None
+        self.rooms: list[tuple[float, ...]] = []
+        self.node: Any = SimpleNamespace(
+            fitness=FakeFitness(), set_disk_room=lambda *rooms: self.rooms.append(rooms)
+        )
+        self.world: Any = SimpleNamespace(disk=self, clock=trio, environment={}, probe=RecordingProbe())
+        self.monitor = SpaceMonitor(self.world, "data", "wal", lambda: self.sizes, quota)
+
+    async def space(self, directory: str) -> DiskSpace | None:
+        self.on_measure()
+        free = self.free[directory]
+        return None if free is None else DiskSpace(8 * RESERVE, free)
+
+
+@pytest.mark.parametrize(
+    ("data_free", "wal_free", "fitness", "rooms"),
+    [
+        (None, None, FakeFitness(Problem.NO_SPACE), (inf, inf, inf)),
+        (3000, 5000, FakeFitness(), (2100, 1100, 2100)),
+        (1000, None, FakeFitness(), (100, 100, 300)),
+        (3000, 900, FakeFitness(), (100, 50, 250)),
+        (1050, None, FakeFitness(Problem.NO_SPACE), (50, 125, 325)),
+        (1050, None, FakeFitness(Problem.NO_SPACE, is_paused=True), (50, 75, 325)),
+    ],
+)
+async def test_room_for_writes_for_cleanup_and_within_the_reserve(
+    data_free: int | None, wal_free: int | None, fitness: FakeFitness, rooms: tuple[float, ...]
+) -> None:
+    member = Member(data_free, wal_free)
+    member.node.fitness = fitness
+    await member.monitor.measure()
+    member.monitor.report_to(member.node)
+    member.world.environment[VARIABLE] = Safeguard.DISK_RESERVE
+    member.monitor.report_to(member.node)
+    assert member.rooms == [rooms]
+    assert [sample.value for sample in member.monitor.samples()] == list(filter(None, (data_free, wal_free)))
+
+
+async def test_room_follows_the_backend_while_measurements_fail() -> None:
+    def fail() -> None:
+        raise OSError("the disk has failed")
+
+    member = Member(3000)
+    await member.monitor.measure()
+    member.on_measure = fail
+    member.sizes = (1500, 800)
+    await member.monitor.measure()
+    assert (member.monitor.free_bytes(), member.monitor.room()) == (2500, 1500)
+
+
+@pytest.mark.parametrize("is_created", [False, True], ids=["deleted meanwhile", "created meanwhile"])
+async def test_temporary_file_may_use_three_quarters_of_the_reserve(is_created: bool) -> None:
+    member = Member(3000)
+    files = member.monitor.temporary_files
+    await member.monitor.measure()
+    if is_created:
+        member.on_measure = lambda: files.add("copy")
+    else:
+        files.add("copy")
+        member.on_measure = files.clear
+    member.free["data"] = 500
+    await member.monitor.measure()
+    assert (member.monitor.free_bytes(), member.monitor.room()) == (3000, 300)
+
+
+async def test_first_measurement_may_find_a_temporary_file() -> None:
+    member = Member(500)
+    member.monitor.temporary_files.add("snapshot")
+    await member.monitor.measure()
+    assert member.monitor.room() == 300
+
+
+@pytest.mark.parametrize(
+    ("free", "has_room"),
+    [(None, True), (1500, True), (1499, False), (901, False), (900, True), (400, True), (399, False)],
+)
+async def test_views_may_use_half_of_the_room_or_of_the_reserve_of_a_full_member(
+    free: int | None, has_room: bool
+) -> None:
+    member = Member(free)
+    await member.monitor.measure()
+    assert member.monitor.has_room_for_views() == has_room
+
+
+async def test_snapshot_must_leave_half_of_the_reserve() -> None:
+    await Member(None).monitor.require(1 << 40)
+    await Member(1000).monitor.require(600)
+    with pytest.raises(OSError):
+        await Member(1000).monitor.require(601)
+
+
+@pytest.mark.parametrize(("free", "warnings"), [(2500, 0), (2499, 1)])
+async def test_warning_about_a_small_disk_counts_the_backend_as_available(free: int, warnings: int) -> None:
+    member = Member(free, quota=1000)
+    await member.monitor.measure()
+    member.monitor.warn_if_too_small()
+    assert len(member.world.probe.logged) == warnings
+
+
+@pytest.mark.parametrize(("room", "reports"), [(NEAR_FULL_BYTES, 2), (NEAR_FULL_BYTES - 1, 11)])
+async def test_nearly_full_disk_is_measured_more_often(
+    autojump_clock: MockClock, room: int, reports: int
+) -> None:
+    member = Member(None, RESERVE + room)
+    with trio.move_on_after(1.05):
+        await member.monitor.run(member.node)
+    assert len(member.rooms) == reports
