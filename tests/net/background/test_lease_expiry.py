@@ -764,3 +764,14 @@ def test_overdue_lease_and_lost_expiry_are_reported_as_pending_work() -> None:
         assert not work.leftovers and not work.counter_errors
 
     on_leader(test)
+
+
+def test_new_leader_starts_the_ttls_once_it_has_applied_the_earlier_terms() -> None:
+    async def test(leader: Leader, _: trio.Nursery) -> None:
+        leader.enter_next_term(has_caught_up=False)
+        await trio.sleep(4.75)
+        leader.machine.applied_term = leader.term
+        await trio.sleep(5)
+        assert leader.expired_at == {7: 5 + 3 + 1}
+
+    on_leader(test)

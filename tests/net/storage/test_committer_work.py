@@ -494,3 +494,88 @@ def test_loading_pauses_only_the_enabled_collector_of_its_own_process(
         pass
     calls = [name for name, _, _ in collector.mock_calls]
     assert calls == (["disable", "freeze", "enable"] if owns_process and is_enabled else [])
+
+
+@pytest.mark.parametrize("event", ["none", "compactions", "snapshot"])
+def test_defragmentation_ends_although_writes_never_pause(event: str) -> None:
+    async def test(bench: CommitterBench) -> None:
+        async def write() -> None:
+            while True:
+                await bench.put()
+                if event == "compactions":
+                    await bench.compact()
+                    bench.machine.purge(100)
+                await bench.sleep(0.02)
+
+        await write_history(bench)
+        staged = await bench.stage_snapshot()
+        await bench.compact()
+        bench.raft = {"installing": True}
+        with bench.world.clock.timeout(1) as scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(bench.committer.defragment)
+                await bench.sleep(0.05)
+                if event == "snapshot":
+                    await bench.install(staged)
+                bench.raft = {}
+                bench.host.disk.commit_ns = 50_000_000
+                bench.nursery.start_soon(write)
+        assert not scope.cancelled_caught
+
+    on_bench(test)
+
+
+def test_corrupt_backend_is_reported_and_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(bench: CommitterBench) -> None:
+        backend = bench.committer.backend
+        await backend.commit([(META_BUCKET, META_KEY, b"\xc1")])
+        monkeypatch.setattr(bench.world.disk, "open_backend", lambda *_, **__: backend)
+        with pytest.raises(Corruption):
+            Committer(bench.world, "/data", bench.storage, CommitterConfig())
+        with pytest.raises(OSError):
+            backend.get(META_BUCKET, META_KEY)
+
+    on_bench(test)
+
+
+def test_failed_reception_leaves_no_temporary_file() -> None:
+    async def test(bench: CommitterBench) -> None:
+        committer = bench.committer
+        committer.discard(await committer.receive())
+        bench.host.arm("disk-error", 2)  # after the deletion
+        with pytest.raises(OSError):
+            await committer.receive()
+        assert not committer.space.temporary_files
+
+    on_bench(test)
+
+
+def test_commit_rewrites_an_eighth_of_the_free_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(bench: CommitterBench) -> None:
+        committer = bench.committer
+        monkeypatch.setattr(committer_module, "_REPACK_BYTES_MIN", 1)
+        for number in range(4):
+            await bench.put(size=10_000)
+            await bench.put(b"%d" % number)
+            await committer.commit()
+        await bench.compact()
+        bench.machine.purge(100)
+        monkeypatch.setattr(committer.space, "free_bytes", lambda: 8 * 15_000)
+        for is_compacting in (True, False):
+            await committer.commit()
+            assert committer.is_compacting() == is_compacting
+
+    on_bench(test)
+
+
+@pytest.mark.parametrize(("quota_bytes", "expected"), [(0, 2 << 30), (8 << 30, 8 << 30)])
+def test_backend_is_opened_with_the_quota(
+    quota_bytes: int, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(bench: CommitterBench) -> None:
+        open_backend = Mock(wraps=bench.world.disk.open_backend)
+        monkeypatch.setattr(bench.world.disk, "open_backend", open_backend)
+        await bench.committer.receive()
+        assert open_backend.call_args.kwargs == {"quota_bytes": expected}
+
+    on_bench(test, quota_bytes=quota_bytes)

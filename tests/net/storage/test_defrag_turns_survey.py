@@ -91,7 +91,7 @@ async def test_busy_member_loses_its_turn_only_if_it_stays_unreachable(
 
 
 @pytest.mark.parametrize("successful_surveys", [0, 1])
-async def test_member_whose_survey_fails_is_skipped_until_it_tries_again(
+async def test_member_whose_survey_fails_is_skipped_until_it_retries(
     autojump_clock: MockClock, members: dict[int, Member], successful_surveys: int
 ) -> None:
     members[1].read_errors = [*[None] * successful_surveys, rpc_errors.TIMEOUT]
