@@ -4,10 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER, PERMISSION_DENIED
+from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
+from tercet.core.rpc_errors import (
+    INVALID_AUTH_TOKEN,
+    NO_LEADER,
+    NOT_SUPPORTED_FOR_LEARNER,
+    PAUSED,
+    PERMISSION_DENIED,
+    TIMEOUT,
+    TIMEOUT_LEADER_FAIL,
+    USER_EMPTY,
+)
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, rpc_error
-from tercet.net.client.rpc.retry import RetryDecision, RetryState
+from tercet.net.client.rpc.retry import (
+    LEARNERS_MAX,
+    STALE_AUTH_RETRIES_MAX,
+    RetryDecision,
+    RetryState,
+    timeout_error,
+)
+from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
 UNAVAILABLE, UNKNOWN = 14, 2
 FAIL_OVER = RetryDecision(switch_endpoint=True)
@@ -33,6 +49,10 @@ def sent_state(idempotent: bool = False) -> RetryState:
         (rpc_error(4, "context deadline exceeded"), FAIL_OVER, GIVE_UP_AND_SWITCH),
         (rpc_error(UNKNOWN, "auth: user name is empty"), GIVE_UP, GIVE_UP),
         (PERMISSION_DENIED, GIVE_UP, GIVE_UP),
+        (USER_EMPTY, GIVE_UP, GIVE_UP),
+        (PAUSED, FAIL_OVER, FAIL_OVER),
+        (NO_LEADER, GIVE_UP_AND_SWITCH, GIVE_UP_AND_SWITCH),
+        (TIMEOUT_LEADER_FAIL, RetryDecision(), GIVE_UP),
     ],
 )
 def test_reads_are_retried_but_writes_only_if_not_processed(
@@ -44,9 +64,8 @@ def test_reads_are_retried_but_writes_only_if_not_processed(
 
 def test_learner_rejection_is_retried_on_a_few_other_endpoints() -> None:
     state = sent_state()
-    decisions = [state.decide(NOT_SUPPORTED_FOR_LEARNER, has_token=False) for _ in range(5)]
-    assert decisions[:2] == [FAIL_OVER, FAIL_OVER]
-    assert decisions[-1] == GIVE_UP_AND_SWITCH
+    decisions = [state.decide(NOT_SUPPORTED_FOR_LEARNER, has_token=False) for _ in range(LEARNERS_MAX + 1)]
+    assert decisions == [FAIL_OVER] * LEARNERS_MAX + [GIVE_UP_AND_SWITCH]
 
 
 def test_invalid_token_is_renewed_twice() -> None:
@@ -70,9 +89,8 @@ def test_invalid_token_error_without_a_token_is_final() -> None:
 
 def test_stale_auth_revision_is_retried_up_to_a_limit() -> None:
     state, error = sent_state(), rpc_error(3, "etcdserver: revision of auth store is old")
-    decisions = [state.decide(error, has_token=True) for _ in range(200)]
-    assert decisions[0] == LOG_IN
-    assert decisions[-1] == GIVE_UP
+    decisions = [state.decide(error, has_token=True) for _ in range(STALE_AUTH_RETRIES_MAX + 1)]
+    assert decisions == [LOG_IN] * STALE_AUTH_RETRIES_MAX + [GIVE_UP]
 
 
 def test_sent_request_has_unknown_outcome_unless_reported_not_processed() -> None:
@@ -89,3 +107,35 @@ def test_write_with_unknown_outcome_is_not_retried_even_if_an_earlier_attempt_wa
     assert state.decide(NotProcessed("refused"), has_token=False) == FAIL_OVER
     state.begin()
     assert state.decide(ConnectionLost("gone"), has_token=False) == GIVE_UP_AND_SWITCH
+
+
+def test_other_rejections_cause_no_login() -> None:
+    assert sent_state().decide(PERMISSION_DENIED, has_token=True, has_login=True) == GIVE_UP
+
+
+@pytest.mark.parametrize("rejection", [NotProcessed("refused"), INVALID_AUTH_TOKEN])
+def test_timeout_after_a_rejection_keeps_an_earlier_unknown_outcome(rejection: TercetError) -> None:
+    state = sent_state(idempotent=True)
+    state.decide(rejection, has_token=True)
+    assert isinstance(state.error_at_timeout(), Unavailable)
+    state.decide(TIMEOUT, has_token=True)
+    state.decide(rejection, has_token=True)
+    assert state.error_at_timeout() == TIMEOUT
+
+
+def test_rejection_is_definite_unless_a_write_may_have_been_applied() -> None:
+    read = RetryState("/KV/Range", b"", idempotent=True)
+    read.decide(TIMEOUT, has_token=False)
+    read.check_definite(PERMISSION_DENIED)
+    write = RetryState("/KV/Put", b"", idempotent=True)
+    write.decide(PAUSED, has_token=False)
+    write.check_definite(PERMISSION_DENIED)
+    write.decide(TIMEOUT, has_token=False)
+    with pytest.raises(OutcomeUnknown):
+        write.check_definite(PERMISSION_DENIED)
+
+
+def test_timeout_names_the_method_and_blames_the_quorum_only_without_a_leader() -> None:
+    assert "Put" in str(timeout_error("/KV/Put"))
+    assert LOST_QUORUM_ADVICE not in str(sent_state().error_at_timeout())
+    assert LOST_QUORUM_ADVICE in str(sent_state().error_at_timeout(lacks_leader=True))
