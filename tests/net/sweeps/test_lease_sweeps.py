@@ -108,6 +108,7 @@ def test_renewal_that_races_with_a_checkpoint_or_the_expiry_counts_if_acknowledg
             sent = env.sim.now
             ttl = await env.rpc.lease_keep_alive_once(ID)
             if then is not None:
+                await env.sim.sleep(0.2)  # the entry commits
                 await then(env)
             if ttl:
                 await check_lasts_until(env, sent + LONG_TTL)

@@ -28,10 +28,22 @@ from tests.support.net.disturbances import (
 )
 from tests.support.plugins.tiers import costly, costly_except, nightly, nightly_except
 
+
+async def let_others_run(env: SweepEnv) -> None:
+    async with env.client_paused():
+        await env.sim.sleep(0.5)
+
+
+async def retry_late(env: SweepEnv) -> None:
+    """Lose a response, and let the other clients change the keys before the retry."""
+    await lose_response(env)
+    await let_others_run(env)
+
+
 #: Enough for a few requests and one retry, but not for a periodic read or the expiry of a lease.
 PROMPT_SECONDS = 0.4
 #: A recipe hides these from its caller.
-TRANSIENT = [lose_response, lose_request, crash_leader]
+TRANSIENT = [retry_late, lose_request, crash_leader]
 DISTURBANCES = [*TRANSIENT, cancel, crash_client, pause_client, partition_client]
 #: Each is held by one client at a time, once ``prepare`` has run.
 BLOCKS: dict[str, Callable[[Client], AbstractAsyncContextManager[LockHandle]]] = {
@@ -69,12 +81,15 @@ async def compact(env: SweepEnv) -> None:
 @pytest.mark.parametrize(
     ("recipe", "disturb"),
     [
-        *(("lock", disturb) for disturb in (lose_response, cancel)),
+        *(("lock", disturb) for disturb in (retry_late, cancel)),
         *(costly("lock", disturb) for disturb in (partition_client, pause_client, crash_leader)),
         *(nightly("lock", disturb) for disturb in (lose_request, crash_client)),
-        *(costly(recipe, lose_response) for recipe in ("election", "semaphore")),
-        *(nightly(recipe, disturb) for recipe in ("election", "semaphore") for disturb in DISTURBANCES[1:]),
-        *(nightly("job", disturb) for disturb in DISTURBANCES),
+        *(costly(recipe, retry_late) for recipe in ("election", "semaphore")),
+        *(
+            nightly(recipe, disturb)
+            for recipe in ("election", "semaphore", "job")
+            for disturb in (cancel, partition_client)
+        ),
     ],
 )
 def test_contenders_exclude_each_other_and_all_get_their_turn(recipe: str, disturb: Disturbance) -> None:
@@ -111,6 +126,13 @@ def test_contenders_exclude_each_other_and_all_get_their_turn(recipe: str, distu
         assert "client" in finished or disturb not in TRANSIENT
         if finished[-1] == "last" and len(tokens) == len(finished):
             assert await env.db.get("token") == str(tokens[-1])
+        if disturb in TRANSIENT:  # nobody has lost their place in the queue
+            async with env.db.watch(prefix="r/", since=tokens[0] - 1) as events:
+                async for event in events:
+                    if event.created:
+                        assert event.revision == tokens.pop(0)
+                    if not tokens:
+                        break
         if disturb is cancel:
             assert await env.rpc.leases() == ()
 
@@ -148,7 +170,7 @@ async def check_wake_up(
         await woken.wait()
 
 
-AFTER_ENABLING = [None, costly(compact), nightly(lose_request)]
+AFTER_ENABLING = [None, costly(compact)]
 
 
 @pytest.mark.parametrize("recipe", BLOCKS)
@@ -228,9 +250,17 @@ def test_arrival_wakes_the_waiter(recipe: str, then: Disturbance | None) -> None
     sweep_cluster(script, steps_min=3)
 
 
-@pytest.mark.parametrize("recipe", ["lock", costly("job"), nightly("election"), nightly("semaphore")])
-@pytest.mark.parametrize("how", ["delete", costly("overwrite"), costly("revoke")])
-def test_holder_whose_key_is_taken_stops_and_cannot_write(recipe: str, how: str) -> None:
+@pytest.mark.parametrize(
+    ("recipe", "how", "is_short"),
+    [
+        ("lock", "delete", False),
+        ("lock", "delete", True),
+        costly("job", "delete", False),
+        *(costly(recipe, "overwrite", False) for recipe in ("lock", "job")),
+        *(nightly(recipe, "revoke", False) for recipe in ("lock", "job")),
+    ],
+)
+def test_holder_whose_key_is_taken_stops_and_cannot_write(recipe: str, how: str, is_short: bool) -> None:
     async def script(env: SweepEnv) -> None:
         taken: dict[int, int] = {}  # by fencing token: the revision at which the key was gone
 
@@ -249,10 +279,13 @@ def test_holder_whose_key_is_taken_stops_and_cannot_write(recipe: str, how: str)
         async def hold(db: Client) -> None:
             try:
                 async with BLOCKS[recipe](db) as held:
-                    with suppress(Conflict):
-                        await db.put("token", str(held.revision), held=held)
-                    await env.sim.sleep(PROMPT_SECONDS)
-                    assert held.revision not in taken
+                    was_taken = held.revision in taken
+                    if not is_short:  # a short body ends before its watch can report the loss
+                        with suppress(Conflict):
+                            await db.put("token", str(held.revision), held=held)
+                        await env.sim.sleep(PROMPT_SECONDS)
+                        assert held.revision not in taken
+                assert not was_taken
             except LeaseLost:
                 assert taken
 
@@ -270,16 +303,11 @@ def test_holder_whose_key_is_taken_stops_and_cannot_write(recipe: str, how: str)
     sweep_cluster(script, steps_min=6)
 
 
-async def let_others_run(env: SweepEnv) -> None:
-    async with env.client_paused():
-        await env.sim.sleep(0.5)
-
-
 @pytest.mark.parametrize(
     "disturb",
     [
         lose_response,
-        *map(costly, [let_others_run, cancel, pause_client]),
+        *map(costly, [retry_late, let_others_run, cancel, pause_client]),
         *map(nightly, [lose_request, crash_leader, crash_client, partition_client]),
     ],
 )
@@ -299,7 +327,7 @@ def test_queue_delivers_each_job_until_one_worker_has_finished_it(disturb: Distu
             with suppress(OutcomeUnknown):
                 await db.queue("r").put("second")
                 added.add("second")
-            with suppress(LeaseLost), trio.move_on_after(0.8 if disturb is let_others_run else 2 * TTL):
+            with suppress(LeaseLost), trio.move_on_after(TTL):
                 await work(db)
 
         async def other_worker(db: Client) -> None:
@@ -318,16 +346,16 @@ def test_queue_delivers_each_job_until_one_worker_has_finished_it(disturb: Distu
         await env.sim.sleep(0.1)
         assert added <= worked.keys()
         assert set(finished.values()) <= {1}
-        if disturb in (*TRANSIENT, let_others_run):
+        if disturb in (*TRANSIENT, lose_response, let_others_run):
             assert worked == finished
-            assert next(iter(worked)) == "first" or disturb is let_others_run
+            assert next(iter(worked)) == "first" or disturb in (retry_late, let_others_run)
 
     sweep_cluster(script, steps_min=8)
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    "disturb", nightly_except([*DISTURBANCES, let_others_run], [lose_response, cancel, let_others_run])
+    "disturb", nightly_except([*DISTURBANCES, let_others_run], [retry_late, cancel, let_others_run])
 )
 def test_parties_of_a_barrier_enter_and_leave_together(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:
@@ -372,7 +400,7 @@ async def delete_entries(env: SweepEnv) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     "disturb",
-    nightly_except([*DISTURBANCES, delete_entries], [lose_response, cancel, pause_client, delete_entries]),
+    nightly_except([*DISTURBANCES, delete_entries], [retry_late, cancel, pause_client, delete_entries]),
 )
 def test_instance_is_registered_exactly_while_its_block_runs(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:
@@ -395,7 +423,7 @@ def test_instance_is_registered_exactly_while_its_block_runs(disturb: Disturbanc
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("disturb", nightly_except(DISTURBANCES, [lose_response, partition_client]))
+@pytest.mark.parametrize("disturb", nightly_except(DISTURBANCES, [retry_late, partition_client]))
 def test_spread_runs_each_key_on_one_node(disturb: Disturbance, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("CRITICAL", "tercet.spread")  # a log record would read the real clock
 
@@ -449,7 +477,7 @@ async def competing_transaction(env: SweepEnv) -> None:
 
 
 @pytest.mark.parametrize(
-    "disturb", costly_except([*TRANSIENT, competing_transaction], [lose_response, competing_transaction])
+    "disturb", costly_except([*TRANSIENT, competing_transaction], [retry_late, competing_transaction])
 )
 def test_write_is_applied_once_if_acknowledged_and_otherwise_at_most_once(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:

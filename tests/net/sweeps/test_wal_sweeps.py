@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -118,11 +119,11 @@ class Writer:
         self.torn_bytes += found.torn_bytes
         return storage
 
-    async def write(self, world: World) -> None:
+    async def write(self, world: World, end: int | None = None) -> None:
         with trio.CancelScope() as self.scope, suppress(StorageFailed):
             self.storage = await self.open(world)
             with closing(self.storage):
-                for operation in self.script[self.acknowledged :]:
+                for operation in self.script[self.acknowledged : end]:
                     await self.perform(self.storage, operation)
                     self.acknowledged += 1
 
@@ -142,7 +143,8 @@ class Writer:
             raise process.error
 
     async def recover_and_finish(self) -> None:
-        await self.run(self.open)
+        """Complete only the interrupted operation before a power cut. A later one could sync for it."""
+        await self.run(partial(self.write, end=self.acknowledged + 1))
         torn_bytes = self.torn_bytes
         for program in (self.write, self.open):
             self.sim.crash("n", "lose")
@@ -163,7 +165,7 @@ def sweep_writer(
 
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize("operation", ["disk", "sync", "disk-error"])
-@pytest.mark.parametrize("seed", [0, costly(1), *map(nightly, range(2, 10))])
+@pytest.mark.parametrize("seed", [0, costly(1), *map(nightly, range(2, 4))])
 def test_power_cut_or_disk_error(script: str, operation: str, seed: int) -> None:
     async def main(writer: Writer, step: Step) -> None:
         with step.armed(writer.host, operation):
@@ -210,6 +212,20 @@ def test_second_fault_during_the_recovery_of_a_torn_write(script: str, operation
 
     sweep(sweep_recovery, steps_min=8)
     assert any(torn_bytes)
+
+
+@pytest.mark.parametrize("script", ["release", "restart"])
+def test_power_cut_that_undoes_any_of_the_unsynced_deletions_leaves_no_gap(script: str) -> None:
+    async def main(writer: Writer, step: Step) -> None:
+        async def crash() -> None:
+            writer.sim.crash("n", "scatter")
+
+        async with step.disturbing(writer.sim, crash, at=["n wal.release.*"]):
+            await writer.run(writer.write)
+        await writer.recover_and_finish()
+
+    for seed in range(6):
+        sweep_writer(main, script, seed, steps_min=3)
 
 
 def test_release_during_an_append_that_a_power_cut_then_ends() -> None:

@@ -46,8 +46,8 @@ WRITES: dict[int, dict[bytes, bytes | None]] = {
     7: {b"a": b"7" * 600, b"b": None},  # two fragments
     8: {b"b": b"8" * 600},
     9: {b"a": None, b"b": None, b"c": None, b"d": None},  # exceeds the queue and a chunk
-    10: {b"x": None},
-    11: {b"a": b"11"},
+    10: {b"a": b"10", b"x": None},
+    11: {b"a": None, b"c": b"11"},
 }
 LAST = max(WRITES)
 
@@ -284,10 +284,19 @@ def selected_by(request: rpc.WatchCreateRequest, created_at: int) -> list[Change
     ]
 
 
-@pytest.mark.parametrize("action", ["create", costly("cancel"), costly("compact"), costly("write")])
-@pytest.mark.parametrize("is_slow", [costly(False), True])
+@pytest.mark.parametrize(
+    ("action", "is_slow", "hub_limit"),
+    [
+        ("create", True, None),
+        *(costly(action, is_slow, None) for action in ("cancel", "compact") for is_slow in (False, True)),
+        costly("create", False, None),
+        costly("write", True, "_QUEUED_BYTES"),
+        costly("write", False, "_MANY_EVENTS"),
+        costly("write", False, "_MAX_DELIVERIES"),
+    ],
+)
 def test_server_keeps_the_watches_of_a_stream_complete_during_a_competing_call(
-    action: str, is_slow: bool, monkeypatch: pytest.MonkeyPatch
+    action: str, is_slow: bool, hub_limit: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def script(env: SweepEnv) -> None:
         writer = Writer(env)
@@ -327,6 +336,8 @@ def test_server_keeps_the_watches_of_a_stream_complete_during_a_competing_call(
                 stream.send(progress_request={})
                 await env.until(lambda: stream.progress == LAST)
 
+    if hub_limit:  # beyond it, watchers read the store instead of their queues
+        monkeypatch.setattr(f"tercet.net.server.services.watch_hub.{hub_limit}", 2)
     if is_slow:  # flow control blocks the sender, also between two fragments
         monkeypatch.setattr("tercet.net.client.rpc.framing.STREAM_WINDOW", 2000)
     sweep_cluster(script, steps_min=6, **OPTIONS)
