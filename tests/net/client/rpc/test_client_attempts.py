@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -485,6 +487,16 @@ async def test_client_leaves_an_endpoint_that_closes_each_connection(proxy: Prox
     for _ in range(10):  # the scheduler decides which task notices it first
         async with proxy.client() as client:
             assert await proxy.next_host(client) == "b"
+
+
+@proxied()
+async def test_client_keeps_no_closed_connection(proxy: Proxy) -> None:
+    async with proxy.client() as client:
+        first = weakref.ref(await client.connection())
+        client.rotate()
+        await client.status()
+        gc.collect()
+        assert first() is None
 
 
 # Endpoints from the member list.

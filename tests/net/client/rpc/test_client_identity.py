@@ -34,9 +34,11 @@ from tercet.net.client.rpc.lease import RENEWAL_SECONDS_MAX
 from tests.support.net.client.proxy import (
     Fault,
     Proxy,
+    Request,
     after,
     disconnect,
     end_without_response,
+    forward,
     hang,
     overwrite,
     proxied,
@@ -239,3 +241,17 @@ async def test_late_first_response_of_another_cluster_closes_only_its_connection
             await client.get(b"k")
         assert await proxy.next_host(client) == "b"
         assert proxy.hosts("Incarnation") == "a"
+
+
+@proxied()
+async def test_check_frees_its_stream_before_the_first_call(proxy: Proxy) -> None:
+    async def end_late(request: Request) -> None:
+        request.link.limit_streams(1)
+        await request.forward(request.respond)
+        await trio.sleep(0.1)
+        request.end()
+
+    async with connected(proxy, forward) as client:
+        proxy.inject("Incarnation", end_late)
+        client.rotate()
+        assert await proxy.next_host(client) == "b"

@@ -206,6 +206,11 @@ async def test_retry_after_a_postponed_deadline_remembers_an_unknown_outcome(pro
                 proxy.nursery.start_soon(postpone, scope)
                 await client.commands.call(ADD, "")
             assert set(proxy.hosts("Call")) == {"a"}
+    async with proxy.client() as client:  # a call without a session is not repeated
+        proxy.inject("Call", after(0.7, TIMEOUT))
+        with pytest.raises(OutcomeUnknown), trio.move_on_after(1) as scope:
+            proxy.nursery.start_soon(postpone, scope)
+            await client.commands.call(READ, "")
 
 
 @with_counter

@@ -162,12 +162,12 @@ async def test_member_below_a_seen_revision_must_reach_it_in_a_linearizable_read
     for options, first in cases:
         async with proxy.client() as client:
             proxy.inject(
-                "Watch", first, stream(created(7)), stream(created(6)), stream(created(6), events(30))
+                "Watch", first, stream(created(6)), stream(created(7)), stream(created(6), events(30))
             )
             proxy.inject("Range", reads_at(7), reads_at(6))
             watch = client.watch(b"k", **options)
             assert await drain(watch) in ([ClusterRestored], [7, ClusterRestored]), options
-            assert (proxy.hosts("Range"), watch.reconnects) == ("ca", 3), options
+            assert (proxy.hosts("Range"), watch.reconnects) == ("ba", 3), options
             read = rpc.RangeRequest.FromString(proxy.requests["Range"][0].messages[0])
             assert read == rpc.RangeRequest(key=b"k", count_only=True)
 
