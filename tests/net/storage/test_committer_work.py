@@ -28,6 +28,7 @@ from tercet.net.storage.committer import (
     gc_paused,
 )
 from tercet.net.storage.views import ViewRevoked
+from tercet.net.storage.wal import StorageFailed
 
 from tests.support.net.storage.committer_bench import CommitterBench, on_bench
 from tests.support.net.work_report import RecordedWork
@@ -579,3 +580,32 @@ def test_backend_is_opened_with_the_quota(
         assert open_backend.call_args.kwargs == {"quota_bytes": expected}
 
     on_bench(test, quota_bytes=quota_bytes)
+
+
+def test_installed_backend_is_durable_before_the_log_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(bench: CommitterBench) -> None:
+        async def lose_power(*_: object) -> None:
+            bench.host.disk.power_cut("lose")
+            raise StorageFailed("the power has failed")
+
+        await bench.put()
+        monkeypatch.setattr(bench.storage, "restart_at", lose_power)
+        with pytest.raises(StorageFailed):
+            await bench.install(await bench.stage_snapshot())
+        with pytest.raises(StorageFailed):
+            await bench.committer.commit()
+        assert Committer(bench.world, "/data", bench.storage, CommitterConfig()).meta.installed
+
+    on_bench(test)
+
+
+def test_other_tasks_run_between_the_compaction_steps_of_a_defragmentation() -> None:
+    async def test(bench: CommitterBench) -> None:
+        await write_history(bench)
+        await bench.compact()
+        bench.nursery.start_soon(bench.committer.defragment)
+        while not bench.machine.store.dropped:
+            await trio.lowlevel.checkpoint()
+        assert bench.machine.purging
+
+    on_bench(test, purge_records=1)

@@ -226,9 +226,10 @@ def test_recovery_reads_records_across_the_ends_of_its_buffer(
 def test_torn_record_is_removed_durably_and_its_size_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(log: Log) -> None:
         monkeypatch.setattr(wal, "_READ_BYTES", 100)
-        await log.storage.append(None, (entry_with_record_of(2000),))
+        await log.storage.append(None, (entry_with_record_of(3400),))
         await log.files[-1].persist(1024, bytes(512))
-        assert (await log.reopen()).torn_bytes == pytest.approx(2000, abs=8)
+        assert (await log.reopen()).torn_bytes == pytest.approx(3400, abs=8)
+        assert log.sizes() == [4096]
         log.host.disk.power_cut("lose")
         assert await log.reopen() == Recovered(VOTE, (), fresh=False, torn_bytes=0)
 
