@@ -147,6 +147,8 @@ async def test_https_check_verifies_the_configured_name_and_presents_a_certifica
         assert "verify failed" in await problem_of(HealthCheck(url, server_name="web.example.com"))
         assert await problem_of(HealthCheck(url, cacert=cacert, server_name="web.example.com")) == ""
         assert await problem_of(HealthCheck(url, cacert=cacert, headers={"Host": "web.example.com:1"})) == ""
+        named = HealthCheck(url, cacert=cacert, server_name="web.example.com", headers={"Host": "other"})
+        assert await problem_of(named) == ""
         assert await problem_of(HealthCheck(url, skip_verify=True)) == ""
         context.verify_mode = ssl.CERT_REQUIRED
         assert await problem_of(HealthCheck(url, skip_verify=True))

@@ -1,0 +1,123 @@
+"""How an instance keeps its entry in a registry, and what it reports."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet.core.rpc_errors import (
+    PERMISSION_DENIED,
+)
+from tercet.net.client.recipes.registry import PAUSE_SECONDS, Registration, instance_value
+
+from tests.support.net.client.recipes import (
+    LONG_TTL,
+    RecipeEnv,
+    recipe_test,
+    settle,
+)
+
+
+def kinds(reports: list[str]) -> list[str]:
+    return [report.partition(":")[0] for report in reports]
+
+
+@pytest.mark.parametrize(("weight", "tags"), [(1, ["a"]), (2, []), (255, ["a", "b"])])
+def test_weight_and_tags_are_published_unless_both_are_the_default(weight: int, tags: list[str]) -> None:
+    assert json.loads(instance_value(weight, tags)) == {"weight": weight, "tags": tags}
+    assert instance_value(1, ()) == ""
+
+
+@pytest.mark.parametrize(
+    ("weight", "tags"), [(0, []), (256, []), (1.5, []), (True, []), (1, "a"), (1, [""]), (1, [1])]
+)
+def test_invalid_weight_or_tags(weight: Any, tags: Any) -> None:
+    with pytest.raises(ValueError):
+        instance_value(weight, tags)
+
+
+@recipe_test
+async def test_body_starts_with_its_entry_although_a_response_is_lost(env: RecipeEnv) -> None:
+    web = env.db.registry("web")
+    env.client.loses_responses = True
+    async with web.register("a", "blue"), web.register("b", weight=2):
+        assert (
+            await web.instances() == await anext(web.changes()) == {"a": "blue", "b": instance_value(2, ())}
+        )
+    assert await web.instances() == {}
+    assert not any(request.serializable for request in env.client.requests["Range"])
+
+
+@pytest.mark.parametrize("has_check", [False, True])
+@pytest.mark.parametrize("error", [PERMISSION_DENIED, tercet.Unavailable("no leader")])
+@recipe_test
+async def test_first_write_is_retried_only_with_a_check(
+    env: RecipeEnv, has_check: bool, error: Exception
+) -> None:
+    env.client.errors["Txn"] = [error]
+    check = trio.lowlevel.checkpoint if has_check else None
+    instance = await env.enter(env.db.registry("web").register("a", check=check))
+    is_retried = has_check and error is not PERMISSION_DENIED
+    assert instance.state == ("inside" if is_retried else type(error))
+
+
+@recipe_test
+async def test_cancelled_caller_does_not_start_the_body(env: RecipeEnv) -> None:
+    with trio.move_on_after(0):
+        async with env.db.registry("web").register("a", check=settle):
+            pytest.fail("the body has started")
+
+
+@recipe_test
+async def test_each_outage_reports_its_first_error_and_its_first_mismatch(env: RecipeEnv) -> None:
+    reports: list[str] = []
+    await env.enter(env.db.registry("web").register("a", ttl=LONG_TTL, report=reports.append))
+    for _ in range(2):
+        reports.clear()
+        env.client.errors["LeaseGrant"] = [
+            tercet.Rejected("1"),
+            tercet.Rejected("2"),
+            tercet.ClusterMismatch("3"),
+            tercet.ClusterMismatch("4"),
+        ]
+        await env.other.delete("web/a")
+        await trio.sleep(PAUSE_SECONDS + 0.02)
+        assert len(env.client.errors["LeaseGrant"]) == 3
+        await trio.sleep(4)
+        assert reports == ["retrying: 1", "retrying: 3", "registered"]
+
+
+@recipe_test
+async def test_outage_is_reported_again_after_a_failed_check(env: RecipeEnv) -> None:
+    reports: list[str] = []
+    results = [True, False, True]
+
+    async def check() -> bool:
+        return results.pop(0)
+
+    env.client.errors["LeaseGrant"] = [tercet.Unavailable("no leader")] * 10
+    async with env.db.registry("web").register("a", check=check, fall=1, report=reports.append):
+        await trio.sleep(2.5)
+    assert kinds(reports) == ["retrying", "deregistering", "retrying"]
+
+
+@pytest.mark.parametrize("failures", [0, 2, 100])
+@recipe_test
+async def test_removal_is_retried_for_one_ttl(env: RecipeEnv, failures: int) -> None:
+    reports: list[str] = []
+    registration = Registration(env.client, b"web/a", b"", 2, None, reports.append)
+    assert not await registration.wait_removed()
+    async with registration.hold():
+        env.client.errors["LeaseRevoke"] = [tercet.Unavailable("no leader")] * failures
+        reports.clear()
+    env.client.calls.clear()
+    assert await registration.wait_removed()
+    if failures == 100:
+        assert len(reports) == 1 and len(env.client.calls) < 10
+    else:
+        assert (reports, len(env.client.calls)) == ([], max(1, failures))
+        assert await env.other.get("web/a") is None
