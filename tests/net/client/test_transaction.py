@@ -1,4 +1,4 @@
-"""What an optimistic transaction reads, writes and conflicts with."""
+"""The reads, writes and conflicts of an optimistic transaction."""
 
 from __future__ import annotations
 

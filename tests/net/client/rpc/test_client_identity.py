@@ -255,3 +255,17 @@ async def test_check_frees_its_stream_before_the_first_call(proxy: Proxy) -> Non
         proxy.inject("Incarnation", end_late)
         client.rotate()
         assert await proxy.next_host(client) == "b"
+
+
+@proxied()
+async def test_late_first_response_retires_the_unchecked_connection(proxy: Proxy) -> None:
+    async def reconnect_and_forward(request: Request) -> None:
+        client.rotate()
+        await client.connection()
+        await forward(request)
+
+    async with proxy.client(identity=ClusterIdentity()) as client:
+        proxy.always("Incarnation", UNIMPLEMENTED)
+        proxy.inject("Put", reconnect_and_forward)
+        await client.put(b"k", b"")
+        assert await proxy.next_host(client) == "c"

@@ -273,7 +273,7 @@ async def test_command_without_a_session_is_rejected_with_the_cause(proxy: Proxy
 
 
 @with_counter
-async def test_request_for_a_session_says_whether_the_call_has_a_key(proxy: Proxy) -> None:
+async def test_request_for_a_session_reports_whether_the_call_has_a_key(proxy: Proxy) -> None:
     for key in ("", "k"):
         async with proxy.client() as client:
             await client.commands.call(ADD, "", CallRequest(idempotency_key=key), batch=False)

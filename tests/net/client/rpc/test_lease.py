@@ -169,7 +169,7 @@ async def test_pauses_after_failed_renewals_grow_and_then_shrink(proxy: Proxy) -
 
 
 @proxied()
-async def test_lease_is_lost_at_once_if_it_is_gone_or_past_its_deadline(proxy: Proxy) -> None:
+async def test_lease_is_lost_immediately_if_it_is_gone_or_past_its_deadline(proxy: Proxy) -> None:
     async with proxy.client() as client:
         for alive in (KeepAlive(client, 1), await keep_alive(client, 60, -1)):
             with takes(0):
