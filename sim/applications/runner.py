@@ -41,7 +41,7 @@ from ..search.runs import (
     retry_if_preemption_hangs,
     stopped_run_error,
 )
-from ..search.variables import Variables, own_modules
+from ..search.variables import Variables, own_modules, variable_checksums
 from ..testbed.world import SavedWorld, SimulatedWorld, WorldControl
 from .commands.import_cache import ImportCache, WarmUp
 from .commands.main import Commands
@@ -90,6 +90,7 @@ class _RunRequest(NamedTuple):
     unsafe_sites: set[str]  # see ``Preemptor``
     stop_at: float  # see ``Kernel``; all processes of a machine share that clock
     checks_variables: bool  # without workers, the user's process would make this run
+    expected_checksums: dict[str, int] | None = None  # from ``variable_checksums`` in that process
 
 
 class _WarningDescription(NamedTuple):
@@ -112,6 +113,7 @@ class _RunOutcome(NamedTuple):
     warnings: list[_WarningDescription]
     item_changes: ItemChanges
     changed_variable: str | None  # only with ``checks_variables``
+    differing_variable: str | None  # only with ``expected_checksums``
 
 
 class _InheritedState(NamedTuple):
@@ -368,7 +370,15 @@ class ForkingRunner(Runner):
             warnings=[self._describe_warning(warning) for warning in caught],
             item_changes=fixtures.item_changes(),
             changed_variable=None if variables is None else variables.find_change(),
+            differing_variable=self._find_differing_variable(request.expected_checksums),
         )
+
+    def _find_differing_variable(self, expected: dict[str, int] | None) -> str | None:
+        if expected is None:
+            return None
+        actual = variable_checksums(self._session.fixtures.parameters())
+        # The user's process has also imported the modules of other tests.
+        return next((name for name in actual if name in expected and actual[name] != expected[name]), None)
 
     def _describe_error(self, error: BaseException) -> ErrorDescription:
         return describe_error(error, self._common_exception_classes, shows_locals=self._session.shows_locals)
@@ -449,6 +459,13 @@ class ParallelRunner(ForkingRunner):
             self._recent_run_seconds.append(cpu_seconds() - started_at)
         return result
 
+    def _request_for(self, plan: TestPlan) -> _RunRequest:
+        request = super()._request_for(plan)
+        if self._unconfirmed_baseline is None or plan != self._unconfirmed_baseline.plan:
+            return request
+        # An earlier test may have changed a setting that matters only under faults, such as a retry limit.
+        return request._replace(expected_checksums=variable_checksums(self._session.fixtures.parameters()))
+
     def _workers_if_useful(self) -> Workers | None:
         """Return the workers, or None for a serial search. Choose their number once it proves to be long."""
         session = self._session
@@ -488,6 +505,8 @@ class ParallelRunner(ForkingRunner):
             outcome, _ = self._await_worker(workers, baseline.plan, [plan, *later_plans])
             if outcome.error is not None or outcome.result is None or not outcome.result.repeats(baseline):
                 raise _NeedsOneCore("the first run differs in another process; try PYTHONHASHSEED=0")
+            if outcome.differing_variable is not None:
+                raise _NeedsOneCore(f"{outcome.differing_variable} has another value in a new process")
             self._unconfirmed_baseline = None
         outcome, response = self._await_worker(workers, plan, later_plans)
         if outcome.error is None:

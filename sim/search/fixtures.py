@@ -230,6 +230,10 @@ class Fixtures:
                 return str(definition.argname)
         return None
 
+    def parameters(self) -> dict[str, object]:
+        """Return the values from ``parametrize`` and from the ``params`` of fixtures, by name."""
+        return dict(self._item.callspec.params) if hasattr(self._item, "callspec") else {}
+
     def lasting_values(self) -> list[object]:
         """Return the values of the fixtures that are set up. Between runs, those have a wider scope."""
         results = (definition.cached_result for definition in self._item._request._fixture_defs.values())

@@ -1,4 +1,4 @@
-"""Detect that a run has changed a variable of the user's code. In a worker, that change would be lost."""
+"""Detect that a variable of the user's code differs in a worker, or that a run has changed it there."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ import gc
 import io
 import itertools
 import operator
+import random
 import sys
+import zlib
 from array import array
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import date, timedelta
+from decimal import Decimal
 from functools import partial
+from pathlib import PurePath
 from queue import SimpleQueue
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from ..engine.origins import ORIGINS, TESTED, has_self_changing_objects
@@ -30,6 +35,9 @@ _CONTAINERS: Final = (
     BuiltinMethodType,
     partial,
 )
+#: Equal values of these types have the same ``repr`` in every process.
+_SCALARS: Final = (str, bytes, float, Decimal, range, date, timedelta, PurePath)
+_CHECKSUM_DEPTH_MAX: Final = 8  # references from a variable; this also ends cycles
 
 
 def is_own_module(name: str) -> bool:
@@ -43,6 +51,52 @@ def is_own_module(name: str) -> bool:
 def own_modules() -> set[str]:
     """Return the names of the user's loaded modules. The first call is slow, and fills a cache."""
     return set(filter(is_own_module, list(sys.modules)))
+
+
+def variable_checksums(parameters: Mapping[str, object]) -> dict[str, int]:
+    """Return a checksum for each of the test's parameters and each variable of the user's modules, by name.
+
+    It depends on neither addresses nor the hash seed. Of a library's object, it covers only the type.
+    """
+    modules = own_modules()
+    known: dict[tuple[int, int], tuple[object, int]] = {}  # holds each object, so that its ID is not reused
+
+    def checksum(value: object, depth: int) -> int:
+        key = (id(value), depth)
+        if key not in known:
+            text, parts = _describe(value, modules)
+            checksums = [checksum(part, depth + 1) for part in parts if depth < _CHECKSUM_DEPTH_MAX]
+            if not issubclass(type(value), list | tuple | deque):
+                checksums.sort()
+            known[key] = (value, zlib.crc32(f"{text!a}{checksums}".encode()))
+        return known[key][1]
+
+    values = {f"the parameter {name}": value for name, value in parameters.items()}
+    for module in sorted(modules):
+        values |= {f"{module}.{name}": value for name, value in _variables(sys.modules[module]).items()}
+    return {name: checksum(value, 0) for name, value in values.items()}
+
+
+def _describe(value: Any, modules: set[str]) -> tuple[str, list[object]]:
+    """Return the text and the parts that make up a value's checksum. ``modules`` are the user's."""
+    kind = type(value)
+    if issubclass(kind, int):
+        return hex(value), []  # ``repr`` limits the number of digits
+    if issubclass(kind, _SCALARS):
+        return repr(value), []
+    if issubclass(kind, dict):
+        return kind.__name__, list(dict.items(value))
+    for container in (list, tuple, deque, set, frozenset):
+        if issubclass(kind, container):  # the ``__iter__`` of a subclass may have side effects
+            return kind.__name__, list(container.__iter__(value))
+    if kind is FunctionType:
+        return f"{value.__qualname__}:{value.__code__.co_firstlineno}", []
+    owner = value if issubclass(kind, type) else kind
+    if owner.__module__ not in modules and kind is not SimpleNamespace:
+        return owner.__name__, []
+    if not kind.__dictoffset__:  # it has only slots
+        return owner.__name__, gc.get_referents(value)
+    return owner.__name__, list(_variables(value).items())
 
 
 class Variables:
@@ -81,6 +135,11 @@ class Variables:
             return [*dict.keys(value), *dict.values(value)]
         if kind in (bytearray, array, itertools.count):
             return [sys.intern(repr(value))]
+        if kind.__module__ in ("builtins", "itertools") and issubclass(kind, Iterator):
+            return [sys.intern(str(operator.length_hint(value))), *gc.get_referents(value)]
+        # Each run seeds the generator behind the functions of ``random``, but no other one.
+        if kind is random.Random and value is not vars(random)["_inst"]:
+            return [sys.intern(repr(value.getstate()))]
         if kind in (io.StringIO, io.BytesIO):
             return [value.closed or sys.intern(repr(value.getvalue()))]
         contents = list(_variables(value).values())

@@ -26,7 +26,7 @@ from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
 from tercet.sim.search.summary import Summary
-from tercet.sim.search.variables import Variables
+from tercet.sim.search.variables import Variables, variable_checksums
 
 from tests.support.sim.search.searches import replace_atomically
 
@@ -59,11 +59,12 @@ TESTS = """
 import os, signal, sys, time
 from pathlib import Path
 import pytest, tercet, trio
-from hypothesis import settings
+from hypothesis import given, settings, strategies
 from tercet.sim.engine.escape_guard import harness
 
-IS_WORKER = any("fork-server" in argument for argument in sys.argv)
+is_worker = lambda: any("fork-server" in argument for argument in sys.orig_argv)
 SEEN = []
+LIMITS = {"seed": 9}
 with_seeds = tercet.simulate(faults="none", seeds=[1, 2, 3, 4])
 
 async def write(world):
@@ -95,6 +96,7 @@ async def test_serial_variable(world):
 
 def test_serial_variable_is_complete():
     assert SEEN == [2, 3, 4]
+    SEEN.clear()
 
 @pytest.fixture
 def port(): ...
@@ -104,15 +106,45 @@ async def test_serial_fixture(world, port): ...
 
 @with_seeds
 async def test_serial_baseline(world):
-    await trio.sleep(IS_WORKER)
+    await trio.sleep(is_worker())
 
 @with_seeds
 async def test_serial_error(world):
-    assert not (IS_WORKER and world._sim.seed == 2)
+    assert not (is_worker() and world._sim.seed == 2)
+
+def test_differing_earlier_test():
+    LIMITS["seed"] = 3
+
+@with_seeds
+async def test_differing_variable(world):
+    if world._sim.seed == LIMITS["seed"]:
+        pytest.xfail()  # a failure would take longer
+
+@with_seeds
+@pytest.mark.parametrize("seeds", [[9 if is_worker() else 3]])
+async def test_differing_parameter(world, seeds):
+    if world._sim.seed in seeds:
+        pytest.xfail()
+
+@settings(database=None)
+@with_seeds
+async def test_command(world):
+    world.host("a", "python -c 'print(6 * 7)'")
+    await trio.sleep(1)
+    seed = world._sim.seed
+    assert seed != 3
+
+@settings(max_examples=2, database=None)
+@given(number=strategies.integers())
+@with_seeds
+async def test_given(world, number): ...
+
+@tercet.simulate(servers={"db": "redis"}, faults="none", seeds=2)
+async def test_servers(world): ...
 
 @with_seeds
 async def test_blocked(world):
-    if IS_WORKER and world._sim.seed in (1, 3):
+    if is_worker() and world._sim.seed in (1, 3):
         with harness():
             with open("ready", "w") as pipe:
                 print(os.getpid(), os.getppid(), file=pipe)
@@ -182,6 +214,36 @@ def test_option_overrides_a_fixture_but_no_debugger_xdist_or_coverage(tmp_path: 
     assert bool(session.phases) == (not options)
 
 
+@pytest.mark.costly
+def test_worker_with_other_values_hides_no_failure(tmp_path: Path) -> None:
+    output = run_session(tmp_path, "-k", "test_differing").output
+    assert "1 passed" in output
+    assert "2 xfailed" in output
+    for name in ("test_a.LIMITS", "the parameter seeds"):
+        assert f"on one core: {name} has another value" in output
+
+
+@pytest.mark.costly
+def test_workers_run_commands_like_the_fork_server(tmp_path: Path) -> None:
+    serial = run_session(tmp_path, "-k", "test_command", "--tercet-jobs=1")
+    parallel = run_session(tmp_path, "-k", "test_command", "--tercet-jobs=3")
+    assert "searching" in parallel.phases
+    assert "one core" not in parallel.output
+    assert parallel.runs == serial.runs
+    assert "--tercet-replay '3'" in parallel.output
+    assert re.findall("(?m)^E .*", parallel.output) == re.findall("(?m)^E .*", serial.output)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    "name", ["test_given", pytest.param("test_servers", marks=pytest.mark.needs("redis-server", "cc"))]
+)
+def test_option_does_not_override_given_or_servers(tmp_path: Path, name: str) -> None:
+    session = run_session(tmp_path, "-k", name, "--tercet-jobs=2")
+    assert "1 passed" in session.output
+    assert not session.phases
+
+
 def is_running(pid: int) -> bool:
     try:
         return bool(Path(f"/proc/{pid}/cmdline").read_bytes())  # that of a zombie is empty
@@ -231,7 +293,9 @@ def test_search_predicts_most_of_its_plans(derandomize: bool) -> None:
 
 
 VARIABLES = """
+import random
 number = 0
+ids, names, generator = iter(range(9)), (str(i) for i in range(9)), random.Random(1)
 nested = defaultdict(list, a=[])
 queue, mock, counter = Queue(), Mock(), count()
 class Stats:
@@ -245,7 +309,7 @@ record = (lambda seen: lambda: seen.add(1))(set())
 @pytest.mark.parametrize(
     "change",
     ["number += 1", "nested['a'].append(1)", "queue.put(1)", "mock.send()", "next(counter)",
-     "Stats.total += 1", "stats.value = 1", "record()"],
+     "Stats.total += 1", "stats.value = 1", "record()", "next(ids)", "next(names)", "generator.random()"],
 )  # fmt: skip
 def test_change_of_a_variable_is_detected(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module = ModuleType("application")
@@ -258,3 +322,15 @@ def test_change_of_a_variable_is_detected(change: str, monkeypatch: pytest.Monke
         assert variables.find_change() is None
         exec(change, names)
         assert "application" in str(variables.find_change())
+
+
+def test_checksums_depend_on_values_but_not_on_addresses_or_the_order_of_a_set() -> None:
+    cycle: list[object] = []
+    cycle += [cycle] * 50
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "modules", {})
+        first, same, other = (
+            variable_checksums({"value": [object(), cycle, {"key": set(numbers)}]})
+            for numbers in ([0, 8], [8, 0], [0, 9])
+        )
+    assert first == same != other
