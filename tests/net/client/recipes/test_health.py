@@ -192,3 +192,10 @@ def test_tcp_check_connects_and_disconnects() -> None:
     service = Service([])
     assert (service.problem("tcp://node:81"), service.requests) == ("", [(81, "")])
     assert Service().problem("tcp://node:83")
+
+
+def test_check_fails_after_its_timeout_or_too_many_redirects() -> None:
+    assert Service([b"HTTP/1.0 ", b"200 OK\r\n\r\n"]).problem(timeout=0.04)
+    for extra in (0, 1):
+        redirects = [response(302, "Location: /")] * (health.REDIRECTS_MAX + extra)
+        assert bool(Service(*redirects, response(200)).problem(timeout=0.8)) == bool(extra)

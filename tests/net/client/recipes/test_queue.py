@@ -29,6 +29,7 @@ async def test_job_is_claimed_and_removed_once_although_responses_are_lost(env: 
     async with queue.take() as job:
         assert job.value == "job"
     assert env.client.calls.count("LeaseGrant") == 1
+    assert env.client.calls.count("Txn") == 5  # two for the put, a read, the claim and the removal
     assert not await env.other.range(prefix="q/")
 
 

@@ -422,3 +422,15 @@ async def test_node_collects_changes_for_longer_with_more_nodes(
     await env.other.delete(PREFIX + "owners/a")
     await settle()
     assert x.keys == ""  # a loss does not wait
+
+
+@recipe_test
+async def test_node_that_leaves_during_a_write_deletes_its_listing_first(env: RecipeEnv) -> None:
+    x = await join(env)
+    await join(env, "y")
+    with env.client.delaying("Txn response"):
+        x.participant.decline("b", "OSError")
+        await trio.sleep(0.5)
+        await x.block.leave()
+    await settle()
+    assert (await placement(env)).moves == {"a": ("x", "left")}
