@@ -19,7 +19,7 @@ WORKERS ?= 4
 TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
-FAST_TESTS := tests/core tests/net/node tests/net/storage
+FAST_TESTS := tests/core tests/net/node tests/net/storage tests/net/sweeps/test_wal_sweeps.py
 # The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
