@@ -44,7 +44,7 @@ def test_strategies_example_of_the_guide_passes(examples: int) -> None:
     )
     assert block in (ROOT / "README.md").read_text()
     names: dict[str, object] = {}
-    exec(block, names)
+    exec(re.sub(r"@settings.*\n", "", block), names)  # a test can have only one such decorator
     settings(DEFAULTS, max_examples=examples, derandomize=True, deadline=1)(names["test_linearizable"])()
 
 
