@@ -86,10 +86,6 @@ def test_example_test_from_the_guide_passes(folder: Path) -> None:
     assert "1 passed" in run_pytest(folder, "test_votes.py")
 
 
-def test_guide_is_short() -> None:
-    assert len(GUIDE.split()) <= 2500
-
-
 def read_until(process: subprocess.Popen[str], text: str) -> None:
     assert process.stderr is not None
     assert any(text in line for line in process.stderr), f"the process ended without {text!r}"

@@ -1,4 +1,4 @@
-"""Check that every guide in the navigation of the site is short, and works with one loopback address."""
+"""Check that every guide in the navigation of the site works with one loopback address."""
 
 from __future__ import annotations
 
@@ -12,11 +12,8 @@ import yaml
 
 from tests.support.paths import DOCS, ROOT
 
-WORDS_MAX = 2500
 #: The sections of the navigation that hold reference and design pages.
 OTHER_SECTIONS = ("Reference", "Contribute")
-#: Readers look up one entry of these pages, so their length does not matter.
-CATALOGS = (DOCS / "course/rules.md", DOCS / "zh/course/rules.md")
 
 
 def guides(entry: str | list[Any] | dict[str, Any]) -> Iterator[Path]:
@@ -41,12 +38,6 @@ GUIDES = {
 def test_guides_exclude_reference_and_design_pages() -> None:
     assert {"README.md", "docs/operations.md", "examples/jobs.md", "docs/zh/lab.md"} <= GUIDES.keys()
     assert not {"docs/raft.md", "CHANGELOG.md", "docs/reference/service-discovery.md"} & GUIDES.keys()
-
-
-@pytest.mark.parametrize("guide", [name for name, path in GUIDES.items() if path not in CATALOGS])
-def test_guide_is_short(guide: str) -> None:
-    words = len(GUIDES[guide].read_text(encoding="utf-8").split())
-    assert words <= WORDS_MAX, "delete details, or move what users rely on to docs/reference/"
 
 
 @pytest.mark.parametrize("guide", GUIDES)

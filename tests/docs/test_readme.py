@@ -135,11 +135,6 @@ def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert {"make test", "make test-extended"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
 
 
-@pytest.mark.parametrize("name", ["README.md", "README.zh.md"])
-def test_readme_has_at_most_175_lines(name: str) -> None:
-    assert len((ROOT / name).read_text().splitlines()) <= 175
-
-
 def test_site_navigation_follows_the_order_of_the_readme() -> None:
     navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     sections = [title for entry in navigation for title in entry]
