@@ -24,7 +24,7 @@ _ERROR_CLASSES_OF_COMMANDS: Final[WeakSet[type]] = WeakSet()
 
 
 def record_error_class(error_class: type[Rejected], /, **options: Any) -> None:
-    """Stand in for ``Rejected.__init_subclass__``, and record which process defines the class."""
+    """Record which process defines a subclass of ``Rejected``. Python calls this for each new one."""
     super(Rejected, error_class).__init_subclass__(**options)
     if not is_guarded_thread():
         return
