@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from tercet.core.incarnation import Incarnation
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Message, Receive
 from tercet.net.background.lease_expiry import LeaseExpirer
@@ -162,6 +163,8 @@ class Checkers:
         self._latest: dict[tuple[int, int], tuple[SimMember, _History]] = {}
         # The hosts and IDs of the members whose data has had a forced recovery since their last start.
         self._forced: dict[tuple[str, int], bool] = {}
+        # The incarnations that those recoveries have created. Data may move to another host before it starts.
+        self._unstarted_incarnations: set[int] = set()
         self._rejections = RejectionChecker(cluster.sim)
         self._lease_holders = LeaseHolderChecker(cluster.sim)
         self._shared_limits = SharedLimitsChecker(cluster.sim)
@@ -173,12 +176,18 @@ class Checkers:
     def observing(self) -> Iterator[None]:
         """Observe all clients and members. The run must be inside this context manager."""
         recover = Survey.recover
+        recovered = Incarnation.recovered
 
         async def observed_recover(survey: Survey, world: World) -> None:
             self._forced[world.name, survey.newest.report.member_id] = True
             await recover(survey, world)
 
+        def observed_recovered(previous: Incarnation, new_id: int, now: float) -> Incarnation:
+            self._unstarted_incarnations.add(new_id)
+            return recovered(previous, new_id, now)
+
         with (
+            patch.object(Incarnation, "recovered", observed_recovered),
             patch.object(Survey, "recover", observed_recover),
             self._rejections.observing(),
             self._lease_holders.observing(),
@@ -189,7 +198,9 @@ class Checkers:
 
     def _history_for(self, member: SimMember) -> _History | None:
         """Return the history that a starting member continues, or None if it begins one."""
-        if self._forced.pop((member.host.name, member.member_id), False):
+        was_forced_here = self._forced.pop((member.host.name, member.member_id), False)
+        if was_forced_here or member.incarnation_id in self._unstarted_incarnations:
+            self._unstarted_incarnations.discard(member.incarnation_id)
             return None
         histories = [history for history in self._histories if history.cluster_id == member.cluster_id]
         for history in reversed(histories):

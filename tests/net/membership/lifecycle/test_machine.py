@@ -495,6 +495,18 @@ def test_clone_of_the_last_voter_does_not_get_the_vote_of_a_leaving_member() -> 
 
 
 @pytest.mark.costly
+def test_forced_recovery_of_a_moved_copy_starts_its_own_history() -> None:
+    machine = LifecycleMachine()
+    machine.found(size=3, world_seed=443, has_service_manager=True, pause=0.01, fault=None)
+    machine.force_recovery(index=-1, moves=True, others="running", pause=0.3)
+    machine.force_recovery(index=-1, moves=True, others="running", pause=1)
+    machine.force_recovery(index=-1, moves=True, others="emptied", pause=3)
+    machine.force_recovery(index=3, moves=True, others="stopped", pause=7)
+    machine.force_recovery(index=-1, moves=True, others="stopped", pause=7)
+    machine.teardown()
+
+
+@pytest.mark.costly
 def test_replacement_does_not_wait_for_a_node_that_the_list_of_the_lost_member_blocks() -> None:
     machine = LifecycleMachine()
     machine.found(world_seed=371, size=3, has_service_manager=False, fault=None, pause=2)
