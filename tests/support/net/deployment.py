@@ -264,7 +264,7 @@ class Deployment:
     async def _serve(self, node: Node) -> None:
         node.started_at = self.world.now
         port = "" if self.has_client_ports else ":2380"
-        peers = {name: host + self.domain + port for name, host in node.peers.items()}
+        peers = node.peers and {name: host + self.domain + port for name, host in node.peers.items()}
         try:
             async with tercet.member(node.name, peers=peers, **self._flags | node.flags) as node.db:
                 db = node.db
