@@ -75,7 +75,13 @@ def required_runs(baseline: SimulationResult, kind: str) -> list[tuple[str, int]
     attempts = reversed(pool.at_requests)  # of attempts with equal faults, the first one runs
     texts = {item.faults: request.text for item in attempts if (request := item.points[0].request)}
     search = PointSearch(
-        lambda plan, _: replace(baseline, plan=plan), baseline, pool, lengths, Shard(), coverage
+        lambda plan, _: replace(baseline, plan=plan),
+        baseline,
+        pool,
+        lengths,
+        Shard(),
+        coverage,
+        expect=lambda plans: None,
     )
     search.may_exceed_budget = True
     budget = SearchBudget(runs=1)
