@@ -170,6 +170,12 @@ def test_backup_service_leaves_the_member_its_space_and_keeps_the_newest_snapsho
     check(cluster.endpoints, disk_mib=238, is_saved=False, kept_hours=[0, 1, 2, 3])
     check(cluster.endpoints, disk_mib=16, is_saved=False, kept_hours=[3])
 
+    with disk_with_snapshots(tmp_path, 16) as disk:
+        for path in list(disk.glob("2020*")):  # as after the clock was set back
+            path.rename(disk / path.name.replace("2020", "2999"))
+        assert not run_backup(cluster.endpoints, disk)
+        assert [path.name for path in disk.glob("*Z.db")] == ["29990101T030000Z.db"]
+
 
 @pytest.mark.parametrize("name", FILES)
 def test_readme_describes_every_file(name: str) -> None:
