@@ -60,14 +60,6 @@ def test_client_guide_snippets_run() -> None:
 
 
 @pytest.mark.costly
-def test_spread_guide_snippets_run() -> None:
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE.with_name("spread.md").read_text(), re.DOTALL)
-    assert len(blocks) >= 3
-    for block in blocks:
-        run_snippet("spread.md", block)
-
-
-@pytest.mark.costly
 def test_sync_client_guide_snippets_run() -> None:
     blocks = re.findall(r"```python\n(.*?)```", GUIDE.with_name("sync-client.md").read_text(), re.DOTALL)
     assert len(blocks) >= 5

@@ -1,12 +1,14 @@
-"""Run the recipes of docs/spread.md as they are written, and without the lines on which they depend."""
+"""Run the examples about spread, commands and leases as written, and without the lines that they need."""
 
 from __future__ import annotations
 
 import os
 import re
 import signal
+import sqlite3
+import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from types import ModuleType
 
 import pytest
@@ -19,7 +21,9 @@ from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.costly
 
-BLOCKS: list[str] = re.findall(r"```python\n(.*?)```", (DOCS / "spread.md").read_text(), re.DOTALL)
+PAGES = ("spread.md", "reference/spread.md", "concepts/commands.md", "concepts/leases.md")
+TEXT = "\n".join((DOCS / page).read_text() for page in PAGES)
+BLOCKS: list[str] = re.findall(r"```(?:python|sql)\n(.*?)```", TEXT, re.DOTALL)
 ENDPOINT = "n1:2379"
 simulate_once = tercet.simulate(faults="none", seeds=0)
 
@@ -30,7 +34,7 @@ def few_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def source_with(text: str) -> str:
-    """Return the guide's code blocks that contain ``text``."""
+    """Return the pages' code blocks that contain ``text``."""
     return "\n".join(block for block in BLOCKS if text in block)
 
 
@@ -38,7 +42,7 @@ def load(source: str, **functions: object) -> ModuleType:
     """Execute a recipe, with the ``functions`` that the guide leaves to the reader."""
     recipe = ModuleType(__name__)
     vars(recipe).update(functions, tercet=tercet, trio=trio)
-    exec(compile(source, "spread.md", "exec", dont_inherit=True), vars(recipe))
+    exec(compile(source, "example", "exec", dont_inherit=True), vars(recipe))
     return recipe
 
 
@@ -186,3 +190,108 @@ async def test_run_that_its_process_survives_does_not_count(world: tercet.Simula
                 await recipe.serve(db)
         assert runs >= 5
         assert await db.call(recipe.Pictures.list_set_aside) == []
+
+
+@simulate_once
+async def test_order_is_retried_until_it_is_shipped(world: tercet.SimulatedWorld) -> None:
+    attempts: list[int] = []
+
+    async def send_parcel(number: int) -> None:
+        attempts.append(number)
+        if len(attempts) == 1:
+            raise ConnectionError
+
+    recipe = load(source_with("Shop"), send_parcel=send_parcel)
+    async with cluster(world, recipe.Shop) as db:
+        await db.call(recipe.Shop.order, 1, "tea")
+        with trio.move_on_after(5):
+            await recipe.serve(db)
+    assert attempts == [1, 1]
+
+
+@simulate_once
+async def test_thread_of_a_task_ends_with_the_block(world: tercet.SimulatedWorld) -> None:
+    recipe = load(source_with("def upload"))
+    async with cluster(world) as db:
+        with trio.fail_after(3):
+            async with db.spread("uploads", ["photos"], recipe.upload_in_thread):
+                await trio.sleep(1)
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+@simulate_once
+async def test_second_click_buys_nothing_only_with_the_key(
+    world: tercet.SimulatedWorld, has_key: bool
+) -> None:
+    source = source_with("Theater")
+    if not has_key:
+        source = source.replace(", idempotency_key=order_id", "")
+    recipe = load(source)
+    async with cluster(world, recipe.Theater) as db:
+        assert await recipe.purchase(db, "ann", "order-1") == "ticket 1"
+        assert await recipe.purchase(db, "ann", "order-1") == ("ticket 1" if has_key else "ticket 2")
+        with world.pause("n1"):
+            assert await recipe.purchase(db, "bob", "order-2") == "not confirmed yet, please retry"
+
+
+@pytest.mark.parametrize("is_fenced", [True, False])
+@simulate_once
+async def test_late_write_is_rejected_only_with_held(world: tercet.SimulatedWorld, is_fenced: bool) -> None:
+    async def download() -> str:
+        if started.is_set():
+            return "new"
+        started.set()
+        await trio.sleep(0.5)
+        return "old"
+
+    async def first_holder() -> None:
+        async with tercet.connect(ENDPOINT, timeout=60) as db:
+            with pytest.raises(tercet.LeaseLost):
+                await recipe.update_prices(db)
+            cancelled.set()
+            await trio.sleep_forever()
+
+    started = trio.Event()
+    cancelled = trio.Event()
+    source = source_with("def update_prices")
+    if not is_fenced:
+        source = source.replace(", held=held", "")
+    recipe = load(source, download=download)
+    async with cluster(world) as db:
+        world.host("first", first_holder)
+        await started.wait()
+        with world.cut("first", "n1"):
+            await recipe.update_prices(db)
+            assert cancelled.is_set()
+        await trio.sleep(10)
+        assert await db.get("prices") == ("new" if is_fenced else "old")
+
+
+@simulate_once
+async def test_thread_keeps_the_lock_and_stops_after_its_loss(world: tercet.SimulatedWorld) -> None:
+    resized: list[int] = []
+
+    def resize(picture: int) -> None:
+        time.sleep(1)
+        resized.append(picture)
+
+    async def delete_lock_later() -> None:
+        await trio.sleep(7.5)
+        await db.delete(prefix="thumbnails/")
+
+    recipe = load(source_with("def resize_all"), resize=resize)
+    async with cluster(world) as db, trio.open_nursery() as nursery:
+        await db.get("ready")
+        nursery.start_soon(delete_lock_later)
+        with pytest.raises(tercet.LeaseLost):
+            await recipe.update_thumbnails(db, range(20))
+    assert resized == list(range(8))
+
+
+def test_sql_update_rejects_only_a_lower_token() -> None:
+    update = source_with("UPDATE prices")
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE prices AS SELECT 'tea' AS item, 0 AS cents, 0 AS token")
+        for token, changed_rows in [(9, 1), (12, 1), (12, 1), (9, 0)]:
+            cursor = database.execute(update, {"item": "tea", "cents": 150, "token": token})
+            assert cursor.rowcount == changed_rows
