@@ -60,7 +60,7 @@ from .workloads.user import load_workload
 _DIRECTORY = click.Path(path_type=Path)
 _TRUST = click.option(
     "--trust", "trusted", multiple=True, metavar="VALUE",
-    help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
+    help="Allow this program, Python file or endpoint of the plan; repeatable. Code runs as your user.",
 )  # fmt: skip
 _JOBS = click.option(
     "--jobs", type=click.IntRange(1, 256),
@@ -180,7 +180,7 @@ def _parse_cluster_sizes(text: str) -> list[int]:
 @campaign.command("run", short_help="Run and check seeds, and shrink a failure.")
 @click.option("--seeds", metavar="N..M", help="Inclusive range. Default: 100 seeds from a random start.")
 @click.option("--nodes", default="", metavar="N,...",
-              help="Cluster sizes, used equally often. Default: 1, 2, 3 and 5; for real processes and "
+              help="Numbers of members, used equally often. Default: 1, 2, 3 and 5; for real processes and "
               "workload files, 3 and 5.")  # fmt: skip
 @click.option("--seconds", type=click.FloatRange(min=0.1),
               help="Duration of faults: virtual time, or wall time for real processes. Default: as long as "
@@ -195,7 +195,7 @@ def _parse_cluster_sizes(text: str) -> list[int]:
 @click.option("--mutation", default="", metavar="NAME", callback=list_mutations_callback,
               help="Plant a known bug, e.g. ack-before-fsync; '?' lists them.")  # fmt: skip
 @click.option("--against", metavar="COMMAND", default="",
-              help="Test real processes: etcd, or any command that accepts etcd's flags.")  # fmt: skip
+              help="Test real processes: etcd, or any program that accepts etcd's flags.")  # fmt: skip
 @click.option("--endpoints", metavar="HOST:PORT,...", default="",
               help="Test an existing cluster. Its existing keys are not modified. The TLS and login options "
               "below are those of tercetctl.")  # fmt: skip
@@ -403,7 +403,7 @@ def replay(
 ) -> None:
     """Replay a stored run (its directory or a plan.json) and compare the digest with the original.
 
-    Real processes get the same faults, but their runs are not deterministic. A plan that names a command,
+    Real processes get the same faults, but their runs are not deterministic. A plan that names a program,
     a Python file or endpoints needs --trust for each of them. A stored run has no credentials, so repeat the
     TLS and login options for its endpoints.
     """

@@ -101,7 +101,7 @@ def assess(
             groups += "; the peers that their logs name"
         summary = (
             f"Split: the members belong to several incarnations of the cluster ({groups}). "
-            "Decide which history to keep, and stop the other members."
+            "Decide which incarnation to keep, and stop the other members."
         )
         return Health(State.SPLIT, -1, summary, 0, dict.fromkeys(voters, "is in a split cluster"))
     assessment = _Assessment(names, voters, reports, stopped, advice)

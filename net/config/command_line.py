@@ -223,7 +223,7 @@ Usage:
   tercet [flags]              run one member; accepts etcd's flags
   tercet --config-file FILE   run one member from a YAML file; ignores other flags and variables
 
-'tercet --help-flags' lists the flags, and 'tercet --help' the commands.
+'tercet --help-flags' lists the flags, and 'tercet --help' the tools.
 """
 
 

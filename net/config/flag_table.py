@@ -183,7 +183,7 @@ _CLUSTERING = (
         "0",
         "Clustering",
         _USED,
-        "History that auto-compaction retains (hours, a duration or revisions); 0 disables it.",
+        "How much auto-compaction retains (hours, a duration or revisions); 0 disables it.",
     ),
     Flag(
         "auto-compaction-mode",

@@ -25,7 +25,7 @@ groups:
           summary: "{{ $labels.instance }} is in contact with another incarnation of its cluster."
           description: >-
             Both may accept writes, and each may have some that the other lacks. The member's log names the peers.
-            Decide which history to keep, stop the members of the other one, and move their data aside.
+            Decide which incarnation to keep, stop the members of the other one, and move their data aside.
 
       - alert: TercetNoLeader
         expr: etcd_server_has_leader{job="tercet"} == 0

@@ -105,7 +105,7 @@ def show_command(names: tuple[str, ...], language: str | None) -> None:
 @lesson.command("check", short_help="Validate a lesson file.")
 @click.argument("names", nargs=-1, required=True, metavar="LESSON...")
 def check_command(names: tuple[str, ...]) -> None:
-    """Run lessons without displaying them. Every command must succeed and every expectation must hold."""
+    """Run lessons without displaying them. Every stage must succeed and every expectation must hold."""
     for selected in _select_lessons(names):
         played = _run_lesson(selected)
         try:

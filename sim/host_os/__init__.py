@@ -16,7 +16,7 @@ members do not use this package: they reach their host through ``World``.
 
 ``docs/reference/glossary.md`` defines command, origin, preemption, site, stand-in and turn. Further terms:
 
-- A *program* is a function or a command that a host runs: a first process, and its descendants.
+- A program, which starts from a function or a command line, is a first process and its descendants.
 - The *original* is the real function or class that a stand-in replaces.
 - A *real* file is one of the machine on which the test runs. A real node shows such a file.
 - A change is *durable* once it would survive a power cut.
