@@ -14,7 +14,7 @@ validation:
 theme:
   name: material
   font: false  # the site loads nothing from other hosts
-  features: [navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
@@ -45,23 +45,38 @@ plugins:
             show_source: false
 
 nav:
-  - Overview: index.md
-  - Install: install.md
-  - Guarantees and limits: guarantees.md
-  - Build a replicated service:
-      - Build and test a replicated service: tutorial.md
-      - An uptime monitor that runs its own cluster: examples/monitor.md
+  - Home:
+      - Overview: index.md
+      - Install: install.md
+      - Guarantees and limits: guarantees.md
+      - Changelog: CHANGELOG.md
+  - Tutorial:
+      - tutorial/1-one-member.md
+      - tutorial/2-three-members.md
+      - tutorial/3-simulated-test.md
+      - tutorial/4-spread.md
+      - tutorial/5-held.md
+      - tutorial/6-http.md
+      - tutorial/7-second-release.md
+  - Concepts:
+      - concepts/commands.md
+      - concepts/leases.md
+      - concepts/identity.md
+      - concepts/simulation.md
+      - Structured concurrency: structured-concurrency.md
+  - Build a service:
       - Replicated state machines: state-machines.md
       - Embed a member: embed.md
       - Spread work: spread.md
       - Retries, errors and events: state-machine-features.md
       - Recipes for a service: state-machine-recipes.md
       - Inspection, maintenance, metrics and backups: state-machine-operations.md
-      - A booking service, from test to restore: examples/booking.md
       - Python client: client.md
       - Synchronous client: sync-client.md
       - Examples:
           - Overview: examples/README.md
+          - An uptime monitor that runs its own cluster: examples/monitor.md
+          - A booking service, from test to restore: examples/booking.md
           - Exclusive backup: examples/backup.md
           - Job queue: examples/jobs.md
           - Service registry: examples/services.md
@@ -71,11 +86,18 @@ nav:
           - Flask application: examples/webapp.md
           - Job scheduler as a state machine: examples/cron.md
           - Bank transfers: examples/bank.md
-      - Reference:
-          - Python API: reference/api.md
-          - Guarantees of the client: reference/client.md
-          - Rules for state machines: reference/state-machines.md
-          - Rules for spread work: reference/spread.md
+  - Testing:
+      - Choose a way to test: ways-to-test.md
+      - Test your code in the simulator: testing.md
+      - Control the search: search.md
+      - Check linearizability with Hypothesis: linearizability.md
+      - Test other applications:
+          - Test your web application: web-application.md
+          - Find a bug in your own system: find-a-bug.md
+      - Run fault campaigns:
+          - Run fault-injection campaigns: campaigns.md
+          - Check recorded histories: histories.md
+          - What the tests find and miss: found.md
   - Run a real cluster:
       - Deploy on three hosts: deploy.md
       - Deploy with systemd or containers: packaging/README.md
@@ -90,22 +112,9 @@ nav:
       - Back up, restore and migrate: snapshots.md
       - Web console: console.md
       - Performance: performance.md
-      - Reference:
-          - Command line: reference/cli.md
-          - Members: reference/members.md
-          - Health, logs and metrics: reference/monitoring.md
-          - Peers: reference/peers.md
-          - Differences from etcd: reference/etcd-differences.md
-          - Supported platforms: reference/platforms.md
-          - Limits: reference/limits.md
-          - Security: SECURITY.md
-          - Changelog: CHANGELOG.md
-  - Run fault campaigns:
-      - Run fault-injection campaigns: campaigns.md
-      - Check recorded histories: histories.md
-      - What the tests find and miss: found.md
-      - Reference:
-          - Faults and workloads: faults.md
+      - Frozen features:
+          - v2 API: v2-api.md
+          - Balance a service with HAProxy: discovery-tutorial.md
   - Teach Raft:
       - Raft course: course/index.md
       - Lessons: lessons.html
@@ -137,28 +146,42 @@ nav:
           - zh/course/8-membership.md
           - 教师指南: zh/teaching.md
           - 课程格式: zh/reference/lessons.md
-  - Test other applications:
-      - Choose a way to test: ways-to-test.md
-      - Test your web application: web-application.md
-      - Find a bug in your own system: find-a-bug.md
-      - Test your code in the simulator: testing.md
-      - Control the search: search.md
-      - Check linearizability: linearizability.md
-      - Reference:
+  - Reference:
+      - Python API:
+          - reference/api/index.md
+          - reference/api/members.md
+          - reference/api/client.md
+          - reference/api/recipes.md
+          - reference/api/state-machines.md
+          - reference/api/errors.md
+          - reference/api/testing.md
+          - reference/api/strategies.md
+      - Services:
+          - Embedded members: reference/embedded-members.md
+          - Rules for state machines: reference/state-machines.md
+          - Rules for spread work: reference/spread.md
+          - Guarantees of the client: reference/client.md
+      - Tests:
           - Simulated tests: reference/simulated-tests.md
           - Simulated hosts: reference/simulated-hosts.md
           - Simulated servers: reference/simulated-servers.md
-  - Frozen features:
-      - v2 API: v2-api.md
-      - Balance a service with HAProxy: discovery-tutorial.md
-      - Service discovery: reference/service-discovery.md
+          - Faults and workloads: faults.md
+      - Clusters:
+          - Command line: reference/cli.md
+          - Members: reference/members.md
+          - Health, logs and metrics: reference/monitoring.md
+          - Peers: reference/peers.md
+          - Differences from etcd: reference/etcd-differences.md
+          - Supported platforms: reference/platforms.md
+          - Limits: reference/limits.md
+          - Security: SECURITY.md
+          - Service discovery: reference/service-discovery.md
+      - Terms:
+          - Glossary: reference/glossary.md
+          - Names in Raft, etcd and Tercet: reference/names.md
   - Contribute:
       - Contributing: CONTRIBUTING.md
       - Architecture: architecture.md
       - Raft: raft.md
-      - Structured concurrency: structured-concurrency.md
       - Storage: storage.md
-      - Reference:
-          - WAL format: log-format.md
-          - Names in Raft, etcd and Tercet: reference/names.md
-          - Glossary: reference/glossary.md
+      - WAL format: log-format.md
