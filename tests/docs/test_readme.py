@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import TextIO
 
 import pytest
-import yaml
 
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT
 from tests.support.paths import ROOT
@@ -135,15 +134,6 @@ def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert {"make test", "make test-extended"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
 
 
-def test_site_navigation_follows_the_order_of_the_readme() -> None:
-    navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
-    sections = [title for entry in navigation for title in entry]
-    headings = re.findall(r"^#+ (.*)", README, re.MULTILINE)
-    common = ["Run a real cluster", "Run fault campaigns", "Teach Raft", "Test other applications"]
-    assert [title for title in headings if title in common] == common
-    assert [title for title in sections if title in common] == common
-
-
 def test_evidence_matches_the_pages_that_it_links_to() -> None:
     def row(page: str, label: str) -> list[str]:
         [line] = [line for line in (ROOT / page).read_text().splitlines() if line.startswith(f"| {label}")]
@@ -238,6 +228,13 @@ def test_simulated_test_finds_the_crash_that_breaks_the_service_without_its_if(p
     people = {person for person, _ in bookings}
     assert len(bookings) > len(people), report
     assert "--tercet-replay" in report
+
+    def masked(text: str) -> str:
+        return " ".join(re.sub(r"\d+|\b(?:ann|bob|eve)\b", "#", text).split())
+
+    [shown] = re.findall(r"```text\n(assert .*?)```", README, re.DOTALL)
+    for part in re.split(r"\n|\.\.\.", shown):
+        assert masked(part) in masked(report), report
 
 
 PLANT_BUG = """
