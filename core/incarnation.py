@@ -1,6 +1,6 @@
-"""An incarnation identifies one history of a cluster.
+"""An incarnation distinguishes clusters that have the same IDs, but different logs.
 
-Cluster and member IDs are hashes of the flags, as in etcd, so two histories can have the same ones. A
+Cluster and member IDs are hashes of the flags, as in etcd, so two clusters can have the same ones. A
 bootstrap, a restore and a forced recovery therefore each start an incarnation with a random ID.
 ``core.incarnation_rule`` describes how members agree on it.
 """
@@ -17,7 +17,7 @@ ANCESTORS_MAX: Final = 16
 
 
 class Incarnation(msgspec.Struct, frozen=True, array_like=True):
-    """One history. Before the first leader has started it, only ``origin`` is set."""
+    """One incarnation. Before the first leader has started it, only ``origin`` is set."""
 
     id: int = 0  # random, 63 bits; 0: not started yet
     index: int = 0  # of the entry that started it
@@ -70,7 +70,7 @@ NO_CLAIM: Final = Claim()
 
 
 class Relation(StrEnum):
-    """What another history is to one's own."""
+    """What another incarnation is to one's own."""
 
     SAME = "same"
     UNDECIDED = "undecided"  # one of them has no committed incarnation, and may just be lagging
@@ -80,7 +80,7 @@ class Relation(StrEnum):
 
     @property
     def is_conflict(self) -> bool:
-        """Whether the two histories are known to differ."""
+        """Whether the two incarnations are known to differ."""
         return self not in (Relation.SAME, Relation.UNDECIDED)
 
 

@@ -4,7 +4,7 @@ The first entry that proposes an incarnation starts it. A leader appends nothing
 entry, so logs of one origin that have no incarnation also have the same state. The entry is usually a
 member's announcement of its name, so that the log is no longer than etcd's.
 
-Raft identifies an entry by its index and term, which are unique only within one history. Members therefore
+Raft identifies an entry by its index and term, which are unique only within one incarnation. So members
 send each other their ``Claim``. If two claims conflict, the members do not connect. If they only differ,
 one member may just be lagging, and ``accepts`` decides for each message.
 """
@@ -87,9 +87,9 @@ def _is_losing_candidate(log: Log, message: types.Message) -> bool:
 
 
 def matches_falsely(own: Claim, log: Log, sender: Claim, message: types.Message) -> bool:
-    """Return whether Raft would take an entry of another history for the one in ``log``.
+    """Return whether Raft would take an entry of another incarnation for the one in ``log``.
 
-    Logs with different incarnations differ from the first entry that starts one. Within one history, Log
+    Logs with different incarnations differ from the first entry that starts one. Within one incarnation, Log
     Matching then rules out equal terms at any later index.
     """
     if own.incarnation.id == sender.incarnation.id:

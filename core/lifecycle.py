@@ -61,7 +61,7 @@ class NodeReport(Struct, frozen=True):
 
     @property
     def position(self) -> tuple[int, int]:
-        """The key by which the logs of one history are ordered from oldest to newest."""
+        """The key by which the logs of one incarnation are ordered from oldest to newest."""
         return self.last_term, self.last_index
 
     def member(self, member_id: int) -> MemberView | None:
@@ -75,7 +75,7 @@ class NodeReport(Struct, frozen=True):
         voter_ids = self.voter_ids()
         return _is_majority(len(voter_ids & {node.member_id for node in nodes}), voter_ids)
 
-    def shares_history(self, other: NodeReport) -> bool:
+    def shares_incarnation(self, other: NodeReport) -> bool:
         """Return whether both nodes are of one cluster, and not known to be of different incarnations."""
         return self.cluster_id == other.cluster_id and not compare(self.claim, other.claim).is_conflict
 
@@ -154,7 +154,7 @@ def decide_empty(own: NodeReport, reports: Reports) -> Decision:
 
     with_leader = [node for node in nodes if node.has_leader]
     for node in with_leader:
-        if not node.shares_history(with_leader[0]):
+        if not node.shares_incarnation(with_leader[0]):
             return Wait(f"{with_leader[0].name} and {node.name} belong to different clusters: stop one")
     if with_leader:
         return RequestChange(own.peers[with_leader[0].name])
@@ -184,12 +184,14 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
         )
     if own.rivals:
         return Wait(
-            f"{own.name} is its cluster's only voter, and has found another history on "
+            f"{own.name} is its cluster's only voter, and has found another incarnation on "
             f"{', '.join(own.rivals)}. Each may have acknowledged writes that the other lacks. To keep "
             "theirs, move this node's data aside and restart it. To keep this one, stop them all, move their "
             "data aside and start them, or drop them from peers"
         )
-    nodes = [node for node in reports.values() if isinstance(node, NodeReport) and node.shares_history(own)]
+    nodes = [
+        node for node in reports.values() if isinstance(node, NodeReport) and node.shares_incarnation(own)
+    ]
     if not checks_address:
         return Restart()
     if any(node.has_removed_sender for node in nodes):
@@ -220,7 +222,7 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
 
 
 def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports) -> str:
-    """Return the next step for a node with a new URL. ``nodes`` are the reports of its history."""
+    """Return the next step for a node with a new URL. ``nodes`` are the reports of its incarnation."""
     with_leader = [node for node in nodes if node.has_leader]
     if with_leader:
         for member in with_leader[0].members:
@@ -277,7 +279,7 @@ def is_copy(own: NodeReport, reports: Reports) -> bool:
 
 
 def find_rivals(own: NodeReport, reports: Reports) -> tuple[str, ...]:
-    """Return the listed nodes beside which a sole voter must not start, because they have another history.
+    """Return the listed nodes beside which a sole voter must not start: those of another incarnation.
 
     A silent node stays a rival. Otherwise a restored backup would win at the others' next outage.
     """
@@ -336,10 +338,10 @@ def address_problems(own: NodeReport, reports: Reports) -> list[str]:
             problems.append(f"another node with the name {name} responds at {url}")
         elif own.cluster_id and not node.cluster_id:
             problems.append(f"{name} has no data: check its volume and its directory")
-        elif own.cluster_id and not node.shares_history(own):
+        elif own.cluster_id and not node.shares_incarnation(own):
             problems.append(
-                f"{name} has another history: move the data of the obsolete one aside, but keep it, because "
-                "it may have acknowledged writes that the other lacks"
+                f"{name} has another incarnation: move the data of the obsolete one aside, but keep it, "
+                "because it may have acknowledged writes that the other lacks"
             )
         elif node.cluster_id and not node.is_running and (own.is_running or not own.cluster_id):
             problems.append(f"{name} has its data, but waits: first see its log")

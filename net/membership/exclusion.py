@@ -74,6 +74,6 @@ def superseded_error(config: MemberConfig) -> MemberRemoved:
     return MemberRemoved(
         f"{config.name} was removed from the cluster: {SUPERSEDED}. Its data may have acknowledged writes "
         f"that the successor lacks. To join as a new member, move {config.data_dir} aside. To keep this "
-        "history instead, stop the successor, move its data aside, and start this member once with "
+        "incarnation instead, stop the successor, move its data aside, and start this member once with "
         f"{Safeguard.STORED_SUCCESSOR.override}"
     )

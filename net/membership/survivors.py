@@ -158,12 +158,12 @@ async def open_survivors(world: World, configs: Sequence[MemberConfig], resource
         raise RecoveryRejected(f"the directories belong to different clusters ({', '.join(clusters)})")
     survey = Survey(survivors, skipped)
     newest = survey.newest
-    # Terms and indexes do not order the logs of different histories.
+    # Terms and indexes do not order the logs of different incarnations.
     for survivor in survivors:
         if compare(newest.report.claim, survivor.report.claim) in (Relation.SUCCESSOR, Relation.FOREIGN):
             raise RecoveryRejected(
                 f"{survivor.data_dir} and {newest.data_dir} belong to different incarnations of the cluster. "
-                "Pass only the directories of the history to keep"
+                "Pass only the directories of the incarnation to keep"
             )
     return survey
 
@@ -304,7 +304,7 @@ class Survey:
         name = self.name_of(newest.report.member_id)
         revision = newest.report.revision
         lines = [f"{name} has the newest data of the survivors: revision {revision}."]
-        compared = [node for node in self._intact_nodes() if node.shares_history(newest.report)]
+        compared = [node for node in self._intact_nodes() if node.shares_incarnation(newest.report)]
         # A sole voter may be the result of an interrupted recovery, which has lost writes.
         if len(newest.report.voter_ids()) > 1 and newest.report.is_quorum(compared):
             lines.append(f"They are a majority of the voters. {LOSES_NO_WRITE}.")

@@ -29,8 +29,8 @@ LEADERLESS_TIMEOUTS: Final = 5
 #: Peer timeouts for which another incarnation counts as running. It allows for dialing other addresses.
 _CONTACT_TIMEOUTS: Final = 15
 _REMEDY: Final = (
-    "each history may have acknowledged writes that the other lacks; decide which to keep, stop the members "
-    "of the other one, move their data directories aside, and add them as new members"
+    "each incarnation may have acknowledged writes that the other lacks; decide which to keep, stop the "
+    "members of the other one, move their data directories aside, and add them as new members"
 )
 
 

@@ -270,7 +270,7 @@ class Node:
 
     @property
     def incarnation(self) -> Incarnation:
-        """The history to which this member belongs. Its ID is 0 until the member knows a committed one."""
+        """This member's incarnation. Its ID is 0 until the member knows a committed one."""
         claim = self.guard.claim
         return claim.incarnation if claim.is_committed else NO_INCARNATION
 

@@ -245,7 +245,7 @@ class Checkers:
                     of_sender is not history
                     and hash(event.message) not in history.recently_sent[event.message.sender]
                 ):
-                    self._stop_checking(history, member, "receives a message from another history")
+                    self._stop_checking(history, member, "receives a message from another incarnation")
             if history.is_checked:
                 history.on_step(name, event, effects, state)
 

@@ -100,7 +100,7 @@ class Compacted(Rejected):
 
 
 class ClusterRestored(Compacted):
-    """The cluster no longer has the history that a watch has seen: it was restored from a backup or replaced.
+    """The cluster is no longer the incarnation that a watch has seen: it was restored or replaced.
 
     Events that the watch delivered may have been undone. Recover as from ``Compacted``: discard what was
     derived from the watch, list the keys, and watch from the listing's revision. ``compact_revision`` is 0.

@@ -90,7 +90,7 @@ class Watch:
         self.next_revision = start_revision  # 0: from now on
         self.reconnects = 0
         self._backoff = Backoff(client.world)
-        # The history that the watch has seen.
+        # The incarnation that the watch has seen.
         self._restores: int | None = None  # those of the client at the first stream
         self._cluster_id = 0  # 0: not known
         self._seen_revision = seen_revision  # the cluster has reached this revision
@@ -135,7 +135,7 @@ class Watch:
 
         Raises:
             ClusterMismatch: The endpoints now belong to another cluster.
-            ClusterRestored: The cluster has another history than the watch has seen; the watch is over.
+            ClusterRestored: The cluster has another incarnation than the watch has seen; the watch is over.
             Compacted: Undelivered revisions were compacted; the watch is over.
             WatchCancelled: The server ended the watch permanently.
             ConnectionLost: The stream ended; only without ``resume``.

@@ -99,7 +99,7 @@ class Inquirer:
             nonlocal is_confirmed
             node = reports[url] = await self.query(url)
             pending.remove(url)
-            if isinstance(node, NodeReport) and node.has_leader and node.shares_history(own):
+            if isinstance(node, NodeReport) and node.has_leader and node.shares_incarnation(own):
                 stored = node.member(own.member_id)
                 if stored is not None and own.url in stored.peer_urls and len(own.voter_ids()) > 1:
                     is_confirmed = True

@@ -113,7 +113,7 @@ class Lifecycle:
         own = self._report()
         reports = await self._inquirer.query_all(own)
         for url, node in reports.items():
-            if not isinstance(node, NodeReport) or not node.shares_history(own):
+            if not isinstance(node, NodeReport) or not node.shares_incarnation(own):
                 continue
             # Raft's connections do not report a removal if this member knows none of the present members.
             if node.has_removed_sender:
@@ -247,7 +247,7 @@ class Lifecycle:
             node = await self._inquirer.query(url)
             if isinstance(node, NodeReport) and node.member_id == member.id and not node.rivals:
                 # After a recovery of a copy, the original has the same ID in another incarnation.
-                if not node.cluster_id or node.shares_history(self._report()):
+                if not node.cluster_id or node.shares_incarnation(self._report()):
                     return False
         return self._peers.silent_seconds(member.id) >= seconds
 

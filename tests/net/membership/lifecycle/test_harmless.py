@@ -1,4 +1,4 @@
-"""The safeguards against a second history do no harm when they meet an ordinary mistake."""
+"""The safeguards against a second incarnation do no harm when they meet an ordinary mistake."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def test_waiting_restored_node_does_not_win_a_later_election(site: Deploym
     await site.restore(a, await site.back_up(a))
     await site.next_write()
     await site.start(a)
-    await site.expect(a, "another history")
+    await site.expect(a, "another incarnation")
 
     stopped = [site.leader()] if outage == "leader" else [b, c]
     await site.stop(*stopped)
@@ -131,7 +131,7 @@ async def test_restored_node_waits_for_a_survivor_without_a_quorum(site: Deploym
     await site.restore(a, backup)
     await site.until(lambda: not site.is_serving(b))
     await site.start(a)
-    await site.expect(a, "another history on b.")
+    await site.expect(a, "another incarnation on b.")
     if is_lost:
         await site.wipe(b, c)
         await site.start(b, c)

@@ -476,7 +476,7 @@ def test_restore_on_one_node_leaves_one_writable_cluster(others_start: str, flag
             await site.until(lambda: b.has_exited and c.has_exited)
             assert not site.raft_node(b).leader_changes
         else:
-            await site.expect(a, "another history on b, c")
+            await site.expect(a, "another incarnation on b, c")
             await site.stop(b, c)
             await site.start(a)
             await trio.sleep(5)

@@ -1,6 +1,6 @@
 """An operator follows each remedy that a message gives. The cluster recovers, and loses no write by it.
 
-If two histories have accepted writes, one of them has to be given up, and the message must warn about that.
+If two incarnations have accepted writes, one has to be given up, and the message must warn about that.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ async def test_superseded_members(site: Deployment, remedy: str) -> None:
     for node in others:
         await site.expect(node, remedy)
     if remedy == "stop the successor":
-        assert "each history may have acknowledged writes" in site.messages(others[0])
+        assert "each incarnation may have acknowledged writes" in site.messages(others[0])
         await start_empty(site, successor)
         del site.writes[shared_count:]
         variable, value = re.findall(r"once with (\w+)=([\w-]+)", str(others[0].error))[0]
