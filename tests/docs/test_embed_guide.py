@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
+import shlex
 import signal
 import socket
 import subprocess
@@ -11,12 +13,16 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
+import trio
 
 import tercet
+from tercet.net.background import compactor
+from tercet.net.embed import embedded
 
 from tests.support.e2e.processes import TIMEOUT, free_ports, wait_until
 from tests.support.paths import ROOT
@@ -84,6 +90,48 @@ def test_three_embedded_members_vote_and_a_killed_one_recovers(folder: Path, sta
 @pytest.mark.costly
 def test_example_test_from_the_guide_passes(folder: Path) -> None:
     assert "1 passed" in run_pytest(folder, "test_votes.py")
+
+
+def run_command_line(start: str, guide: str) -> None:
+    """Run the guide's indented command line that begins with ``start``."""
+    (line,) = re.findall(rf"^    ({start} .*)", guide.replace("\\\n", ""), re.MULTILINE)
+    program, *arguments = shlex.split(line)
+    subprocess.run([Path(sys.executable).with_name(program), *arguments], check=True, timeout=TIMEOUT)
+
+
+@pytest.mark.costly
+def test_restored_node_has_the_votes_of_the_backup(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(folder)
+    program = runpy.run_path("votes.py")
+    votes = program["Votes"]
+    address = program["PEERS"]["n1"]
+    member = partial(tercet.member, "n1", machines=[votes], initial_cluster_token="votes-staging")
+
+    async def back_up_and_restore() -> None:
+        with trio.fail_after(TIMEOUT):
+            async with member(peers={"n1": address}) as db:
+                await db.call(votes.add, "ann")
+                await db.save_snapshot("backup.db")
+                await db.call(votes.add, "ann")
+            await trio.Path("n1.etcd").rename("aside")
+            run_command_line("tercetutl snapshot restore", GUIDE.replace("127.0.0.1:7001", address))
+            async with member(peers=program["PEERS"], initial_cluster_state="existing") as db:
+                assert await db.call(votes.add, "ann") == 2
+
+    trio.run(back_up_and_restore)
+
+
+@pytest.mark.costly
+def test_certificates_have_the_documented_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_command_line("tercet certs", GUIDE)
+    assert set(re.findall(r"`(\w+\.(?:crt|key))`", GUIDE)) <= {path.name for path in Path("certs").iterdir()}
+
+
+def test_compaction_table_matches_the_code() -> None:
+    reference = (ROOT / "docs/reference/embedded-members.md").read_text()
+    assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in reference
+    assert f" 1/{compactor._GROWTH_DIVISOR} " in reference
 
 
 def read_until(process: subprocess.Popen[str], text: str) -> None:
