@@ -84,15 +84,24 @@ Clients: TypeAlias = WorkloadRun | UserWorkload
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Every input of a run except the code. Its ``repr`` is a call of ``Plan.of`` that recreates it."""
+    """Every input of a run except the code. Its ``repr`` is a call of ``Plan.of`` that recreates it.
 
-    seed: int  # determines latencies, timeouts, task order and the requests
+    Attributes:
+        seed: Determines latencies, timeouts, task order and the requests.
+        nodes: The number of members.
+        seconds: The duration of the faults.
+        clients: The number of clients.
+        workloads: One main workload and any feature workloads (``docs/faults.md``), or one Python file.
+        pause_ms: A client's maximum pause between two operations.
+        schedule: The faults.
+    """
+
+    seed: int
     nodes: int = 3
-    seconds: float = 8.0  # the duration of the faults
+    seconds: float = 8.0
     clients: int = 3
-    #: One main workload and any feature workloads (``workloads.registry``), or one file that ends in .py.
     workloads: tuple[str, ...] = ("mix",)
-    pause_ms: int = 500  # a client's maximum pause between two operations
+    pause_ms: int = 500
     schedule: Schedule = ()
     has_peers: bool = False  # the members start with ``--peers`` instead of etcd's flags
     founding_fault: str = ""  # a kind of fault that hits members at their first start; "" for none
@@ -134,34 +143,34 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     @property
     def conditions(self) -> Conditions | None:
-        """The lasting fault with its bounds, or None. Raises ``ValueError`` like ``conditions_of``."""
+        """Internal: the lasting fault with its bounds, or None. Raises like ``conditions_of``."""
         return conditions_of(self.lasting, self.seed, self.nodes) if self.lasting else None
 
     @property
     def faults(self) -> Schedule:
-        """The faults that last, followed by those of the schedule."""
+        """Internal: the faults that last, followed by those of the schedule."""
         conditions = self.conditions
         return self.schedule if conditions is None else (*conditions.faults, *self.schedule)
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """The names that a fault can have as its targets."""
+        """Internal: the names that a fault can have as its targets."""
         added = sum(has_trait(fault, Trait.ADDS_MEMBER) for fault in self.schedule)
         return (*member_names(self.nodes + added), *client_names(self.clients), LEADER)
 
     @property
     def main_workload(self) -> str:
-        """The name or file of the main workload."""
+        """Internal: the name or file of the main workload."""
         return main_of(self.workloads)
 
     @property
     def features(self) -> tuple[str, ...]:
-        """The names of the feature workloads."""
+        """Internal: the names of the feature workloads."""
         return features_of(self.workloads)
 
     @property
     def is_real(self) -> bool:
-        """Whether the members are real processes, so that the run is nondeterministic and uses wall time."""
+        """Internal: whether the members are real processes, which are nondeterministic and use wall time."""
         return bool(self.against or self.endpoints)
 
 

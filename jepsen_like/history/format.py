@@ -139,6 +139,9 @@ Result: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Response
 class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="type"):
     """One operation of one process.
 
+    ``process`` numbers the client. ``invoke`` and ``returned`` are the times of the request and the response.
+    ``outcome`` is "ok", "fail" (it had no effect) or "info" (it may take effect at any later time, or never).
+
     ``f`` and ``value`` are the request: read, write, cas (value: the pair expected, new), put, append, get,
     delete or txn. ``result`` is the response. ``returned`` is None if and only if the outcome is info.
     ``serializable`` marks a read that may be stale. ``at`` is the revision that a get requested (0: the

@@ -38,7 +38,7 @@ _TIMEOUT_SECONDS = 90.0
 
 
 class ClusterFailed(RuntimeError):
-    """A member did not reach the expected state in time."""
+    """A real member, such as one of a ``LocalCluster``, did not reach the expected state in time."""
 
 
 class Diverged(ClusterFailed):

@@ -32,7 +32,10 @@ class LocalCluster:
     Args:
         members: The number of members, 1 to 9. They are named n1, n2, and so on.
         flags: Command-line arguments for every member, such as ``("--quota-backend-bytes", "100000")``.
-        program: A command to run instead of Tercet. It must accept etcd's flags.
+        program: A command line to run instead of Tercet. It must accept etcd's flags.
+
+    Attributes:
+        members (tuple[str, ...]): The names of the members.
 
     Example::
 
@@ -165,7 +168,7 @@ class LocalCluster:
     # Reuse between tests.
 
     def finish(self) -> bool:
-        """Heal all faults, check that the members have the same data, and delete all keys and leases.
+        """Internal: heal all faults, check that the members have equal data, and delete keys and leases.
 
         Returns:
             Whether the cluster can be reused: authentication is off and the membership is unchanged.

@@ -60,7 +60,7 @@ class LeadershipSource:
 
 
 class LeadershipChanges:
-    """An async iterator of the current view, and then of each new one. A slow reader gets the latest."""
+    """An async iterator of the current ``Leadership``, and each new one. A slow reader gets the latest."""
 
     def __init__(self, source: LeadershipSource) -> None:
         self._source = source

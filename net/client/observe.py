@@ -38,12 +38,6 @@ class Observer(Generic[View]):
         async for settings in db.views(prefix="settings/"):
             assert settings == {"settings/color": "blue"}
             break  # without this, the loop runs again after each change
-
-    Args:
-        client: An entered client.
-        span: The key range that the state is derived from.
-        load: Reads the state and returns it with its revision.
-        wait: Also wait for the first state without a limit.
     """
 
     def __init__(
@@ -54,6 +48,14 @@ class Observer(Generic[View]):
         *,
         wait: bool = False,
     ) -> None:
+        """Create an observer, without sending a request.
+
+        Args:
+            client: An entered client.
+            span: The key range that the state is derived from.
+            load: Reads the state and returns it with its revision.
+            wait: Also wait for the first state without a limit.
+        """
         self._waits_for_first_state = wait
         self._client = client
         self._span = span

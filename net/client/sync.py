@@ -206,59 +206,81 @@ class SyncTransaction(Protocol):
     def delete(self, key: AnyStr | None = None, *, prefix: AnyStr | None = None) -> None: ...
 
 
-if TYPE_CHECKING:
+class SyncIterator(Protocol[Item]):
+    """The type of the blocking iterators, such as those of ``Client.pages`` and ``Client.views``."""
 
-    class SyncIterator(Protocol[Item]):
-        def __iter__(self) -> Self: ...
-        def __next__(self) -> Item: ...
-        def next(self, timeout: float | None = None) -> Item: ...
+    def __iter__(self) -> Self: ...
+    def __next__(self) -> Item: ...
+    def next(self, timeout: float | None = None) -> Item:
+        """Return the next item. Raise ``TimeoutError`` after ``timeout`` seconds; None: no limit."""
 
-    class SyncWatchStream(SyncIterator[Event[AnyStr]], Protocol[AnyStr]):
-        def __enter__(self) -> Self: ...
-        def __exit__(self, *_: object) -> None: ...
 
-    class SyncSubscription(SyncIterator[tuple[int, Item]], Protocol[Item]):
-        @property
-        def position(self) -> int | None: ...
-        def __enter__(self) -> Self: ...
-        def __exit__(self, *_: object) -> None: ...
+class SyncWatchStream(SyncIterator[Event[AnyStr]], Protocol[AnyStr]):
+    """The type of the blocking ``WatchStream``."""
 
-    class SyncNamedSubscription(SyncSubscription[Item], Protocol[Item]):
-        def acknowledge(self, number: int) -> None: ...
+    def __enter__(self) -> Self: ...
+    def __exit__(self, *_: object) -> None: ...
 
-    class SyncLeaderHandle(LockHandle):
-        def proclaim(self, value: str | bytes) -> None: ...
 
-    class SyncElection(Protocol[AnyStr]):
-        def campaign(
-            self, value: str | bytes, *, ttl: int = 5, wait: float | None = None
-        ) -> AbstractContextManager[SyncLeaderHandle]: ...
-        def leader(self, *, serializable: bool = False) -> KeyValue[AnyStr] | None: ...
-        def leaders(self) -> SyncIterator[KeyValue[AnyStr] | None]: ...
+class SyncSubscription(SyncIterator[tuple[int, Item]], Protocol[Item]):
+    """The type of the blocking ``Subscription``."""
 
-    class SyncQueue(Protocol[AnyStr]):
-        def put(self, value: str | bytes, *, held: LockHandle | None = None) -> None: ...
-        def size(self, *, serializable: bool = False) -> int: ...
-        def take(self, *, ttl: int = 5) -> AbstractContextManager[Job[AnyStr]]: ...
+    @property
+    def position(self) -> int | None: ...
+    def __enter__(self) -> Self: ...
+    def __exit__(self, *_: object) -> None: ...
 
-    class SyncRegistry(Protocol[AnyStr]):
-        def register(
-            self,
-            instance: str | bytes,
-            value: str | bytes = "",
-            *,
-            ttl: int = 5,
-            weight: int = 1,
-            tags: Sequence[str] = (),
-            check: str | HealthCheck | Callable[[], object] | None = None,
-            interval: float = 1.0,
-            check_timeout: float = 1.0,
-            rise: int = 1,
-            fall: int = 2,
-            report: Callable[[str], object] = lambda status: None,
-        ) -> AbstractContextManager[None]: ...
-        def instances(self, *, serializable: bool = False) -> dict[AnyStr, AnyStr]: ...
-        def changes(self) -> SyncIterator[dict[AnyStr, AnyStr]]: ...
+
+class SyncNamedSubscription(SyncSubscription[Item], Protocol[Item]):
+    """The type of the blocking ``NamedSubscription``."""
+
+    def acknowledge(self, number: int) -> None: ...
+
+
+class SyncLeaderHandle(LockHandle):
+    """The type of the blocking ``LeaderHandle``."""
+
+    def proclaim(self, value: str | bytes) -> None: ...
+
+
+class SyncElection(Protocol[AnyStr]):
+    """The type of the blocking ``Election``."""
+
+    def campaign(
+        self, value: str | bytes, *, ttl: int = 5, wait: float | None = None
+    ) -> AbstractContextManager[SyncLeaderHandle]: ...
+    def leader(self, *, serializable: bool = False) -> KeyValue[AnyStr] | None: ...
+    def leaders(self) -> SyncIterator[KeyValue[AnyStr] | None]: ...
+
+
+class SyncQueue(Protocol[AnyStr]):
+    """The type of the blocking ``Queue``."""
+
+    def put(self, value: str | bytes, *, held: LockHandle | None = None) -> None: ...
+    def size(self, *, serializable: bool = False) -> int: ...
+    def take(self, *, ttl: int = 5) -> AbstractContextManager[Job[AnyStr]]: ...
+
+
+class SyncRegistry(Protocol[AnyStr]):
+    """The type of the blocking ``Registry``."""
+
+    def register(
+        self,
+        instance: str | bytes,
+        value: str | bytes = "",
+        *,
+        ttl: int = 5,
+        weight: int = 1,
+        tags: Sequence[str] = (),
+        check: str | HealthCheck | Callable[[], object] | None = None,
+        interval: float = 1.0,
+        check_timeout: float = 1.0,
+        rise: int = 1,
+        fall: int = 2,
+        report: Callable[[str], object] = lambda status: None,
+    ) -> AbstractContextManager[None]: ...
+    def instances(self, *, serializable: bool = False) -> dict[AnyStr, AnyStr]: ...
+    def changes(self) -> SyncIterator[dict[AnyStr, AnyStr]]: ...
 
 
 def _with_arguments_of(create: Callable[P, Client]) -> Callable[P, SyncClient]:

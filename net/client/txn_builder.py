@@ -15,14 +15,14 @@ from .values import Listing, key_value_of
 
 
 class TxnOp(NamedTuple):
-    """An operation in a transaction, with the decoder for its result."""
+    """An operation for ``Client.txn``. The methods of ``Key`` and ``Prefix`` build it."""
 
     operation: Operation
-    read: Reader[Any]
+    read: Reader[Any]  # decodes its result
 
 
-class _Field:
-    """A field of a key. Comparing it with ``==``, ``!=``, ``<`` or ``>`` builds a condition."""
+class KeyField:
+    """A field of a ``Key``. Comparing it with ``==``, ``!=``, ``<`` or ``>`` builds a ``Compare``."""
 
     __slots__ = ("_key", "_name")
     __hash__ = None  # type: ignore[assignment]
@@ -71,24 +71,24 @@ class Key(Generic[AnyStr]):
         self._read: Reader[AnyStr] = reader_of(name)
 
     @property
-    def value(self) -> _Field:
+    def value(self) -> KeyField:
         """The key's value. If the key does not exist, every comparison is false."""
-        return _Field(self._name, "value")
+        return KeyField(self._name, "value")
 
     @property
-    def version(self) -> _Field:
+    def version(self) -> KeyField:
         """The number of writes since the key was created; 0 if it does not exist."""
-        return _Field(self._name, "version")
+        return KeyField(self._name, "version")
 
     @property
-    def create_revision(self) -> _Field:
+    def create_revision(self) -> KeyField:
         """The revision at which the key was created; 0 if it does not exist."""
-        return _Field(self._name, "create_revision")
+        return KeyField(self._name, "create_revision")
 
     @property
-    def mod_revision(self) -> _Field:
+    def mod_revision(self) -> KeyField:
         """The revision at which the key was last modified; 0 if it does not exist."""
-        return _Field(self._name, "mod_revision")
+        return KeyField(self._name, "mod_revision")
 
     @property
     def exists(self) -> Compare:

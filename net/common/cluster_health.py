@@ -50,7 +50,7 @@ class Health:
         assert health.accepts_writes, health.summary
 
     Attributes:
-        state: A string: "healthy", "degraded", or the reason why writes may fail, such as "no_leader".
+        state (str): "healthy", "degraded", or the reason why writes may fail, such as "no_leader".
         tolerated_failures: Of any voters, including the leader; -1 unless the cluster accepts writes.
         summary: A text for people. It names each voter with a problem, if the cluster has a leader.
         leader: The ID of the leader that a quorum follows; 0 if there is none.

@@ -115,8 +115,8 @@ def member(
             ``initial_cluster``. ``listen_client_urls=[]`` opens no client port. For a member that runs
             alone, as in a test, ``listen_peer_urls=[]`` opens no peer port. Without ``log_outputs``, the
             member logs to the logger ``tercet.member``, whose level is the default of ``log_level``.
-            Without ``auto_compaction_retention``, it retains 5 minutes of history, or less if it uses more
-            than half of its quota.
+            Without ``auto_compaction_retention``, it retains old revisions for 5 minutes, or less if it uses
+            more than half of its quota.
 
     Returns:
         A context manager that yields a ``Client``, which calls this member without a network connection.

@@ -59,7 +59,9 @@ class _MachineClass(ABCMeta):
 class StateMachine(metaclass=_MachineClass):
     """Base class of replicated state machines.
 
-    Class arguments:
+    Pass the arguments in the class statement, as in ``class Shop(tercet.StateMachine, version=2)``.
+
+    Args:
         name: the name that clients use: at most 100 lowercase letters, digits, ``-`` and ``_``. Defaults to
             the class name in snake case: ``JobQueue`` becomes ``job_queue``.
         version: the version of the stored types, from 1. Raise it for a ``convert`` or an ``upgrade``. It

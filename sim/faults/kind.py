@@ -39,7 +39,7 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
 
     Attributes:
         at: When it starts, in ms since the start of the fault phase. With ``event``, events count from then.
-        kind: A key of ``KINDS``.
+        kind: The name of its kind, such as "power-cut".
         duration: In ms; 0 for an instantaneous fault.
         targets: Host names. "leader" is the member that leads when the fault starts. With ``event``, "self"
             is the host on which the event has occurred, and "other" is the next member.

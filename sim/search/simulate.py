@@ -122,9 +122,9 @@ def simulate(
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
     ``data.draw`` draws separately in each.
 
-    If the test has commands, ``servers`` or a ``setup``, pytest starts a second process for it. That process
-    forks a child for each run. The test's changes to modules and to fixtures of a wider scope then end with
-    the run, arguments from ``@given`` must be picklable, and ``data.draw`` is rejected.
+    If the test has command lines, ``servers`` or a ``setup``, pytest starts a second process for it. That
+    process forks a child for each run. The test's changes to modules and to fixtures of a wider scope then
+    end with the run, arguments from ``@given`` must be picklable, and ``data.draw`` is rejected.
 
     Example::
 
@@ -163,8 +163,8 @@ def simulate(
             each example, and the default is 2.
         limit: The time limit of one run in virtual seconds, > 0. The durations of its faults are added.
         machines: The state machine classes that the members run. ``world.deploy`` rolls out other ones.
-        shared_packages: Top-level packages of which all commands use the test's copy. That saves the time of
-            their imports, but their state is then common to all processes of a run.
+        shared_packages: Top-level packages of which all command lines use the test's copy. That saves the
+            time of their imports, but their state is then common to all processes of a run.
 
     Returns:
         A decorator that turns the async test into a synchronous one.

@@ -47,20 +47,38 @@ _RESTART_NS: Final = 100_000_000
 
 
 class ProgramExited(Exception):
-    """A program exited with a status other than 0, or a command sent itself a fatal signal."""
+    """A program exited with a status other than 0, or sent itself a fatal signal.
 
-    #: The exit status as a shell would report it, from 1 to 255.
+    Attributes:
+        status (int): The exit status as a shell would report it, from 1 to 255.
+    """
+
     status = 1
 
 
 class Program(Generic[T]):
-    """A function that runs on a host, in a process of its own, until it returns or raises."""
+    """A function that runs on a host, in a process of its own, until it returns or raises.
+
+    Example::
+
+        async def test(world):
+            program = world.host("web").start(trio.sleep, 1)
+            await program.wait()
+            return program.starts
+
+        assert tercet.SimulatedWorld(7).run(test) == 1
+
+    Attributes:
+        host (SimulatedHost): The host on which it runs.
+        name (str): Unique on its host, such as "work" or "work#2".
+        starts (int): How often it has started; greater than 1 if it was killed and restarted.
+    """
 
     def __init__(self, host: SimulatedHost, name: str, function: Function[T], args: tuple[Any, ...]) -> None:
         """Describe the call ``function(*args)``. The host's service manager starts it later."""
         self.host = host
-        self.name = name  # unique on its host, such as "work" or "work#2"
-        self.starts = 0  # greater than 1 if it was killed and restarted
+        self.name = name
+        self.starts = 0
         self.awaited = False  # a waiter will receive its exception
         self.exited = False  # its process has ended by itself, so it does not restart
         self._call = partial(function, *args)
@@ -90,7 +108,7 @@ class Program(Generic[T]):
         """Send SIGTERM, and SIGKILL after ``grace`` seconds. Return when the process has ended.
 
         The program never restarts, so the host can start another version. Unless the program has raised an
-        error or had finished, ``wait`` then returns None, or a command's output.
+        error or had finished, ``wait`` then returns None, or a command line's output.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         self._is_stopped = True
@@ -279,20 +297,20 @@ class Program(Generic[T]):
 
 
 class CommandProgram(Program[str], ABC):
-    """A command that runs on a host with its own modules. Its result is its standard output."""
+    """A program that was started from a command line. It has its own modules, and returns its output."""
 
     @property
     @abstractmethod
     def stdout(self) -> str:
-        """The last MiB of the standard output of the command and its children, across restarts."""
+        """The last MiB of the standard output of the program and its children, across restarts."""
 
     @property
     @abstractmethod
     def stderr(self) -> str:
-        """The same for standard error."""
+        """Like ``stdout``, for standard error."""
 
     async def wait(self) -> str:
-        """Return the standard output once the command has exited with status 0, across any crashes.
+        """Return the standard output once the program has exited with status 0, across any crashes.
 
         Raises:
             ProgramExited: It has exited with another status.
@@ -340,6 +358,11 @@ class SimulatedHost:
             return world.now
 
         assert tercet.SimulatedWorld(7).run(test) == 1
+
+    Attributes:
+        name (str): The host name, by which other hosts reach it.
+        env: The environment variables of the command lines that start from now on, besides the default ones.
+        directory (str): The absolute path of the real directory in which they start.
     """
 
     def __init__(
@@ -354,10 +377,8 @@ class SimulatedHost:
     ) -> None:
         """Add the host to ``sim``, and start its service manager. Tests call ``world.host`` instead."""
         self.name = name
-        #: The environment variables of the commands that start from now on, besides the default ones.
         self.env: dict[str, str] = {}
         with harness():
-            #: The absolute path of the real directory in which commands start.
             self.directory = os.getcwd()
         self.on_output = on_output  # called with each line that a command prints
         #: Called with the name, the error and the last line of standard error of a program that will restart.
@@ -394,16 +415,17 @@ class SimulatedHost:
     def start(self, program: Callable[..., T], /, *args: Any) -> Program[T]: ...
 
     def start(self, program: CommandLine | Callable[..., Any], /, *args: Any) -> Program[Any]:
-        """Start a command, or a function with ``args``, in a new process. It restarts after a crash.
+        """Start a command line, or a function with ``args``, in a new process. It restarts after a crash.
 
-        A command, such as ``"uvicorn shop:app"``, has its own modules, and the host's ``env`` and
-        ``directory``. A function shares the modules of the test. An async function runs on Trio. A plain one
-        runs in a simulated thread, where it may block, start threads and call ``asyncio.run``.
+        A command line, such as ``"uvicorn shop:app"``, becomes a ``CommandProgram``. It has its own modules,
+        and the host's ``env`` and ``directory``. A function shares the modules of the test. An async function
+        runs on Trio. A plain one runs in a simulated thread, where it may block, start threads and call
+        ``asyncio.run``.
 
         Raises:
-            FileNotFoundError: The program of the command is not installed.
-            Escape: The command has an option or a variable for Python that is not simulated.
-            ValueError: The command needs a shell, or its program is not written in Python.
+            FileNotFoundError: The program of the command line is not installed.
+            Escape: The command line has an option or a variable for Python that is not simulated.
+            ValueError: The command line needs a shell, or its program is not written in Python.
         """
         started: Program[Any]
         if callable(program):
@@ -427,7 +449,7 @@ class SimulatedHost:
     async def run(self, program: Callable[..., T], /, *args: Any) -> T: ...
 
     async def run(self, program: Any, /, *args: Any) -> Any:
-        """Like ``start``, but return the function's result or the command's standard output."""
+        """Like ``start``, but return the function's result or a command line's standard output."""
         await trio.lowlevel.checkpoint_if_cancelled()
         return await self.start(program, *args).wait()
 
@@ -436,7 +458,7 @@ class SimulatedHost:
         return name if self._names[name] == 1 else f"{name}#{self._names[name]}"
 
     def kill_one(self, position: int) -> Callable[[], None] | None:
-        """Inject the fault ``kill-process``: kill the process at ``position``, modulo their number.
+        """Internal: for the fault ``kill-process``, kill the process at ``position``, modulo their number.
 
         Return the function that lets its program restart, or None if no process is running.
         """
@@ -459,12 +481,12 @@ class SimulatedHost:
         return processes
 
     def position_of(self, process: Process) -> int | None:
-        """Return the argument of ``kill_one`` that selects a process, or None if it is not running here."""
+        """Internal: return the argument of ``kill_one`` for a process, or None if it is not running here."""
         running = self._running_processes()
         return running.index(process) if process in running else None
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
-        """Inject the fault ``terminate``: send SIGTERM to all programs, and SIGKILL after ``grace_ns``.
+        """Internal: for ``terminate``, send SIGTERM to all programs, and SIGKILL after ``grace_ns``.
 
         Return the function that lets them restart, or None if none is running.
         """

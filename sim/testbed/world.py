@@ -135,7 +135,13 @@ class SimulatedWorld:
         trace: Incrementally receives an encoded trace of all members, including events on other hosts.
         file_system: What a power cut can take from the files of programs and members. "common" loses only
             what ext4 or XFS can lose, and "posix" everything that POSIX does not promise.
-        shared_packages: The top-level packages of which commands use the test's copy instead of their own.
+        shared_packages: The top-level packages of which command lines use the test's copy, not their own.
+
+    Attributes:
+        hosts: The hosts that run programs, by name, excluding standalone members.
+        random (Random): A seeded random generator for the test and its programs.
+        situations: The situations that the test and its programs have passed to ``tercet.reached`` so far.
+        timeline (list): The events so far.
     """
 
     def __init__(
@@ -226,13 +232,9 @@ class SimulatedWorld:
         #: The run happens within this.
         self._observing: AbstractContextManager[None] = nullcontext()
         self._has_started = False  # the members are ready, and the timeline counts from the test's start
-        #: The hosts that run programs, by name, excluding standalone members.
         self.hosts: dict[str, SimulatedHost] = {}
-        #: A seeded random generator for the test and its programs.
         self.random: random.Random = stream(seed, "test")
-        #: The situations that the test and its programs have passed to ``tercet.reached`` so far.
         self.situations: set[str] = set()
-        #: The timeline of events so far.
         self.timeline: list[TimelineEvent] = self._timeline.events
 
     # -- hosts ------------------------------------------------------------------------------------
@@ -272,9 +274,9 @@ class SimulatedWorld:
         """Return the named host, creating it if necessary.
 
         Args:
-            program: A command or a function to start on it; see ``SimulatedHost.start``. None starts nothing.
+            program: A command line or function to start; see ``SimulatedHost.start``. None starts nothing.
             args: The arguments of the function.
-            env: Environment variables to add, for this and all later commands of the host.
+            env: Environment variables to add, for this and all later command lines of the host.
             directory: The real directory in which they start. None keeps the host's, which at first is the
                 working directory of the test.
 
@@ -508,7 +510,7 @@ class SimulatedWorld:
 
     @property
     def coverage(self) -> frozenset[str]:
-        """The rare conditions reached so far: coverage marks, failpoints and the kinds of injected faults."""
+        """Internal: the coverage marks, failpoints and kinds of injected faults reached so far."""
         points = (host.points for host in self._sim.hosts.values())
         return frozenset().union(self._nemesis.fired, *points)
 
@@ -524,7 +526,9 @@ class SimulatedWorld:
             PropertyViolation: A member or Tercet's client broke one of its rules, or a member raised an
                 unexpected exception. If the test has also failed, its error is the cause.
             Rejected: A member refused to start with the test's settings.
-            SimTimeout, SimulationStuck, Livelock: The test did not finish.
+            SimTimeout: The test did not finish within ``limit``.
+            SimulationStuck: All tasks are blocked.
+            Livelock: Tasks keep running, but virtual time barely advances.
             ValueError: A fault is malformed or starts after ``limit``. Or the test has passed, but a fault
                 names a host that it never had, or has had no effect.
             Deadlock: Threads wait for each other.

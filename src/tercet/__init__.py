@@ -5,7 +5,8 @@ This module is the public API::
     async with tercet.connect("localhost:2379") as db:
         await db.put("greeting", "hello")
 
-``tercet.net`` and the other subpackages are internal and may change. Names are imported on first use, so
+``tercet.net`` and the other subpackages are internal and may change. So is an attribute that no docstring
+describes, and a method whose docstring starts with "Internal". Names are imported on first use, so
 importing this module is cheap.
 """
 
@@ -18,14 +19,16 @@ if TYPE_CHECKING:
     from tercet.core import __version__
     from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
     from tercet.jepsen_like.history.format import Operation
+    from tercet.jepsen_like.real.processes import ClusterFailed
     from tercet.jepsen_like.testing.history import History
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
     from tercet.net.client.client import Client
     from tercet.net.client.conflict import Conflict
     from tercet.net.client.connect import connect
-    from tercet.net.client.leadership import Leadership
+    from tercet.net.client.leadership import Leadership, LeadershipChanges
     from tercet.net.client.lease import Lease, LeaseLost
     from tercet.net.client.observe import Observer
+    from tercet.net.client.pages import Pages
     from tercet.net.client.recipes.election import Election, LeaderHandle
     from tercet.net.client.recipes.health import HealthCheck
     from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
@@ -36,14 +39,28 @@ if TYPE_CHECKING:
         ClusterMismatch,
         ClusterRestored,
         Compacted,
+        RequestTimedOut,
         SessionExpired,
         Unreachable,
+        WatchCancelled,
     )
-    from tercet.net.client.rpc.values import KeyValue, Member, Status
+    from tercet.net.client.rpc.values import Compare, Header, KeyValue, Member, Status
     from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subscription
-    from tercet.net.client.sync import SyncClient, SyncTransaction, connect_sync
+    from tercet.net.client.sync import (
+        SyncClient,
+        SyncElection,
+        SyncIterator,
+        SyncLeaderHandle,
+        SyncNamedSubscription,
+        SyncQueue,
+        SyncRegistry,
+        SyncSubscription,
+        SyncTransaction,
+        SyncWatchStream,
+        connect_sync,
+    )
     from tercet.net.client.transaction import Transaction
-    from tercet.net.client.txn_builder import Key, Prefix, TxnResult
+    from tercet.net.client.txn_builder import Key, KeyField, Prefix, TxnOp, TxnResult
     from tercet.net.client.values import Event, Listing
     from tercet.net.client.watch import WatchStream
     from tercet.net.common.cluster_health import Health
@@ -52,66 +69,109 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import command, convert, field, query
     from tercet.net.statemachine.errors import IdempotencyKeyReused, StateMachineError
-    from tercet.net.statemachine.table import Table
+    from tercet.net.statemachine.table import Table, TableItems, TableKeys, TableValues
+    from tercet.sim.applications.servers.programs import ServerError
+    from tercet.sim.engine.engine import Livelock, SimulationStuck
+    from tercet.sim.engine.escape_guard import Escape
     from tercet.sim.faults.kind import Fault
+    from tercet.sim.host_os.isolation.watchdog import ProgramHung
+    from tercet.sim.host_os.process.thread_locks import Deadlock
+    from tercet.sim.search.earlier_runs import StateLeaked
     from tercet.sim.search.simulate import simulate
-    from tercet.sim.testbed.host import SimulatedHost
-    from tercet.sim.testbed.world import SimulatedWorld
+    from tercet.sim.search.sometimes import NeverReached
+    from tercet.sim.testbed.fault_handle import FaultHandle
+    from tercet.sim.testbed.host import CommandProgram, Program, ProgramExited, SimulatedHost
+    from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
     from tercet.sim.violation import PropertyViolation
+    from tercet.sim.world.user_code import RunawayCall
 
 __all__ = [
     "Client",
+    "ClusterFailed",
     "ClusterMismatch",
     "ClusterRestored",
+    "CommandProgram",
     "Compacted",
+    "Compare",
     "Conflict",
+    "Deadlock",
     "Election",
+    "Escape",
     "Event",
     "EventsLost",
     "Fault",
+    "FaultHandle",
+    "Header",
     "Health",
     "HealthCheck",
     "History",
     "IdempotencyKeyReused",
     "Job",
     "Key",
+    "KeyField",
     "KeyValue",
     "LeaderHandle",
     "Leadership",
+    "LeadershipChanges",
     "Lease",
     "LeaseLost",
     "Listing",
+    "Livelock",
     "LocalCluster",
     "LockHandle",
     "Member",
     "MemberStopped",
     "NamedSubscription",
+    "NeverReached",
     "NotAcquired",
     "Observer",
     "Operation",
     "OutcomeUnknown",
+    "Pages",
     "Placement",
     "Prefix",
+    "Program",
+    "ProgramExited",
+    "ProgramHung",
     "PropertyViolation",
     "Queue",
     "Registry",
     "Rejected",
+    "RequestTimedOut",
+    "RunawayCall",
+    "ServerError",
     "SessionExpired",
+    "SimTimeout",
     "SimulatedHost",
     "SimulatedWorld",
+    "SimulationStuck",
     "Spread",
+    "StateLeaked",
     "StateMachine",
     "StateMachineError",
     "Status",
     "Subscription",
     "SyncClient",
+    "SyncElection",
+    "SyncIterator",
+    "SyncLeaderHandle",
+    "SyncNamedSubscription",
+    "SyncQueue",
+    "SyncRegistry",
+    "SyncSubscription",
     "SyncTransaction",
+    "SyncWatchStream",
     "Table",
+    "TableItems",
+    "TableKeys",
+    "TableValues",
     "TercetError",
     "Transaction",
+    "TxnOp",
     "TxnResult",
     "Unavailable",
     "Unreachable",
+    "WatchCancelled",
     "WatchStream",
     "__version__",
     "command",
@@ -128,51 +188,76 @@ __all__ = [
 #: The module that defines each name. Each name is also imported above, for editors and type checkers.
 _EXPORTS = {
     "core": ("__version__",),
-    "net.statemachine.base": ("StateMachine",),
-    "net.statemachine.table": ("Table",),
-    "net.statemachine.declare": ("command", "convert", "field", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError", "Unavailable"),
     "jepsen_like.history.format": ("Operation",),
+    "jepsen_like.real.processes": ("ClusterFailed",),
     "jepsen_like.testing.history": ("History",),
-    "sim.violation": ("PropertyViolation",),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
-    "sim.search.simulate": ("simulate",),
+    "net.client.client": ("Client",),
+    "net.client.conflict": ("Conflict",),
+    "net.client.connect": ("connect",),
+    "net.client.leadership": ("Leadership", "LeadershipChanges"),
+    "net.client.lease": ("Lease", "LeaseLost"),
+    "net.client.observe": ("Observer",),
+    "net.client.pages": ("Pages",),
+    "net.client.recipes.election": ("Election", "LeaderHandle"),
+    "net.client.recipes.health": ("HealthCheck",),
+    "net.client.recipes.mutex": ("LockHandle", "NotAcquired"),
+    "net.client.recipes.queue": ("Job", "Queue"),
+    "net.client.recipes.registry": ("Registry",),
+    "net.client.recipes.spread.view": ("Placement", "Spread"),
     "net.client.rpc.errors": (
         "ClusterMismatch",
         "ClusterRestored",
         "Compacted",
+        "RequestTimedOut",
         "SessionExpired",
         "Unreachable",
+        "WatchCancelled",
     ),
-    "net.client.leadership": ("Leadership",),
+    "net.client.rpc.values": ("Compare", "Header", "KeyValue", "Member", "Status"),
     "net.client.state_machines": ("EventsLost", "NamedSubscription", "Subscription"),
-    "net.statemachine.errors": ("IdempotencyKeyReused", "StateMachineError"),
-    "net.client.connect": ("connect",),
-    "net.client.conflict": ("Conflict",),
-    "net.client.client": ("Client",),
-    "net.client.recipes.election": ("Election", "LeaderHandle"),
-    "net.client.txn_builder": ("Key", "Prefix", "TxnResult"),
-    "net.client.rpc.values": ("KeyValue", "Member", "Status"),
-    "net.client.sync": ("SyncClient", "SyncTransaction", "connect_sync"),
-    "net.client.lease": ("Lease", "LeaseLost"),
-    "net.client.recipes.mutex": ("LockHandle", "NotAcquired"),
-    "net.embed.embedded": ("MemberStopped", "member"),
-    "net.client.recipes.queue": ("Job", "Queue"),
-    "net.client.recipes.health": ("HealthCheck",),
-    "net.client.recipes.registry": ("Registry",),
-    "net.client.recipes.spread.view": ("Placement", "Spread"),
+    "net.client.sync": (
+        "SyncClient",
+        "SyncElection",
+        "SyncIterator",
+        "SyncLeaderHandle",
+        "SyncNamedSubscription",
+        "SyncQueue",
+        "SyncRegistry",
+        "SyncSubscription",
+        "SyncTransaction",
+        "SyncWatchStream",
+        "connect_sync",
+    ),
     "net.client.transaction": ("Transaction",),
+    "net.client.txn_builder": ("Key", "KeyField", "Prefix", "TxnOp", "TxnResult"),
     "net.client.values": ("Event", "Listing"),
-    "net.client.observe": ("Observer",),
     "net.client.watch": ("WatchStream",),
     "net.common.cluster_health": ("Health",),
     "net.common.situations": ("reached",),
+    "net.embed.embedded": ("MemberStopped", "member"),
+    "net.statemachine.base": ("StateMachine",),
+    "net.statemachine.declare": ("command", "convert", "field", "query"),
+    "net.statemachine.errors": ("IdempotencyKeyReused", "StateMachineError"),
+    "net.statemachine.table": ("Table", "TableItems", "TableKeys", "TableValues"),
+    "sim.applications.servers.programs": ("ServerError",),
+    "sim.engine.engine": ("Livelock", "SimulationStuck"),
+    "sim.engine.escape_guard": ("Escape",),
     "sim.faults.kind": ("Fault",),
-    "sim.testbed.host": ("SimulatedHost",),
-    "sim.testbed.world": ("SimulatedWorld",),
+    "sim.host_os.isolation.watchdog": ("ProgramHung",),
+    "sim.host_os.process.thread_locks": ("Deadlock",),
+    "sim.search.earlier_runs": ("StateLeaked",),
+    "sim.search.simulate": ("simulate",),
+    "sim.search.sometimes": ("NeverReached",),
+    "sim.testbed.fault_handle": ("FaultHandle",),
+    "sim.testbed.host": ("CommandProgram", "Program", "ProgramExited", "SimulatedHost"),
+    "sim.testbed.world": ("SimTimeout", "SimulatedWorld"),
+    "sim.violation": ("PropertyViolation",),
+    "sim.world.user_code": ("RunawayCall",),
 }
 _MODULES = {name: module for module, names in _EXPORTS.items() for name in names}
-_NEED_TESTING_EXTRA = frozenset({"SimulatedWorld", "simulate"})
+_NEED_TESTING_EXTRA = frozenset({"SimTimeout", "SimulatedWorld", "StateLeaked", "simulate"})
 
 
 if not TYPE_CHECKING:  # with a visible __getattr__, type checkers would accept any name

@@ -15,7 +15,16 @@ import tercet
 from tests.support.paths import ROOT
 from tests.support.snippets import run_snippet
 
-NAMES = sorted(set(tercet.__all__) - {"__version__"})
+#: Types that a program only receives from another public name, and that need no example of their own.
+ONLY_RECEIVED = {
+    "ClusterFailed", "CommandProgram", "Compare", "Deadlock", "Escape", "FaultHandle", "Header", "KeyField",
+    "LeadershipChanges", "Livelock", "NeverReached", "Pages", "ProgramExited", "ProgramHung",
+    "RequestTimedOut", "RunawayCall", "ServerError", "SimTimeout", "SimulationStuck", "StateLeaked",
+    "SyncElection", "SyncIterator", "SyncLeaderHandle", "SyncNamedSubscription", "SyncQueue", "SyncRegistry",
+    "SyncSubscription", "SyncWatchStream", "TableItems", "TableKeys", "TableValues", "TxnOp",
+    "WatchCancelled",
+}  # fmt: skip
+NAMES = sorted(set(tercet.__all__) - {"__version__"} - ONLY_RECEIVED)
 
 
 def test_unknown_name_raises_attribute_error() -> None:

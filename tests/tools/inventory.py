@@ -58,7 +58,11 @@ def client_functions() -> dict[str, tuple[object, str]]:
     functions: dict[str, tuple[object, str]] = {}
     for name in tercet.__all__:
         exported = getattr(tercet, name)
-        if not getattr(exported, "__module__", "").startswith("tercet.net.client"):
+        module = getattr(exported, "__module__", "")
+        if not module.startswith("tercet.net.client"):
+            continue
+        is_only_declared = name.startswith("Sync") and name != "SyncClient"
+        if is_only_declared or module.endswith(".rpc.values"):  # these implement no operation
             continue
         if inspect.isfunction(exported):
             functions[name] = sys.modules[exported.__module__], name

@@ -82,18 +82,18 @@ class LockHandle:
             raise LeaseLost(f"{decode(self.key)!r} is no longer held at revision {self.revision}")
 
     def is_held(self) -> Compare:
-        """Return the condition that the key has not been deleted; see ``conditions``."""
+        """Return the condition that the key has not been deleted. Passing ``held`` also checks its lease."""
         return Compare.create_revision(self.key, "=", self.revision)
 
     def conditions(self) -> list[Compare]:
-        """Return the conditions of a fenced write: the key was not deleted, and still has its lease.
+        """Internal: return the conditions of a fenced write. The key was not deleted, and has its lease.
 
         Waiters ignore a key that was overwritten without its lease, so the next holder may have started.
         """
         return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
 
     def fenced_call(self, send: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Make one attempt of a write with this handle. Only the client calls this."""
+        """Internal: make one attempt of a write with this handle."""
         return send()
 
 

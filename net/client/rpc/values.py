@@ -16,7 +16,14 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 
 class Header(msgspec.Struct, frozen=True):
-    """A response header: the responding member, its revision and its Raft term."""
+    """The header of a response.
+
+    Attributes:
+        cluster_id: The ID of the cluster.
+        member_id: The ID of the responding member.
+        revision: That member's revision.
+        raft_term: Its Raft term.
+    """
 
     cluster_id: int
     member_id: int
@@ -253,22 +260,22 @@ class Delete(msgspec.Struct, frozen=True):
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """One condition of a transaction, built by the class methods. ``relation`` is =, !=, > or <."""
+    """A condition for ``Client.txn``, such as ``Key("a").exists`` or ``Key("a").version < 3``."""
 
     field: str
     key: bytes
-    relation: str
+    relation: str  # =, !=, > or <
     wanted: int | bytes
     range_end: bytes = b""
 
     @classmethod
     def value(cls, key: bytes, relation: str, wanted: bytes, range_end: bytes = b"") -> Compare:
-        """Compare the value. If the key does not exist, every relation is false."""
+        """Internal: compare the value. If the key does not exist, every relation is false."""
         return cls("value", key, relation, wanted, range_end)
 
     @classmethod
     def version(cls, key: bytes, relation: str, wanted: int, range_end: bytes = b"") -> Compare:
-        """Compare the version, which is 0 if the key does not exist."""
+        """Internal: compare the version, which is 0 if the key does not exist."""
         return cls("version", key, relation, wanted, range_end)
 
     @classmethod

@@ -16,7 +16,7 @@ It writes with the os module, which a campaign does not simulate: >
   Client.save_snapshot
 
 A campaign can reach it, but the recorded runs did not: >
-  SyncTransaction.get SyncTransaction.put Job.fenced_call
+  Job.fenced_call
 
 A campaign's members retry a departure while they run; tests/net/membership/lifecycle calls it under faults: >
   Client.leave
@@ -52,7 +52,7 @@ Not exercised yet: >
   /etcdserverpb.Maintenance/Hash /grpc.health.v1.Health/Check /grpc.health.v1.Health/List
   /grpc.health.v1.Health/Watch /grpc.reflection.v1.ServerReflection/ServerReflectionInfo
   /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo /tercetpb.Traffic/Top Job.check
-  SyncTransaction.delete SyncTransaction.range connect_sync
+  connect_sync
 
 It only raises TypeError: >
   SyncClient.spread

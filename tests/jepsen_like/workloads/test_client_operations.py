@@ -22,8 +22,8 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tests.support.plans import faults_for
 
 CLIENT = "tercet.net.client."
-#: The packages without operations for users. ``rpc`` exports only errors and value types.
-INTERNAL = (f"{CLIENT}rpc.", f"{CLIENT}bridges.")
+#: The modules without operations. ``rpc`` exports only errors and value types, and ``sync`` wraps Client.
+INTERNAL = (f"{CLIENT}rpc.", f"{CLIENT}bridges.", f"{CLIENT}sync")
 PROTOCOL_METHODS = ("__anext__", "__aenter__", "__bool__")
 
 #: The operations that no workload can use, by class or by full name, with the reason.
@@ -31,8 +31,6 @@ EXEMPT = {
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",
     "LockHandle.fenced_call": "Only the writes of Client call it.",
-    "SyncClient": "A bridge to Client, which needs real threads. It implements no operation.",
-    "SyncTransaction": "The same for Transaction.",
     "Transaction.commit": "Only Client.transaction calls it.",
 }
 #: The workloads that use the public client. A run has those of one row.

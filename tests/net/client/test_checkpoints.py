@@ -17,9 +17,7 @@ import trio
 from trio.testing import assert_checkpoints
 
 import tercet
-from tercet.net.client.leadership import LeadershipChanges
 from tercet.net.client.pages import Pages
-from tercet.sim.testbed.host import Program
 
 from tests.support.net.client.blocks.member import Ticked, Ticker
 
@@ -119,7 +117,7 @@ ROWS = [*CALLS, *BLOCKS, *ITERATORS]
 def async_members() -> set[str]:
     """Return the public functions and methods that return a coroutine, a block or an async iterator."""
     public = {name: getattr(tercet, name) for name in tercet.__all__}
-    classes = [*filter(inspect.isclass, public.values()), LeadershipChanges, Pages, Program]
+    classes = list(filter(inspect.isclass, public.values()))
     for kind in classes:
         public |= {f"{kind.__name__}.{name}": value for name, value in vars(kind).items() if name[0] != "_"}
     kinds = [kind.__name__ for kind in classes if hasattr(kind, "__aenter__") or hasattr(kind, "__anext__")]
@@ -134,6 +132,7 @@ def async_members() -> set[str]:
 
 def test_every_async_member_has_a_row() -> None:
     exempt = {
+        "CommandProgram.wait",  # it awaits ``Program.wait``
         "LockHandle.fenced_call",  # only the writes of the client call it
         "connect_sync",  # ``async with`` only raises a usage error
     }

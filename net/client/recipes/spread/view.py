@@ -48,8 +48,8 @@ class Placement:
         owners: The name of each key's owner. A key is missing while it has none.
         failing: For each key that nodes decline after repeated failures, the exception's name by node.
         stopping: For each key whose task is slow to end, the reason why it was cancelled.
-        moves: For each key that has come from another node, that node's name and the reason. It is history,
-            so ``==`` ignores it. docs/reference/spread.md lists the reasons.
+        moves: For each key that has come from another node, that node's name and the reason. It describes the
+            past, so ``==`` ignores it. docs/reference/spread.md lists the reasons.
     """
 
     nodes: list[str]
