@@ -4,7 +4,8 @@ site_dir: build/site
 use_directory_urls: false
 strict: true
 exclude_docs: |
-  site_hooks.py
+  /api_extension.py
+  /site_hooks.py
   __pycache__/
 validation:
   omitted_files: warn
@@ -36,13 +37,21 @@ plugins:
         python:
           paths: [src]
           options:
-            docstring_options: {warnings: false}
-            filters: ["!^_"]
+            docstring_options: {returns_multiple_items: false, returns_named_value: false, warnings: false}
+            docstring_section_style: list
+            extensions: [docs/api_extension.py]
+            filters: ["!^_", "^__a(enter|next)__$"]
+            heading_level: 3
+            inherited_members: true
+            line_length: 80
             members_order: source
             separate_signature: true
+            show_attribute_values: false
+            show_overloads: false
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
+            signature_crossrefs: true
 
 nav:
   - Home:

@@ -1,4 +1,4 @@
-"""MkDocs hooks: generate the references and the lessons, and include pages that live outside ``docs/``.
+"""MkDocs hooks: generate pages, include those outside ``docs/``, and link names to the API reference.
 
 Links in the Markdown sources are relative to the repository, so that they work in a checkout. These hooks
 copy every linked file into the site and rewrite the links. A link to a missing file fails the strict build.
@@ -8,6 +8,7 @@ copy every linked file into the site and rewrite the links. A link to a missing 
 
 from __future__ import annotations
 
+import inspect
 import posixpath
 import re
 import subprocess
@@ -37,6 +38,38 @@ _LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 _LESSON = re.compile(r"`tercet lesson play(?: ([a-z][a-z0-9-]*))?`")
 _PYODIDE = ROOT / ".tools" / "browser"  # from ``make docs PYODIDE=1``
 
+_API = "reference/api/"
+_ELEMENT = re.compile(
+    r"<(a|autoref|pre|h[1-6])\b.*?</\1>"  # nothing inside these gets a link
+    r"|loggers?\s<code>|<code>[^<]*</code>\slogger"  # `tercet.member` is also the name of a logger
+    r"|<code>(?P<code>[^<]*)</code>",
+    re.DOTALL,
+)
+#: A code span that uses one name, such as ``async with db.lock("a") as held``.
+_USE = re.compile(r"(@|await |(async )?with |except\*? |raise )?(?P<name>[\w.]+)([(\[].*[)\]])?( as \w+)?:?")
+#: The classes of the variables that all guides use.
+_VARIABLES = {
+    "db": ["Client", "SyncClient"],
+    "held": ["LockHandle"],
+    "history": ["History"],
+    "host": ["SimulatedHost"],
+    "program": ["Program", "CommandProgram"],
+    "self": ["StateMachine"],
+    "txn": ["Transaction"],
+    "world": ["SimulatedWorld"],
+}
+#: Names that etcd's protocol or other libraries also use. A page must show that it means Tercet's class.
+_COMMON_NAMES = {
+    "Client", "Compare", "Election", "Event", "Header", "Health", "Job", "Key", "Lease", "Member",
+    "Operation", "Pages", "Prefix", "Queue", "Registry", "Run", "Status", "Transaction",
+}  # fmt: skip
+#: The lab and Tercet's internals have their own ``self``, ``world``, ``History`` and ``Unreachable``.
+_PAGES_WITH_OTHER_CLASSES = (
+    "course/", "zh/", "lab.md", "teaching.md", "reference/lessons.md", "CONTRIBUTING.md", "architecture.md",
+    "raft.md", "storage.md", "structured-concurrency.md", "reference/names.md", "core/", "jepsen_like/",
+    "net/", "reports/", "sim/", "tests/",
+)  # fmt: skip
+
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the generated pages, and every file of the repository that a page links to."""
@@ -59,7 +92,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             files.remove(previous)
         inclusion = InclusionLevel.INCLUDED if source.startswith("docs/") else InclusionLevel.NOT_IN_NAV
         files.append(File.generated(config, _site_path(source), content=content, inclusion=inclusion))
-    files.append(File.generated(config, "reference/api.md", content=_api_reference()))
     files.append(File.generated(config, "reference/cli.md", content=_cli_reference()))
     for path, generated in _lessons():
         files.append(File.generated(config, path, content=generated))
@@ -96,9 +128,77 @@ def on_post_page(html: str, page: Page, **_: object) -> str:
     )
 
 
-def on_page_content(html: str, **_: object) -> str:
-    """Remove the second colon of reStructuredText's literal block marker in docstrings."""
-    return html.replace("::</p>", ":</p>")
+def on_page_content(html: str, page: Page, **_: object) -> str:
+    """Link public names to the API reference, and the guides that its docstrings name to their pages."""
+    path = page.file.src_uri
+    if path.startswith(_API):
+        html = re.sub(r"(?:<code>)?\bdocs/([\w/-]+)\.md(?:</code>)?", _guide_link, html)
+        # A "Raises" section may name an error that its module does not import.
+        html = re.sub(
+            r'(?<=<autoref identifier=")[A-Z]\w+(?=")', lambda name: _entry(name[0]) or name[0], html
+        )
+    return link_public_names(html, path, page.markdown or "")
+
+
+def link_public_names(html: str, path: str, markdown: str) -> str:
+    """Link the first use of each public name in code font. The autorefs plugin supplies the URLs later.
+
+    Readers enter the API reference in the middle of a page, so there every use is a link.
+    """
+    is_api = path.startswith(_API)
+    linked: set[str] = set()
+
+    def link(element: re.Match[str]) -> str:
+        use = _USE.fullmatch(element["code"] or "")
+        if use is None:
+            return element[0]
+        entry = _entry(use["name"])
+        if entry is None:
+            return element[0]
+        if not is_api and (entry in linked or _may_mean_something_else(use["name"], path, markdown)):
+            return element[0]
+        linked.add(entry)
+        return f'<autoref identifier="{entry}" optional>{element[0]}</autoref>'
+
+    return _ELEMENT.sub(link, html)
+
+
+def _entry(name: str) -> str | None:
+    """Return the entry of the API reference for a name such as "db.put", or None if it has none."""
+    if name.isidentifier() and name.islower() and name != "connect_sync":
+        return None  # `member` and `field` are also names of arguments
+    owner, _dot, attribute = name.removeprefix("tercet.").removeprefix("strategies.").partition(".")
+    for public_name in _VARIABLES.get(owner, [owner]):
+        module = tercet if public_name in tercet.__all__ else tercet.strategies
+        if public_name not in module.__all__ or public_name == "__version__":
+            continue
+        entry = f"{module.__name__}.{public_name}"
+        if not attribute:
+            return entry
+        value = getattr(module, public_name)
+        member = getattr(value, attribute, None)
+        if inspect.isroutine(member) or isinstance(member, property):
+            is_shown = member.__doc__ and not member.__doc__.startswith("Internal")
+            return f"{entry}.{attribute}" if is_shown else None
+        if re.search(rf"Attributes:.*\n +{attribute}(:| \()", value.__doc__, re.DOTALL):
+            return entry
+    return None
+
+
+def _may_mean_something_else(name: str, path: str, markdown: str) -> bool:
+    if name.startswith(("tercet.", "db.")):
+        return False
+    if path.startswith(_PAGES_WITH_OTHER_CLASSES):
+        return True
+    if re.search(rf"\bclass {name.partition('.')[0]}[(:]", markdown):  # the page's own example
+        return True
+    is_imported = re.search(rf"(tercet\.|from tercet\S* import .*)\b{name}\b", markdown)
+    return name in _COMMON_NAMES and not is_imported
+
+
+def _guide_link(path: re.Match[str]) -> str:
+    heading = (ROOT / "docs" / f"{path[1]}.md").read_text(encoding="utf-8").partition("\n")[0]
+    return f'<a href="../../{path[1]}.html">{heading.removeprefix("# ")}</a>'
 
 
 def _site_path(source: str) -> str:
@@ -120,14 +220,6 @@ def _lessons() -> Iterator[tuple[str, str]]:
     render = partial(render_page, plays, title=TITLE, rule_index=rule_index())
     yield "lessons.html", render(language="en", core=core)
     yield "zh/lessons.html", render(language="zh", core=core and f"../{core}")
-
-
-def _api_reference() -> str:
-    names = [name for name in tercet.__all__ if not name.startswith("_")]
-    names.sort(key=lambda name: (name != "connect", name != "Client", name.lower()))
-    names += [f"strategies.{name}" for name in tercet.strategies.__all__ if name not in tercet.__all__]
-    entries = "\n\n".join(f"::: tercet.{name}" for name in names)
-    return f"# Python API\n\nAll other modules of `tercet` are internal and may change.\n\n{entries}\n"
 
 
 def _cli_reference() -> str:
