@@ -17,8 +17,6 @@ from functools import partial
 from math import inf
 from typing import Final
 
-import trio
-
 from tercet.core.auth.tokens import SimpleTokens, TokenEvent
 from tercet.core.errors import Corruption
 from tercet.core.raft.state import RaftState
@@ -26,6 +24,7 @@ from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 from tercet.net.server.auth.tokens import SimpleProvider
 from tercet.net.server.services import Services
+from tercet.net.server.services.key_waiters import KeyWaiter
 from tercet.net.server.services.watcher import Watcher
 
 from ..objects import Component, ObjectId
@@ -134,7 +133,7 @@ class StateChecker:
         woken that waiter and forgotten that token.
         """
         # Few installations coincide with a waiting Lock call, so the checker stands in for one.
-        member.services._key_waiters._waiting[_CHECKER_WAITER] = trio.Event()
+        member.services._key_waiters._waiting[_CHECKER_WAITER] = KeyWaiter()
         _add_stand_in_token(member)
         member.positions = {
             watcher: _next_revision_of(watcher, revision) for watcher in member.services.watch.hub._watchers
@@ -149,7 +148,7 @@ class StateChecker:
         if not member.is_alive():
             return
         self._expect_state(member, _SNAPSHOT)
-        if not checker_waiter.is_set():
+        if not checker_waiter.woken.is_set():
             detail = "the snapshot does not wake the Lock and Election calls that wait for a key"
             self._report(member, _SNAPSHOT, detail)
         if has_kept_token:

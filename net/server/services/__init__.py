@@ -213,7 +213,7 @@ class Services:
     def _on_snapshot_installed(self, revision_before: int) -> None:
         """Resynchronize watchers and waiters after a snapshot replaces the state machine."""
         self.watch.hub.catch_up(revision_before)
-        self._key_waiters.wake_all()
+        self._key_waiters.wake_all(revision_before + 1)
 
     async def run(self) -> None:
         """Run the services' background tasks until cancelled."""

@@ -25,6 +25,17 @@ _MANY_EVENTS: Final = 10_000
 _EVENTS_PER_STEP: Final = 1000
 
 
+class KeyWaiter:
+    def __init__(self) -> None:
+        self.woken = trio.Event()
+        self.revision = 0  # the first one that may have changed its keys
+
+    def wake(self, revision: int) -> None:
+        if not self.woken.is_set():
+            self.revision = revision
+            self.woken.set()
+
+
 class KeyWaiters:
     """The tasks of one member that are waiting for key changes."""
 
@@ -33,13 +44,16 @@ class KeyWaiters:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._index: WatchIndex[int] = WatchIndex()
-        self._waiting: dict[int, trio.Event] = {}
+        self._waiting: dict[int, KeyWaiter] = {}
         self._last_waiter_id = 0
         self._unsubscribe: Callable[[], None] | None = None
         self._stopped = False
 
-    async def wait(self, *ranges: Range) -> None:
+    async def wait(self, *ranges: Range) -> int:
         """Wait until a key in one of the ranges is put or deleted. This may also return without a change.
+
+        Returns:
+            The first revision during the wait that may have such a change.
 
         Raises:
             RpcError: STOPPED if the member is stopping.
@@ -48,18 +62,19 @@ class KeyWaiters:
             raise rpc_errors.STOPPED.fresh()
         self._last_waiter_id += 1
         waiter_id = self._last_waiter_id
-        changed = trio.Event()
-        self._waiting[waiter_id] = changed
+        waiter = KeyWaiter()
+        self._waiting[waiter_id] = waiter
         for start, end in ranges:
             self._index.add(start, end, waiter_id)
         if self._unsubscribe is None:
             self._unsubscribe = self._node.subscribe(self._publish)
         try:
-            await changed.wait()
+            await waiter.woken.wait()
         finally:
             self._leave(waiter_id, ranges)
         if self._stopped:
             raise rpc_errors.STOPPED.fresh()
+        return waiter.revision
 
     async def events(self, start: bytes, end: bytes | None, revision: int) -> tuple[list[Event], int]:
         """Wait for events in [start, end) at or after ``revision``.
@@ -68,24 +83,25 @@ class KeyWaiters:
             The events of one or more complete revisions, and the revision to resume from.
 
         Raises:
-            RpcError: COMPACTED if ``revision`` was compacted; STOPPED if the member is stopping.
+            RpcError: COMPACTED if such an event may be gone; STOPPED if the member is stopping.
         """
         while True:
             store = self._node.machine.store
             if revision < store.compacted:
                 raise rpc_errors.COMPACTED.fresh()
             if revision > store.revision:
-                await self.wait((start, end))
+                # Skip the revisions of other keys, which may be compacted during a long wait.
+                revision = max(revision, await self.wait((start, end)))
                 continue
             events, revision = store.events_since(revision, start, end, limit=_EVENTS_PER_STEP)
             if events:
                 return events, revision
             await trio.lowlevel.checkpoint()
 
-    def wake_all(self) -> None:
-        """Wake all waiters, for example because a snapshot has replaced the store."""
-        for changed in self._waiting.values():
-            changed.set()
+    def wake_all(self, revision: int) -> None:
+        """Wake all waiters, because any key may have changed at ``revision`` or later."""
+        for waiter in self._waiting.values():
+            waiter.wake(revision)
 
     def record_at(self, key: bytes, revision: int) -> Record:
         """Return the record of a key that existed at ``revision``. Raises ``RpcError`` (COMPACTED)."""
@@ -109,7 +125,7 @@ class KeyWaiters:
     def stop(self) -> None:
         """Fail all current and future waits, at shutdown."""
         self._stopped = True
-        self.wake_all()
+        self.wake_all(0)
 
     def _leave(self, waiter_id: int, ranges: Sequence[Range]) -> None:
         """Unregister a waiter. After the last one, unsubscribe from the node's events."""
@@ -123,8 +139,8 @@ class KeyWaiters:
     def _publish(self, events: Sequence[Event], revision: int) -> None:
         """Wake the waiters whose ranges contain a key of these newly applied events."""
         if len(events) > _MANY_EVENTS:
-            self.wake_all()
+            self.wake_all(events[0].record.mod_revision)
             return
         for event in events:
             for waiter_id in self._index.matching(event.record.key):
-                self._waiting[waiter_id].set()
+                self._waiting[waiter_id].wake(event.record.mod_revision)

@@ -137,7 +137,7 @@ def _install_snapshot_on_n3(workload: _MissedChanges | load.Load) -> Result:
 
 
 def _key_waiters_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(KeyWaiters, "wake_all", lambda _: None)
+    monkeypatch.setattr(KeyWaiters, "wake_all", lambda *_: None)
 
 
 @pytest.mark.costly

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import pytest
 import trio
 from google.protobuf.message import Message
 
@@ -190,6 +191,25 @@ def test_observer_misses_no_proclamation_in_a_burst() -> None:
         for number in range(1, 50):  # without yielding to the observer
             elections.harness.put(leader.key, b"%d" % number, lease=1)
         assert [(await next_observed(observer))[2] for _ in range(49)] == [b"%d" % n for n in range(1, 50)]
+
+    with_elections(test)
+
+
+@pytest.mark.parametrize("many_events", [0, 100])
+def test_idle_observer_outlives_a_compaction(many_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(elections: Elections) -> None:
+        harness = elections.harness
+        leader = await elections.elect(1)
+        observer = elections.observe()
+        await next_observed(observer)
+        await harness.world.clock.sleep(0.01)
+        for _ in range(3):
+            harness.put(b"other")
+        harness.request("KV/Compact", rpc.CompactionRequest(revision=5))
+        monkeypatch.setattr("tercet.net.server.services.key_waiters._MANY_EVENTS", many_events)
+        for value in (b"1", b"2"):
+            harness.put(leader.key, value, lease=1)
+        assert [(await next_observed(observer))[2] for _ in range(2)] == [b"1", b"2"]
 
     with_elections(test)
 
