@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 
 import pytest
 import trio
 
-from tercet import Client, Conflict, LeaseLost, LockHandle, OutcomeUnknown, Transaction
+from tercet import Client, Conflict, LeaseLost, LockHandle, OutcomeUnknown, StateMachine, Transaction, command
+from tercet.net.statemachine.definition import definition_of
 
 from tests.support.net.disturbances import (
     TTL,
@@ -420,6 +422,124 @@ def test_instance_is_registered_exactly_while_its_block_runs(disturb: Disturbanc
         assert await env.db.registry("r").instances() == ({"a": "value"} if is_running else {})
 
     sweep_cluster(script, steps_min=5)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("also", [None, lose_response, nightly(crash_leader)])
+def test_instance_is_registered_only_while_its_check_passes(also: Disturbance | None) -> None:
+    async def script(env: SweepEnv) -> None:
+        problems: list[str] = []
+
+        async def check() -> bool:
+            return not problems
+
+        async def fail_check(env: SweepEnv) -> None:
+            problems.append("down")
+            if also is not None:
+                await also(env)
+            # If the revocation is lost too, the entry expires.
+            await env.sim.sleep(PROMPT_SECONDS if also is None else 2 * TTL)
+            link.extra_latency = 0
+            entries = await env.db.range(prefix="r/")
+            await env.sim.sleep(0.1)
+            assert not entries
+            assert (await env.db.range(prefix="r/")).revision == entries.revision
+            problems.clear()
+
+        async def register(db: Client) -> None:
+            await stay_in(db.registry("r").register("a", ttl=TTL, check=check, interval=0.02, fall=1))
+
+        # A request then takes longer than the interval, so that a check can fail during each one.
+        [link] = env.sim.network.links(["client"], ["n1"])
+        link.extra_latency = 30_000_000
+        async with env.disturbing(fail_check, at=["client send"]):
+            env.start_client(register)
+            await env.sim.sleep(PROMPT_SECONDS)
+        await env.sim.sleep(PROMPT_SECONDS)
+        assert await env.db.registry("r").instances() == {"a": ""}
+
+    sweep_cluster(script, steps_min=4)
+
+
+@pytest.mark.parametrize("disturb", [retry_late, delete_entries, nightly(crash_leader)])
+def test_proclaim_changes_only_the_value_of_a_current_leader(disturb: Disturbance) -> None:
+    async def script(env: SweepEnv) -> None:
+        leaders: list[LockHandle] = []
+        proclaimed = trio.Event()
+        checked = trio.Event()
+
+        async def lead(db: Client) -> None:
+            with suppress(LeaseLost):
+                async with db.election("r").campaign("a", ttl=10) as leader:
+                    leaders.append(leader)
+                    with trio.CancelScope(shield=True):  # as if it had not noticed a loss
+                        await env.sim.sleep(0.05)
+                        with suppress(Conflict):
+                            await leader.proclaim("b")
+                            await leader.proclaim("c")
+                        proclaimed.set()
+                        await checked.wait()
+
+        env.start_client(lead)
+        await env.until(lambda: leaders)
+        async with env.disturbing(disturb):
+            await proclaimed.wait()
+        rows = [(row.value, row.create_revision, row.lease) for row in await env.db.range(prefix="r/")]
+        checked.set()
+        is_deposed = disturb is delete_entries and env.step.event
+        assert rows == ([] if is_deposed else [("c", leaders[0].revision, leaders[0].lease.id)])
+
+    sweep_cluster(script, steps_min=3)
+
+
+@dataclass
+class Sold:
+    pass
+
+
+@dataclass
+class Restocked:
+    pass
+
+
+class Shop(StateMachine):
+    @command
+    def sell(self) -> None:
+        self.emit(Sold())
+        self.emit(Restocked())
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("disturb", nightly_except(DISTURBANCES, [retry_late, cancel]))
+def test_named_subscription_delivers_each_event_until_it_is_acknowledged(disturb: Disturbance) -> None:
+    async def script(env: SweepEnv) -> None:
+        processed: list[int] = []
+        acknowledged: list[int] = []
+
+        async def consume(db: Client) -> None:
+            with suppress(LeaseLost, Conflict):
+                async with db.subscribe(Shop, Sold, name="r", ttl=TTL) as sales:
+                    first, _ = await anext(sales)
+                    await db.call(Shop.sell)
+                    second, _ = await anext(sales)  # fetched while the first is not acknowledged
+                    for number in (first, second):
+                        processed.append(number)
+                        await sales.acknowledge(number)
+                        acknowledged.append(number)
+
+        await env.db.call(Shop.sell)
+        async with env.disturbing(disturb, at=["client send"]):
+            env.start_client(consume)
+            await env.wait_exited("client")
+        assert acknowledged == [1, 3] or disturb not in TRANSIENT
+        await env.db.call(Shop.sell)
+        with trio.fail_after(PROMPT_SECONDS if disturb is cancel else 2 * TTL):
+            async with env.db.subscribe(Shop, Sold, name="r") as sales:
+                resumed, _ = await anext(sales)
+        assert resumed not in acknowledged
+        assert set(range(1, resumed, 2)) <= set(processed)
+
+    sweep_cluster(script, steps_min=8, machines=(definition_of(Shop),))
 
 
 @pytest.mark.costly
