@@ -1,4 +1,4 @@
-"""Run the examples of docs/testing.md and search.md as a user would, and check the output that they show."""
+"""Run the examples of the pages on simulated tests as a user would, and check the output that they show."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutpu
 from tests.support.paths import ROOT
 from tests.support.user_pytest import run_pytest
 
-GUIDE = "".join((ROOT / "docs" / name).read_text() for name in ("testing.md", "search.md"))
+PAGES = ("testing.md", "search.md", "concepts/simulation.md", "reference/simulated-tests.md")
+GUIDE = "".join((ROOT / "docs" / name).read_text() for name in PAGES)
 
 # The programs of which the guide shows only the output. It includes line numbers of the first.
 INDEX = '''\
@@ -96,10 +97,57 @@ def block(language: str, text: str) -> str:
     return match
 
 
+def apply_diff(example: str, diff: str) -> str:
+    lines = diff.splitlines(keepends=True)
+    before = "".join(line[1:] for line in lines if not line.startswith("+"))
+    after = "".join(line[1:] for line in lines if not line.startswith("-"))
+    return example.replace(before, after)
+
+
+def assert_report_includes(output: str, excerpt: str) -> None:
+    shown = [line.strip() for line in excerpt.splitlines()]
+    report = output.partition("short test summary info")[0]  # with CI=true, the summary repeats the report
+    printed = [line.removeprefix("E").strip() for line in report.splitlines()]
+    assert [line for line in printed if line in shown] == shown, output
+
+
 def test_each_output_of_the_guide_has_a_test_here() -> None:
-    tested = ("index.py", "To reproduce", "[searching", "test_save")
+    tested = ("test_starts", "To reproduce", "test_bank", "[searching", "test_save", "0,kill@", "index.py")
     assert blocks("text") == [block("text", text) for text in tested]
     assert blocks("console") == []
+
+
+def test_overview_shows_the_first_test_of_the_guide() -> None:
+    _, _, test = block("python", "# test_starts.py").rpartition("\n\n\n")
+    assert test in (ROOT / "docs" / "ways-to-test.md").read_text()
+
+
+@pytest.mark.costly
+def test_first_example_fails_as_shown(tmp_path: Path) -> None:
+    (tmp_path / "test_starts.py").write_text(block("python", "# test_starts.py"))
+    assert_report_includes(run_pytest(tmp_path), block("text", "test_starts"))
+
+
+@pytest.mark.nightly
+def test_fix_of_the_first_example_passes_only_with_its_fsync(tmp_path: Path) -> None:
+    fixed = apply_diff(block("python", "# test_starts.py"), block("diff", "fsync"))
+    (tmp_path / "test_starts.py").write_text(fixed)
+    (tmp_path / "test_unsynced.py").write_text(fixed.replace("os.fsync(file.fileno())", ""))
+    output = run_pytest(tmp_path)
+    assert "1 failed, 1 passed" in output, output
+    assert "FAILED test_unsynced.py" in output
+    assert "It needs a power cut" in output
+
+
+@pytest.mark.nightly
+def test_bank_fails_with_the_shown_plan_and_generated_names_pass(tmp_path: Path) -> None:
+    for name in ("test_bank.py", "test_names.py"):
+        (tmp_path / name).write_text(block("python", f"# {name}"))
+    output = run_pytest(tmp_path)
+    assert "1 failed, 1 passed" in output, output
+    assert_report_includes(output, block("text", "test_bank"))
+    assert block("text", "0,kill@").strip() in output
+    assert "test_any_name_is_stored: 9 runs" in output
 
 
 def test_progress_is_printed_as_shown(capfd: pytest.CaptureFixture[str]) -> None:
@@ -164,10 +212,7 @@ def test_race_is_found_and_its_commands_and_its_fix_work(
     with urlopen(browse[-1]) as response:
         assert b"test_no_job_runs_twice" in response.read()
 
-    diff = block("diff", "Conflict").splitlines(keepends=True)
-    before = "".join(line[1:] for line in diff if not line.startswith("+"))
-    after = "".join(line[1:] for line in diff if not line.startswith("-"))
-    (tmp_path / "test_jobs.py").write_text(example.replace(before, after))
+    (tmp_path / "test_jobs.py").write_text(apply_diff(example, block("diff", "Conflict")))
     assert "1 passed" in run_pytest(tmp_path, *replay[1:4])
 
 
@@ -203,8 +248,5 @@ def test_lost_update_and_summary_of_a_pass_are_printed_as_shown(tmp_path: Path) 
     (tmp_path / "test_store.py").write_text(TEST_STORE)
     output = run_pytest(tmp_path)
     assert "1 failed, 1 passed" in output
-    excerpt = block("text", "index.py").splitlines()
-    report = output.partition("short test summary info")[0]  # with CI=true, the summary repeats the report
-    printed = [line.removeprefix("E").strip() for line in report.splitlines()]
-    assert [line for line in printed if line in excerpt] == excerpt, output
+    assert_report_includes(output, block("text", "index.py"))
     assert block("text", "test_save") in output
