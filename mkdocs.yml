@@ -157,7 +157,7 @@ nav:
           - 课程格式: zh/reference/lessons.md
   - Reference:
       - Python API:
-          - reference/api/index.md
+          - Overview: reference/api/index.md
           - reference/api/members.md
           - reference/api/client.md
           - reference/api/recipes.md

@@ -70,8 +70,8 @@ class Election(Generic[AnyStr]):
                 cluster.
             wait: Seconds to wait for leadership; 0: lead only if there is no leader; None: no limit.
 
-        Yields:
-            A ``LeaderHandle`` with the fencing token.
+        Returns:
+            A context manager that yields a ``LeaderHandle`` with the fencing token.
 
         Raises:
             LeaseLost: Leadership was lost; see ``Client.lock``.

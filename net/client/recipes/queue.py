@@ -101,8 +101,8 @@ class Queue(Generic[AnyStr]):
         Args:
             ttl: Seconds until another worker gets the job if this one dies or loses contact with the cluster.
 
-        Yields:
-            The claimed ``Job``.
+        Returns:
+            A context manager that yields the claimed ``Job``.
 
         Raises:
             LeaseLost: The claim or its lease was lost. Another worker may get the job.
