@@ -2,6 +2,8 @@
 
 The code marks a definition by writing the term between asterisks. A package here is a directory such as
 ``sim/host_os`` with its subdirectories, so unrelated parts of the product may use the same ordinary word.
+
+The guides use "node", "history" and "command" as the glossary does. Only typical misuses are detected.
 """
 
 from __future__ import annotations
@@ -21,6 +23,15 @@ GLOSSARY = "docs/reference/glossary.md"
 PROSE = re.compile(r'""".*?"""|# [^\n]*|#: [^\n]*', re.DOTALL)
 LITERAL = re.compile(r"``.*?``", re.DOTALL)
 DEFINITION = re.compile(r"(?<![^\s(])\*([a-z][a-z\s-]*[a-z])\*(?![\w*])", re.IGNORECASE)
+#: The right term, and the phrases that it replaces.
+MISUSES = {
+    "member": r"(?:raft|leader|follower|learner) nodes?",
+    "incarnation": r"(?:has|have) another history|history to keep|history of (?:a|the) cluster",
+    "old revisions": r"(?:compacts?|retains?) (?:the )?history|(?:minutes?|hours?) of history",
+    "program": r"simulated commands?|host (?:that )?runs a \[?command(?![ -]line)",
+}
+#: Code and quoted messages, which keep their own words.
+QUOTED = re.compile(r'```.*?```|`[^`]*`|"[^"\n]*"', re.DOTALL)
 
 
 def singular(term: str) -> str:
@@ -85,3 +96,27 @@ def test_no_term_is_defined_twice() -> None:
 def test_a_second_definition_is_reported(path: str, source: str, expected: dict[str, list[str]]) -> None:
     sources = {"sim/search/a.py": '"""A *shard* is a part."""', path: source}
     assert repeated_definitions(sources, glossary={"fault scenario"}) == expected
+
+
+def misused_terms(page: str) -> list[str]:
+    prose = " ".join(QUOTED.sub("...", page).lower().split())
+    return [
+        f'write "{term}" in "{phrase}"'
+        for term, pattern in MISUSES.items()
+        for phrase in re.findall(rf"\b(?:{pattern})\b", prose)
+    ]
+
+
+def test_guides_use_the_terms_of_the_glossary() -> None:
+    pages = [ROOT / "README.md", *DOCS.rglob("*.md"), *(ROOT / "examples").glob("*.md")]
+    misuses = [
+        f"{page.relative_to(ROOT)}: {misuse}"
+        for page in pages
+        for misuse in misused_terms(page.read_text(encoding="utf-8"))
+    ]
+    assert misuses == []
+
+
+def test_a_misused_term_is_reported_unless_it_is_quoted() -> None:
+    page = "A Raft\nnode logs `n2 has another history`."
+    assert misused_terms(page) == ['write "member" in "raft node"']
