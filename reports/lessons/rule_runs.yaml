@@ -223,10 +223,11 @@ one vote per term:
   - deliver 3->2 HeartbeatRequest
   - deliver 2->3 HeartbeatReply
 election restriction:
-  seed: 34
+  seed: 0
   events:
   - write 1
   - deliver 1->2 AppendRequest
+  - write 1
   - write 1
   - write 1
   - campaign 2
@@ -237,7 +238,7 @@ election restriction:
   - deliver 3->2 AppendReply
   - deliver 2->3 AppendRequest
   - deliver 3->2 AppendReply
-  - deliver 1->3 AppendRequest 3
+  - deliver 1->3 AppendRequest
   - deliver 3->1 AppendReply
   - campaign 1
   - deliver 1->3 VoteRequest

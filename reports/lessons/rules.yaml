@@ -204,16 +204,20 @@ groups:
           en: Reject a candidate whose log is less up to date than the voter's (step 2).
           zh: 如果候选人的日志不如投票者的新，则拒绝（第 2 步）。
         action:
-          en: rejects the candidate, whose last entry has an earlier term
-          zh: 拒绝该候选人，因为其最后一个条目的任期较早
+          en: rejects the candidate, whose log is longer but ends in an earlier term
+          zh: 拒绝该候选人，因为其日志虽然更长，却以更早的任期结尾
         without:
-          en: Voters compare neither last terms nor lengths. A deposed leader wins, and overwrites committed entries.
-          zh: 投票者既不比较最后的任期，也不比较日志长度。旧领导者当选，并覆盖已提交的条目。
+          en: Voters do not compare logs. A deposed leader wins, and overwrites committed entries. Comparing only lengths would not help, because writes that it could never commit have made its log the longest.
+          zh: 投票者不比较日志。旧领导者当选，并覆盖已提交的条目。只比较长度也无济于事，因为那些它没能提交的写入使它的日志最长。
         scope:
           harm: lost write
+          # n3 gets entries 2 to 4 at once, and so does not learn that they are committed. Otherwise it would stop instead of deleting them.
+          # n1 must learn of term 2 from a rejection. An AppendEntries from n2 would shorten its log.
           prefix: [
-            write 1, deliver 1->2 AppendRequest, write 1, write 1,
+            write 1, deliver 1->2 AppendRequest, write 1, write 1, write 1,
             campaign 2, deliver 2->3 VoteRequest, deliver 3->2 VoteReply, write 2,
+            deliver 2->3 AppendRequest, deliver 3->2 AppendReply, deliver 2->3 AppendRequest, deliver 3->2 AppendReply,
+            deliver 1->3 AppendRequest, deliver 3->1 AppendReply, campaign 1, deliver 1->3 VoteRequest, deliver 3->1 VoteReply,
           ]
           events: [campaign 1]
       - name: log length comparison

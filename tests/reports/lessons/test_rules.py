@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tercet.core.raft import RULES, Role
 from tercet.core.trace import Note, Replay, Start, Step, verify
+from tercet.jepsen_like.mutations import raft_votes
 from tercet.reports.ablations import WITHOUT, without
 from tercet.reports.i18n import LANGUAGES, render_phrase
 from tercet.reports.lessons.commands import lesson
@@ -134,6 +135,26 @@ def test_no_switch_lowers_the_term_or_commit_index_of_a_running_member(rule: Rul
         if before is not None and isinstance(record, Step):
             assert cluster.states[record.node].current_term >= before.current_term
             assert cluster.states[record.node].commit_index >= before.commit_index
+
+
+def test_run_without_the_election_restriction_elects_the_longest_log() -> None:
+    """The switch removes the whole comparison, but the course says that comparing lengths would not help."""
+    rule = next(rule for rule in catalog().rules if rule.name == "election restriction")
+    recorded = recorded_runs()[rule.name]
+    lengths_only = next(bug for bug in raft_votes.MUTATIONS if bug.name == "vote-ignores-last-term")
+    run = replay(
+        rule.scope, recorded.seed, recorded.events, lambda _: lengths_only.apply(), rule.name, watch=True
+    )
+    assert run.env.records == replay_of(rule, disabled=rule.name).env.records
+    assert run.harm is not None
+    assert run.harm.missing is not None
+    assert (run.harm.kind, run.harm.missing.data) == (HarmKind.LOST_WRITE, "e=5")
+
+    until_election = recorded.events[: recorded.events.index("campaign 1")]
+    env = replay(rule.scope, recorded.seed, until_election, without, rule.name).env
+    logs = [env.running(node).log for node in env.peers]
+    terms = [[entry.term for entry in log.entries(1, log.last_index)] for log in logs]
+    assert terms == [[1, 1, 1, 1, 1], [1, 1, 2, 2], [1, 1, 2, 2]]  # as in docs/course/2-log.md
 
 
 def test_runs_show_their_cause_and_no_false_reason() -> None:
