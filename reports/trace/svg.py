@@ -11,9 +11,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from html import escape
 from itertools import groupby
+from textwrap import wrap
 
 from tercet.core.raft import Role
 from tercet.core.trace import Trace
+from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
 
 from ..i18n import render_phrase
 from .view import MESSAGES_ONLY, NO_NODE, STATE_CHANGE, InFlightMessage, StepView, View, view_of
@@ -26,6 +28,7 @@ _RIGHT_MARGIN = 30
 _TOP_MARGIN = 64
 _LANE_HEIGHT = 104
 _COLUMN_WIDTH = 27
+_KEY_LINE_HEIGHT = 19
 _HUES = (212, 28, 145, 282, 350, 182, 58, 320)
 _ROLES = ("follower", "pre", "candidate", "leader")  # CSS classes, by ``Role``
 #: The CSS class and the symbol of each kind of note that the diagram shows.
@@ -35,6 +38,15 @@ _NOTE_STYLES = {
     "heal": ("good", "♡"),
     "client": ("client", "▾"),
 }
+#: The paragraphs below the diagram, which is often shown to readers who do not know Raft.
+_KEY = (
+    "Time runs to the right. "
+    "An arrow is a message, a dashed arrow is a response, and a cross is a lost message.",
+    "The leader copies its log of writes to each follower. A candidate asks for votes to become the leader. "
+    "Each election starts a numbered period, a term.",
+    "A box is a new entry in a member's log. "
+    "At ✓, the member learns that the entry with that number can no longer be lost.",
+)
 
 _STYLE = """
 .paper{fill:#faf8f4}.ink{fill:#1e2530}.soft{fill:#66707f}.grid{stroke:#e7e2d8}
@@ -70,7 +82,9 @@ def render_still(trace: Trace, at: int | None = None, *, title: str = "") -> str
         A complete SVG document.
     """
     view = view_of(trace, title=title)
-    return _Diagram(view, _first_election(view) if at is None else at).draw()
+    # The times of a scripted run only order its steps. They would suggest an election within milliseconds.
+    has_times = trace.header.world != TRANSCRIPT_WORLD
+    return _Diagram(view, _first_election(view) if at is None else at).draw(has_times=has_times)
 
 
 def _first_election(view: View) -> int:
@@ -89,12 +103,14 @@ class _Diagram:
         self.columns = _columns(view, at)  # the position of the step in each column
         self.parts: list[str] = []
         self.labels: list[str] = []  # drawn over everything else
+        self.drawn_roles: set[str] = set()
         self.width = _LEFT_MARGIN + _COLUMN_WIDTH * max(1, len(self.columns)) + _RIGHT_MARGIN
         self.height = _TOP_MARGIN + _LANE_HEIGHT * len(view.nodes) + 26
 
-    def draw(self) -> str:
+    def draw(self, *, has_times: bool) -> str:
         """Return the SVG document. Call this once."""
-        self._draw_grid()
+        if has_times:
+            self._draw_grid()
         self._draw_lanes()
         for flight in self.view.flights:
             if self._is_shown(flight):
@@ -102,14 +118,24 @@ class _Diagram:
         for column, index in enumerate(self.columns):
             self._draw_step(column, self.view.steps[index])
         title = escape(render_phrase(self.view.title))
-        size = f'width="{self.width}" height="{self.height}" viewBox="0 0 {self.width} {self.height}"'
+        height = self._draw_key()
+        size = f'width="{self.width}" height="{height}" viewBox="0 0 {self.width} {height}"'
         return (
             f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img"><title>{title}</title>'
             f"<style>{_STYLE}</style>"
-            f'<rect class="paper" width="{self.width}" height="{self.height}" rx="10"/>'
+            f'<rect class="paper" width="{self.width}" height="{height}" rx="10"/>'
             f'<text class="title ink" x="20" y="30">{title}</text>'
             f"{self._legend()}{''.join(self.parts + self.labels)}</svg>\n"
         )
+
+    def _draw_key(self) -> int:
+        """Explain the symbols and terms below the lanes. Return the height of the whole picture."""
+        y = self.height + _KEY_LINE_HEIGHT
+        for paragraph in _KEY:
+            for line in wrap(paragraph, (self.width - _RIGHT_MARGIN) // _CHAR_WIDTH):
+                self.parts.append(f'<text class="key ink" x="20" y="{y}">{escape(line)}</text>')
+                y += _KEY_LINE_HEIGHT
+        return y
 
     def _is_shown(self, flight: InFlightMessage) -> bool:
         """Return whether a message lies within the columns. A heartbeat must also arrive in one of them."""
@@ -120,10 +146,12 @@ class _Diagram:
         return self.columns[0] <= flight.left <= self.columns[-1] and flight.arrived <= self.columns[-1]
 
     def _legend(self) -> str:
-        """Return the legend of roles for the upper right corner."""
+        """Return the legend of the roles that occur, for the upper right corner."""
         parts = []
         x = self.width - _RIGHT_MARGIN
         for role in ("leader", "candidate", "pre", "follower"):
+            if role not in self.drawn_roles:
+                continue
             word = _role_label(role)
             x -= _CHAR_WIDTH * len(word) + 34
             height = 12 if role == "leader" else 8
@@ -170,6 +198,7 @@ class _Diagram:
 
     def _draw_band(self, start: float, end: float, y: float, role: str, label: str) -> None:
         """Draw a part of a lane between two x coordinates, with its label if that fits."""
+        self.drawn_roles.add(role)
         half_height = 7 if role == "leader" else 4.5
         size = f'width="{end - start}" height="{2 * half_height}"'
         self.parts.append(f'<rect class="{role}" x="{start}" y="{y - half_height}" {size}/>')

@@ -24,6 +24,7 @@ class Generator(NamedTuple):
 GENERATORS: Final = {
     "proto": Generator("generate.files:proto", "the modules and stubs in core/wire/proto"),
     "openapi": Generator("generate.files:openapi", "docs/openapi.json"),
+    "picture": Generator("generate.picture:main", "reports/gallery/election.svg"),
     "rule-runs": Generator("rule_runs.command:main", "reports/lessons/rule_runs.yaml", is_slow=True),
     "tables": Generator("generate.tables:main", "the tables of faults, workloads and rules in docs"),
     "outputs": Generator("generate.outputs:main", "the outputs in docs/campaigns.md"),
