@@ -56,8 +56,8 @@ stages:
   - do: quietly deliver 2->1
     introduces: no-op
     caption:
-      en: With two of three votes, n1 becomes leader. It adds an empty entry, a no-op, to its log, and sends it for the others to append. The mark t1 is the term of the entry.
-      zh: n1 获得三票中的两票，成为领导者。它在日志中加入一个空的条目，称为空操作，并要求其他成员也追加它。标记 t1 是该条目的任期。
+      en: With two of three votes, n1 becomes leader. It adds an empty entry, a no-op, to its log, and sends the others a copy. The mark t1 is the term of the entry.
+      zh: n1 获得三票中的两票，成为领导者。它在日志中加入一个空的条目，称为空操作，并把副本发给其他成员。标记 t1 是该条目的任期。
     expect: "1: leader term=1 last=1"
     because: no-op entry
     difference:
@@ -127,8 +127,8 @@ stages:
   - quiet: true
     do: [go 5 ticks, settle]
     caption:
-      en: A heartbeat from term 2 reaches n1 before its timeout expires. n1 adopts the higher term, follows n3, receives the entry that it has missed, and acknowledges it (ack).
-      zh: n1 的超时到期之前，一个来自任期 2 的心跳到达。n1 采用这个更高的任期，跟随 n3，收到它错过的条目，并予以确认。
+      en: A heartbeat from term 2 reaches n1 before its timeout expires. n1 adopts the higher term, follows n3, and receives the entry that it has missed.
+      zh: n1 的超时到期之前，一个来自任期 2 的心跳到达。n1 采用这个更高的任期，跟随 n3，并收到它错过的条目。
     expect: "1: follower term=2 leader=3 commit=2"
 exercises:
   - en: When n1 has just become a candidate, let the election timeout of n2 expire too. Which candidate wins?

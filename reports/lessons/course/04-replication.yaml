@@ -15,18 +15,21 @@ stages:
       quietly settle
       quietly propose 1 x=1
     caption:
-      en: A client sends x=1 to the leader, which appends it to its log. The position of an entry is its index, here 2. A dashed entry is not yet known to be committed.
-      zh: 客户端把 x=1 发给领导者，领导者把它追加到日志。条目的位置称为索引，这里是 2。虚线框表示还不知道该条目是否已提交。
+      en: A client sends x=1 to the leader, which appends it to its log. The position of an entry is its index, here 2. The copies for the followers are now labeled "append 2". A dashed entry is not yet known to be committed.
+      zh: 客户端把 x=1 发给领导者，领导者把它追加到日志。条目的位置称为索引，这里是 2。发给跟随者的副本现在标为“追加 2”。虚线框表示还不知道该条目是否已提交。
   - introduces: commit
     caption:
-      en: Each member remembers the highest index that it knows to be committed. This is its commitIndex, shown next to its log. It is still 1 everywhere.
-      zh: 每个成员都记录自己所知已提交的最高索引。这就是它的 commitIndex，显示在日志旁边。目前各成员的值都还是 1。
+      en: Each member remembers the highest index that it knows to be committed. This is its commitIndex, shown as "commit 1" next to its log. In messages, the leader's value is called leaderCommit.
+      zh: 每个成员都记录自己所知已提交的最高索引。这就是它的 commitIndex，在日志旁边显示为“提交 1”。在消息中，领导者的这个值称为 leaderCommit。
     expect: ["1: commit=1", "2: commit=1", "3: commit=1"]
   - do: deliver 1->2
     caption:
       en: The message AppendEntries carries the new entry, and identifies the preceding one by prevLogIndex and prevLogTerm. n2 finds that entry in its log, and appends the new one.
       zh: AppendEntries 消息携带新条目，并用 prevLogIndex 和 prevLogTerm 标识前一个条目。n2 在日志中找到了那个条目，并追加新条目。
     expect: "2: last=2"
+  - caption:
+      en: n2 acknowledges the entry ("ack 2"). The leader keeps two numbers for each follower. nextIndex is the next entry to send to it, and matchIndex is the last entry that it has acknowledged.
+      zh: n2 确认该条目（“确认 2”）。领导者为每个跟随者记录两个数。nextIndex 是下一个要发给它的条目，matchIndex 是它已确认的最后一个条目。
   - introduces: applied
     do: deliver 2->1
     caption:
@@ -95,14 +98,14 @@ stages:
       quietly deliver 3->1
       deliver 1->3
     caption:
-      en: The leader has no acknowledgment from n3, and checks its log with a probe, an empty AppendEntries. n3 rejects it, because it has no entry at prevLogIndex.
-      zh: 领导者没有收到 n3 的确认，便用一条空的 AppendEntries 探测它的日志。n3 在 prevLogIndex 处没有条目，所以拒绝。
+      en: The leader has no acknowledgment from n3, and sends it a log check, an empty AppendEntries. n3 rejects it, because it has no entry at prevLogIndex.
+      zh: 领导者没有收到 n3 的确认，便发出日志检查，即一条空的 AppendEntries。n3 在 prevLogIndex 处没有条目，所以拒绝。
     expect: ["3: last=2", "rejected: append/no-match"]
     because: [retransmission, consistency check]
   - do: deliver 3->1
     caption:
-      en: For each follower, the leader tracks the next entry to send (nextIndex) and the last one acknowledged (matchIndex). After the rejection, it moves nextIndex back and sends entries 3 and 4.
-      zh: 领导者为每个跟随者记录下一个要发送的条目（nextIndex）和最后一个已确认的条目（matchIndex）。被拒绝后，它回退 nextIndex，并发送条目 3 和 4。
+      en: After the rejection, the leader moves the nextIndex of n3 back and sends entries 3 and 4.
+      zh: 被拒绝后，领导者回退 n3 的 nextIndex，并发送条目 3 和 4。
     expect: "1: sent=1"
     because: retry after rejection
     difference:

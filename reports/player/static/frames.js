@@ -34,8 +34,11 @@ export class FrameTimeline extends Timeline {
   /** `phase` is the elapsed fraction of the next tick. A message on a cut link ends in its middle. */
   messagesAt(step, phase) {
     // Messages that leave together on one link would cover each other, so only the last one is drawn.
+    // Those with entries go last: the reader must see the copy of a write, not the log check behind it.
+    const { flights } = this.steps[step];
+    const copies = flights.filter(({ text }) => text[0].startsWith("AppendEntries with"));
     const byPosition = new Map(
-      this.steps[step].flights.map((flight) => [`${flight.sender} ${flight.to} ${flight.age}`, flight]),
+      [...flights, ...copies].map((flight) => [`${flight.sender} ${flight.to} ${flight.age}`, flight]),
     );
     return [...byPosition.values()].map((flight, number) => {
       const progress = (flight.age + 1 + phase) / (LATENCY_TICKS + 1);

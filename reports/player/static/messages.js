@@ -18,7 +18,12 @@ const LABEL_GAPS = [13, 30, 48];
 const TRAIL_MARGIN = 6;
 const LABELS = { beat: "♥", "beat+": "♥", read: "ReadIndex", "read+": "read ok" };
 /** Until a lesson introduces the messages, only these kinds are drawn. */
-const PLAIN_LABELS = { append: "copy", "append+": "stored" };
+const REPLICATION_KINDS = ["append", "append+"];
+
+/** Return whether labels use everyday words, because the reader cannot understand "ack 2" yet. */
+function usesPlainLabels() {
+  return isHidden("messages") || isHidden("index");
+}
 
 /**
  * Return a short label, which is derived from the phrases of `reports/trace/describe.py`.
@@ -26,9 +31,6 @@ const PLAIN_LABELS = { append: "copy", "append+": "stored" };
  * @returns {Phrase}
  */
 export function shortLabel({ kind, text }) {
-  if (isHidden("messages")) {
-    return PLAIN_LABELS[kind];
-  }
   const [template, ...values] = Array.isArray(text) ? text : [text];
   if (template === "{0}, round={1}") {
     return shortLabel({ kind, text: values[0] });
@@ -46,12 +48,15 @@ export function shortLabel({ kind, text }) {
       return isPreVote ? "pre-granted" : "granted";
     case "append":
       if (template.startsWith("AppendEntries")) {
-        return ["append {0}", values[0].slice(1).join("-")];
+        return usesPlainLabels() ? "copy" : ["append {0}", values[0].slice(1).join("-")];
       }
       // In the lab, as in figure 2 of the paper, an empty AppendEntries is a heartbeat.
-      return document.body.classList.contains("failed") ? LABELS.beat : "probe";
+      return document.body.classList.contains("failed") ? LABELS.beat : "log check";
     case "append+":
-      return template.startsWith("AppendEntries accepted") ? ["ack {0}", values[0]] : "rejected";
+      if (!template.startsWith("AppendEntries accepted")) {
+        return "rejected";
+      }
+      return usesPlainLabels() ? "stored" : ["ack {0}", values[0]];
     default:
       return LABELS[kind] ?? kind;
   }
@@ -134,7 +139,7 @@ export class Messages {
     this.occupied = [...layout.occupiedBoxes(), ...reserved];
     const visible = messages
       .filter(({ flight }) => layout.places[flight.sender] && layout.places[flight.to])
-      .filter(({ flight }) => !isHidden("messages") || flight.kind in PLAIN_LABELS);
+      .filter(({ flight }) => !isHidden("messages") || REPLICATION_KINDS.includes(flight.kind));
     // All arrows come first, so that no label covers one.
     const arrows = visible.map((message) => this.drawArrow(message, layout));
     const copiesOf = (arrow) => arrows.filter(({ text }) => text === arrow.text).length;
@@ -170,13 +175,13 @@ export class Messages {
       group.addEventListener("click", (event) => this.onSelect(message, event));
     }
     const link = `${this.timeline.nameOf(flight.sender)} → ${this.timeline.nameOf(flight.to)}`;
-    element(group, "title", {}, `${link}: ${translate(flight.text)}`);
+    const label = shortLabel(flight);
+    element(group, "title", {}, `${link}: ${translate(usesPlainLabels() ? label : flight.text)}`);
     this.occupied.push({ x: tip.x - 8, y: tip.y - 8, width: 16, height: 16 });
     const size = 2 * TRAIL_MARGIN;
     for (const { x, y } of points) {
       this.occupied.push({ x: x - TRAIL_MARGIN, y: y - TRAIL_MARGIN, width: size, height: size });
     }
-    const label = shortLabel(flight);
     return { text: translate(status === "lost" ? ["{0} lost", label] : label), curve, progress, group };
   }
 

@@ -3,6 +3,7 @@
 import { Board } from "./board.js";
 import { askCore, preloadCore, waitingText } from "./core.js";
 import { byId, element, prefersReducedMotion } from "./dom.js";
+import { hideFields } from "./fields.js";
 import { FrameTimeline, LATENCY_TICKS } from "./frames.js";
 import { translate } from "./i18n.js";
 import { page } from "./page.js";
@@ -18,6 +19,8 @@ const MIN_PICTURE_MS = 30;
 const MAX_FRAMES = 600;
 const FRAMES_AHEAD = 3;
 const LISTED_EVENTS = 7;
+/** The texts next to the cluster do not explain these fields, and its reader has not seen a lesson yet. */
+const UNEXPLAINED_FIELDS = ["index", "commit", "applied"];
 
 /** Return the names of the running leaders, newest term first. */
 function leadersOf({ members }) {
@@ -90,6 +93,9 @@ export class RunningCluster {
   /** Show the cluster in the current language, or hide it. A hidden cluster does not run. */
   setVisible(isVisible) {
     byId("running").hidden = !isVisible;
+    if (isVisible) {
+      hideFields(UNEXPLAINED_FIELDS);
+    }
     this.board?.section.remove();
     const onSelect = (selection) => this.act(() => [this.commandFor(selection)]);
     this.board = isVisible ? new Board(byId("running-board"), this.timeline, onSelect) : null;

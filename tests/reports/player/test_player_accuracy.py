@@ -159,7 +159,7 @@ def test_each_message_of_a_reordered_link_can_be_lost(page: Browser) -> None:
 def test_url_of_a_branch_opens_at_the_same_stop(page: Browser) -> None:
     run = play_lesson(load_lesson("replication"))
     with showing(page, play_view(run), run.trace):
-        page.evaluate("tercet.go('#replication/12')")
+        page.evaluate("tercet.go('#replication/13')")
         page.evaluate(f"document.querySelector('.flight.arrived .head').{_CLICK}")
         page.evaluate(f"document.querySelector('#pop button').{_CLICK}")
         page.wait(_HAS_BRANCH)
@@ -180,7 +180,7 @@ def test_url_of_a_branch_opens_at_the_same_stop(page: Browser) -> None:
 def test_only_a_member_with_an_election_timer_is_offered_its_timeout(page: Browser) -> None:
     run = play_lesson(load_lesson("replication"))
     with showing(page, play_view(run), run.trace):
-        page.evaluate("tercet.go('#replication/12')")
+        page.evaluate("tercet.go('#replication/13')")
         for role in ("leader", "follower"):
             page.evaluate(f"document.querySelector('.node[data-role={role}]').{_CLICK}")
             assert "it crashes" in text_of(page, "#pop")

@@ -97,6 +97,12 @@ function* remainingStops() {
   }
 }
 
+/** Return the text of the elements that match `selector` and that the style sheet does not hide. */
+function visibleText(selector) {
+  const shown = all(selector).filter((node) => node.checkVisibility({ visibilityProperty: true }));
+  return shown.map((node) => node.textContent).join(" ");
+}
+
 /** Call `check` at every stop of every lesson. Return the number of stops, and all that `check` returned. */
 function walkLessons(check) {
   const { plays } = JSON.parse(document.getElementById("data").textContent);
@@ -157,4 +163,4 @@ function manualClock() {
   };
 }
 
-window.checks = { findOverlaps, walkLessons, requestLosses, manualClock };
+window.checks = { findOverlaps, visibleText, walkLessons, requestLosses, manualClock };
