@@ -211,7 +211,7 @@ groups:
           zh: 投票者不比较日志。旧领导者当选，并覆盖已提交的条目。只比较长度也无济于事，因为那些它没能提交的写入使它的日志最长。
         scope:
           harm: lost write
-          # n3 gets entries 2 to 4 at once, and so does not learn that they are committed. Otherwise it would stop instead of deleting them.
+          # n3 gets entries 2 to 4 in one message, and so does not learn that they are committed. Otherwise it would stop instead of deleting them.
           # n1 must learn of term 2 from a rejection. An AppendEntries from n2 would shorten its log.
           prefix: [
             write 1, deliver 1->2 AppendRequest, write 1, write 1, write 1,

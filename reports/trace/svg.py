@@ -42,7 +42,7 @@ _NOTE_STYLES = {
 _KEY = (
     "Time runs to the right. "
     "An arrow is a message, a dashed arrow is a response, and a cross is a lost message.",
-    "The leader copies its log of writes to each follower. A candidate asks for votes to become the leader. "
+    "The leader copies its log of writes to each follower. A candidate requests votes to become the leader. "
     "Each election starts a numbered period, a term.",
     "A box is a new entry in a member's log. "
     "At ✓, the member learns that the entry with that number can no longer be lost.",

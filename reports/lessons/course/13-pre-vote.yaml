@@ -53,7 +53,7 @@ stages:
     quiet: true
     do: [*partition, *timeouts]
     caption:
-      en: Here is the same run with PreVote. After each timeout, n3 first becomes a pre-candidate, which asks whether the others would vote for it ("pre-granted"). It gets no responses, so it stays in term 1.
+      en: Here is the same run with PreVote. After each timeout, n3 first becomes a pre-candidate, which checks whether the others would vote for it ("pre-granted"). It gets no responses, so it stays in term 1.
       zh: 同样的运行，但启用了预投票。每次超时后，n3 先成为预候选人，询问其他成员是否会投票给它（“预同意”）。它得不到响应，所以留在任期 1。
     expect: "3: pre_candidate term=1"
     because: PreVote

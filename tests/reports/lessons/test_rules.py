@@ -138,7 +138,7 @@ def test_no_switch_lowers_the_term_or_commit_index_of_a_running_member(rule: Rul
 
 
 def test_run_without_the_election_restriction_elects_the_longest_log() -> None:
-    """The switch removes the whole comparison, but the course says that comparing lengths would not help."""
+    """The switch removes the whole comparison. The course states that comparing lengths would not help."""
     rule = next(rule for rule in catalog().rules if rule.name == "election restriction")
     recorded = recorded_runs()[rule.name]
     lengths_only = next(bug for bug in raft_votes.MUTATIONS if bug.name == "vote-ignores-last-term")
