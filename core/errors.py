@@ -8,7 +8,10 @@ cannot be trusted, so the node stops.
 
 
 class TercetError(Exception):
-    """Base class of all errors that Tercet raises deliberately.
+    """Base class of the errors that report a failed request, a lost lease or a stopped member.
+
+    The simulator's errors, such as ``Escape`` and ``PropertyViolation``, do not derive from it. Neither do
+    the ``TypeError`` and ``ValueError`` of an invalid argument.
 
     Example::
 
