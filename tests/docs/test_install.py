@@ -35,7 +35,7 @@ EXTRAS: dict[str, str | None] = {
     "docs/sync-client.md": None,
     "docs/teaching.md": None,
     "docs/testing.md": "testing",
-    "docs/tutorial.md": "testing",
+    "docs/tutorial/1-one-member.md": "testing",
     "docs/web-application.md": "testing",
     "docs/zh/course/index.md": None,
     "docs/zh/lab.md": None,

@@ -1,43 +1,115 @@
-"""Run ``docs/tutorial.md``: the service works, the simulator finds its bug, and the fix resolves it."""
+"""Follow each chapter of ``docs/tutorial``: edit the files, run the command lines, and compare the output."""
 
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.support.docs.shell import run_page
-from tests.support.docs.tutorials import write_files
-from tests.support.paths import ROOT
+from tests.support.docs.shell import Command, Shell, output_pattern, run_commands, sections
+from tests.support.docs.tutorials import apply_patch
+from tests.support.paths import DOCS
 from tests.support.user_pytest import run_pytest
 
-GUIDE = (ROOT / "docs" / "tutorial.md").read_text()
+CHAPTERS = sorted((DOCS / "tutorial").glob("*.md"))
+#: Load only Tercet's plugin, and start no workers. Both save CPU time.
+PYTEST_SETTINGS = {
+    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    "PYTEST_ADDOPTS": "-p tercet.pytest_plugin --tercet-jobs 1",
+}
 
 
-def test_tutorial_has_fewer_than_1300_words() -> None:
-    assert len(GUIDE.split()) < 1300
+def follow(chapter: Path, files: dict[str, str]) -> Iterator[Command]:
+    """Yield a chapter's command lines, and apply the edits between them to the texts in ``files``."""
+    for block in re.finditer(r"^```(\w+)\n(.*?)^```", chapter.read_text(), re.DOTALL | re.MULTILINE):
+        language, text = block.groups()
+        if language == "python" and text.startswith("# "):
+            name, _, source = text.removeprefix("# ").partition("\n")
+            files[name] = source
+        elif language == "diff":
+            apply_patch(text, files)
+        elif language == "console":
+            yield from sections(block[0])[""]
+
+
+def files_after(chapters: list[Path]) -> dict[str, str]:
+    files: dict[str, str] = {}
+    for chapter in chapters:
+        list(follow(chapter, files))
+    return files
+
+
+def save(files: dict[str, str], directory: Path) -> None:
+    for name, text in files.items():
+        (directory / name).write_text(text)
+
+
+def run_until_error(command: Command, directory: Path) -> None:
+    """Run pytest until it prints the error in the first shown line. Its report would be costly."""
+    error = output_pattern(command.shown[0].removeprefix("E"))
+    arguments = [sys.executable, "-m", *command.text.split()]
+    output = ""
+    with subprocess.Popen(
+        arguments, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as process:
+        assert process.stdout is not None
+        try:
+            for line in process.stdout:
+                if re.search(error, line):
+                    return
+                output += line
+        finally:
+            process.kill()
+    pytest.fail(f"{command.text} did not print {command.shown[0]!r}:\n{output}")
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("checked", ["errors", pytest.param("reports", marks=pytest.mark.nightly)])
 @pytest.mark.needs("curl")
-def test_tutorial_service_runs_on_three_real_nodes(tmp_path: Path) -> None:
-    write_files(GUIDE, tmp_path, patches=1)  # with the bug, a job that moves could stay unfinished
-    run_page(GUIDE, tmp_path)
+@pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.stem)
+def test_chapter_produces_the_shown_output(
+    chapter: Path, checked: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in PYTEST_SETTINGS.items():
+        monkeypatch.setenv(name, value)
+    files = files_after(CHAPTERS[: CHAPTERS.index(chapter)])
+    with closing(Shell(tmp_path)) as shell:
+        for command in follow(chapter, files):
+            save(files, tmp_path)
+            if "1 failed in ..." not in command.shown:
+                run_commands([command], shell)
+            elif checked == "errors":
+                run_until_error(command, tmp_path)
+            else:
+                run_commands([Command(command.text, [*command.shown, "exit status 1"])], shell)
+
+
+@pytest.mark.parametrize("number", [4, 7])
+def test_complete_program_is_the_result_of_the_edits(number: int) -> None:
+    program = files_after(CHAPTERS[:number])["jobs.py"]
+    assert CHAPTERS[number - 1].read_text().endswith(f"```python\n{program}```\n")
 
 
 @pytest.mark.nightly
-def test_tutorial_test_fails_before_the_fix_and_passes_after_it(tmp_path: Path) -> None:
-    write_files(GUIDE, tmp_path, patches=0)
-    output = run_pytest(tmp_path, "test_jobs.py")
-    assert "1 failed" in output and "'running'} != {" in output, output
-    assert re.search(r"Fails with 1 injected fault:\n.* (kill|power-cut|terminate)", output), output
-    write_files(GUIDE, tmp_path, patches=1)
-    assert "1 passed" in run_pytest(tmp_path, "test_jobs.py")
+def test_second_release_passes_all_tests_and_an_upgrade_under_faults(tmp_path: Path) -> None:
+    files = files_after(CHAPTERS)
+    files["jobs_v1.py"] = files_after(CHAPTERS[:-1])["jobs.py"]
+    patch = '--- test_upgrade.py\n-@tercet.simulate(faults="none", seeds=0)\n+@tercet.simulate(seeds=3)\n'
+    apply_patch(patch, files)
+    save(files, tmp_path)
+    output = run_pytest(tmp_path)
+    assert "6 passed" in output, output
 
 
-@pytest.mark.costly
-def test_tutorial_test_passes_without_faults(tmp_path: Path) -> None:
-    write_files(GUIDE, tmp_path, patches=0)
-    output = run_pytest(tmp_path, "test_jobs.py", "--tercet-replay=0")
+@pytest.mark.nightly
+def test_asyncio_node_stops_without_repeating_work(tmp_path: Path) -> None:
+    files = files_after(CHAPTERS[:-1])
+    apply_patch("--- test_stop.py\n-from jobs import serve\n+from on_asyncio import main as serve\n", files)
+    save(files, tmp_path)
+    output = run_pytest(tmp_path, "test_stop.py")
     assert "1 passed" in output, output
