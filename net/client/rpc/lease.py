@@ -174,7 +174,8 @@ class KeepAlive:
         self._on_lost = on_lost
         self._ttl = 0.0  # 0: renew immediately
         self._latencies = deque([latency], maxlen=2)  # of the last successful requests, in seconds
-        self._renewing = trio.CancelScope()
+        # A thread or a shielded cleanup outlasts a cancellation from outside, and must keep its lock.
+        self._renewing = trio.CancelScope(shield=True)
         self.lease_id = lease_id
         self.alive_until = client.world.clock.monotonic() + client.request_timeout
         if alive_until is not None:
@@ -190,6 +191,7 @@ class KeepAlive:
 
     async def __aexit__(self, *error: Any) -> bool:
         assert self._nursery is not None
+        self._renewing.cancel()
         self._client.on_restore.remove(self._on_restore)
         self.check_deadline()
         # ``on_lost`` may just have cancelled the body, and that must not replace the body's own exception.
@@ -210,7 +212,7 @@ class KeepAlive:
             await self._pause()
             while await self._renew():
                 await self._pause()
-        self._mark_lost()
+            self._mark_lost()
 
     def _on_restore(self) -> None:
         # The restored cluster may have the lease, but with the keys of an earlier time.

@@ -109,6 +109,27 @@ def test_cleanup_after_an_outer_cancellation_notices_a_deleted_key() -> None:
     run(hold)
 
 
+@pytest.mark.parametrize("recipe", [*RECIPES, "lease"])
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_thread_keeps_its_lease_after_an_outer_cancellation(recipe: str, backend: str) -> None:
+    enter = RECIPES.get(recipe, lambda db: db.lease(ttl=TTL))
+    observed_losses = []
+
+    def work(held: tercet.LockHandle) -> None:
+        time.sleep(TTL + 5)
+        observed_losses.append(held.lost)
+
+    async def hold() -> None:
+        with anyio.move_on_after(1) as timeout:
+            async with tercet.connect() as db, enter(db) as held:
+                await anyio.to_thread.run_sync(work, held)
+                await anyio.sleep_forever()
+        assert timeout.cancelled_caught
+
+    run(hold if backend == "trio" else lambda: asyncio.run(hold()))
+    assert observed_losses == [False]
+
+
 async def block_until_lost(db: tercet.Client, held: tercet.LockHandle | tercet.Lease) -> None:
     try:
         CURRENT_PROCESS.get().host.stall(5_000_000_000)  # no task of the client can notice the expiry
