@@ -10,6 +10,10 @@ T = TypeVar("T")
 _PACKAGE: Final = "tercet.sim.applications"
 
 
+class ServerError(RuntimeError):
+    """A real server is not installed, cannot be started, or has exited."""
+
+
 def load_extension(name: Literal["stand_ins", "programs", "decoders", "runner"], default: T) -> T:
     """Return the ``EXTENSION`` of a module of that package, or ``default`` if the package has been deleted.
 

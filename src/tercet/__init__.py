@@ -70,9 +70,9 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.declare import command, convert, field, query
     from tercet.net.statemachine.errors import IdempotencyKeyReused, StateMachineError
     from tercet.net.statemachine.table import Table, TableItems, TableKeys, TableValues
-    from tercet.sim.applications.servers.programs import ServerError
     from tercet.sim.engine.engine import Livelock, SimulationStuck
     from tercet.sim.engine.escape_guard import Escape
+    from tercet.sim.extensions import ServerError
     from tercet.sim.faults.kind import Fault
     from tercet.sim.host_os.isolation.watchdog import ProgramHung
     from tercet.sim.host_os.process.thread_locks import Deadlock
@@ -241,9 +241,9 @@ _EXPORTS = {
     "net.statemachine.declare": ("command", "convert", "field", "query"),
     "net.statemachine.errors": ("IdempotencyKeyReused", "StateMachineError"),
     "net.statemachine.table": ("Table", "TableItems", "TableKeys", "TableValues"),
-    "sim.applications.servers.programs": ("ServerError",),
     "sim.engine.engine": ("Livelock", "SimulationStuck"),
     "sim.engine.escape_guard": ("Escape",),
+    "sim.extensions": ("ServerError",),
     "sim.faults.kind": ("Fault",),
     "sim.host_os.isolation.watchdog": ("ProgramHung",),
     "sim.host_os.process.thread_locks": ("Deadlock",),

@@ -24,9 +24,11 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple
 
+from tercet.sim.extensions import ServerError
+
 from ...engine.engine import SECOND
 from ...host_os.isolation.watchdog import ProgramHung
-from .programs import ServerError, ServerKind
+from .programs import ServerKind
 from .storage import DataDirectory, descriptor_path, process_options
 
 #: Real seconds for which a server may compute without waiting.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tercet.core.suggest import unknown_name_message
+from tercet.sim.extensions import ServerError
 
 _POSTGRESQL_SETTINGS: Final = """
 listen_addresses = ''
@@ -30,10 +31,6 @@ log_min_messages = fatal
 """
 #: From this version, PostgreSQL starts processes for asynchronous I/O by default.
 _POSTGRESQL_WITH_IO_WORKERS: Final = 18
-
-
-class ServerError(RuntimeError):
-    """A real server is not installed, cannot be started, or has exited."""
 
 
 class ServerKind:

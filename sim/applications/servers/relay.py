@@ -19,6 +19,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from tercet.sim.extensions import ServerError
+
 from ...engine.escape_guard import harness
 from ...engine.seeds import stream
 from ...host_os.kernel import Kernel, current_kernel, current_process, machine_of
@@ -30,7 +32,7 @@ from ...world.names import ANY
 from ...world.network import NetworkPort, SimListener
 from . import libpq
 from .lockstep import OptionChange, RealServer, Worker
-from .programs import KINDS, ServerError
+from .programs import KINDS
 from .storage import DataDirectory, build_library
 
 _BACKLOG: Final = 1024

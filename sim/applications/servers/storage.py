@@ -13,7 +13,9 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from .programs import ServerError, ServerKind, find_compiler
+from tercet.sim.extensions import ServerError
+
+from .programs import ServerKind, find_compiler
 
 _NOBODY_ID: Final = 65534
 _PROGRAM_TIMEOUT_SECONDS: Final = 300
