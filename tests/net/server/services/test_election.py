@@ -209,7 +209,8 @@ def test_idle_observer_outlives_a_compaction(many_events: int, monkeypatch: pyte
         monkeypatch.setattr("tercet.net.server.services.key_waiters._MANY_EVENTS", many_events)
         for value in (b"1", b"2"):
             harness.put(leader.key, value, lease=1)
-        assert [(await next_observed(observer))[2] for _ in range(2)] == [b"1", b"2"]
+        with trio.fail_after(1):
+            assert [(await next_observed(observer))[2] for _ in range(2)] == [b"1", b"2"]
 
     with_elections(test)
 
