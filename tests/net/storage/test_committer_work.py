@@ -609,3 +609,50 @@ def test_other_tasks_run_between_the_compaction_steps_of_a_defragmentation() -> 
         assert bench.machine.purging
 
     on_bench(test, purge_records=1)
+
+
+@pytest.mark.parametrize("work", ["dropped records", "saved records"])
+def test_other_tasks_run_between_the_pages_of_a_commit(work: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[int] = []  # by commit
+
+    class StepCounter(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            steps[-1] += 1
+
+    async def test(bench: CommitterBench) -> None:
+        for _ in range(30):
+            await bench.put()
+        if work == "dropped records":
+            await bench.compact()
+            bench.machine.purge(100)
+        steps.append(0)
+        trio.lowlevel.add_instrument(StepCounter())
+        await bench.committer.commit()
+
+    on_bench(test)
+    if work == "dropped records":
+        monkeypatch.setattr(record_chunks, "PAGE_KEYS", 1)
+    else:
+        monkeypatch.setattr(committer_module, "_SETTLE_BATCH", 1)
+    on_bench(test)
+    assert steps[1] - steps[0] >= 28
+
+
+def test_commits_and_compactions_report_their_own_durations(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(bench: CommitterBench) -> None:
+        observed: dict[str, float] = {}
+        monkeypatch.setattr(bench.world.probe, "observe", observed.__setitem__)
+        bench.host.disk.commit_ns = 200_000_000
+        runner = CompactionRunner(bench.world, records=4)
+        for _ in range(2):
+            await write_history(bench)
+            await bench.compact()
+            await runner.step(bench.machine)
+            await bench.sleep(0.3)
+            while bench.machine.purging:
+                await runner.step(bench.machine)
+        assert observed["etcd_disk_backend_commit_duration_seconds"] == pytest.approx(0.2, abs=0.01)
+        assert round(observed["etcd_debugging_mvcc_db_compaction_total_duration_milliseconds"]) == 300
+        assert round(observed["etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds"]) == 0
+
+    on_bench(test)

@@ -327,3 +327,15 @@ def test_each_append_reports_its_own_duration(monkeypatch: pytest.MonkeyPatch) -
 def test_error_keeps_the_reason_the_file_and_the_number(problem: OSError, ending: str, number: int) -> None:
     error = failure("open", "/wal", problem)
     assert str(error).endswith(ending) and error.errno == number
+
+
+def test_append_during_another_fails_instead_of_overwriting_it() -> None:
+    async def test(log: Log) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(log.append, 1, 10)
+            await log.world.clock.sleep(1e-6)
+            with pytest.raises(AssertionError):
+                await log.append(2, 10)
+        assert [entry.index for entry in (await log.reopen()).entries] == [1]
+
+    on_log(test)

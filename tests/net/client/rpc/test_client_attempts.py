@@ -256,6 +256,21 @@ async def test_timeout_blames_the_quorum_only_after_a_recent_report(proxy: Proxy
 
 
 @proxied()
+async def test_timeout_blames_the_quorum_after_a_report_of_a_member_that_was_left(proxy: Proxy) -> None:
+    async def leave() -> None:
+        await trio.sleep(0.5)  # between the Status request of the probe and its response
+        client.rotate()
+
+    async with proxy.client(keepalive=KeepaliveParams(probe=0.2)) as client:
+        proxy.always("Put", hang)
+        proxy.always("Status", after(0.15, NO_LEADER))
+        proxy.nursery.start_soon(leave)
+        with pytest.raises(RequestTimedOut) as raised:
+            await client.put(b"k", b"", timeout=1)
+        assert LOST_QUORUM_ADVICE in str(raised.value)
+
+
+@proxied()
 async def test_opening_of_a_stream_times_out_with_its_cause(proxy: Proxy) -> None:
     async def error_of_opening() -> str:
         with takes(1), pytest.raises(Unreachable) as raised, client.opening("a watch"):
