@@ -56,7 +56,8 @@ _RANK_AT_CHANGE: Final = {
     _SHORT_PAUSE: 4,
     _PARTITION: 4,
 }
-#: Only a late request of an embedded member arrives after its lease. That of a paused one is discarded.
+#: A late request of an embedded member is the likeliest to arrive after its lease. After a long pause, the
+#: leader has closed the connection, and the task may be cancelled before its request gets through.
 #: The client often hides a lost reply by a retry, but cannot hide a crash, whose run is also shorter.
 _RANK_AT_LOCAL_CHANGE: Final = _RANK_AT_CHANGE | {_KILL: -1, _POWER_CUT: -1, _LATE: 1, _LONG_PAUSE: 2}
 #: A request that makes no lasting change has no outcome to be unsure of. It can only lead the program into
