@@ -58,7 +58,6 @@ nav:
       - Overview: index.md
       - Install: install.md
       - Guarantees and limits: guarantees.md
-      - Changelog: CHANGELOG.md
   - Tutorial:
       - tutorial/1-one-member.md
       - tutorial/2-three-members.md
@@ -184,6 +183,7 @@ nav:
           - Supported platforms: reference/platforms.md
           - Limits: reference/limits.md
           - Security: SECURITY.md
+          - Changelog: CHANGELOG.md
           - Service discovery: reference/service-discovery.md
       - Terms:
           - Glossary: reference/glossary.md
