@@ -281,7 +281,7 @@ class _Session:
             result_json = outcomes.results[position]
             if failure is None:
                 self._check_outcome(sequence, result_json, error_message="")
-            elif failure.cause == rpc.CallFailure.SESSION_EXPIRED:
+            elif _is_expiry(failure):
                 pass  # ``_send_batch`` checks whether the expiry is justified
             elif failure.cause == rpc.CallFailure.RESULT_DROPPED:
                 self._check_dropped_result_is_justified()
@@ -342,11 +342,15 @@ class _Session:
 
 def _calls_failed_by_expiry(sequences: list[int], outcomes: rpc.CallResults) -> list[int]:
     """Return the sequence numbers of those calls of a group that have failed with an expired session."""
-    return [
-        sequences[failure.position]
-        for failure in outcomes.failures
-        if failure.cause == rpc.CallFailure.SESSION_EXPIRED
-    ]
+    return [sequences[failure.position] for failure in outcomes.failures if _is_expiry(failure)]
+
+
+def _is_expiry(failure: rpc.CallFailure) -> bool:
+    """Return whether the cluster has failed a call because its session has expired."""
+    if failure.cause == rpc.CallFailure.RESULT_DROPPED:
+        # ``Hedge.reconcile`` gives this cause to the expiry of a hedged request, but keeps its message.
+        return failure.message != sessions.DROPPED.message
+    return failure.cause == rpc.CallFailure.SESSION_EXPIRED
 
 
 # -- idempotency keys -----------------------------------------------------------------------------
@@ -401,20 +405,25 @@ class _CallsWithIdempotencyKeys:
         The cluster limits the keys and results that it keeps, which may justify a lost result or a rerun.
         """
         result = await _enter_with_key(self.feature, arguments)
-        if result is None:  # the call has run, but the cluster has not kept its result
-            self._check_dropped_result_is_justified(arguments.size)
-            return
+        if result is None:
+            exceeds_row_limit = arguments.size > sessions.ROW_BYTES_MAX
+            if exceeds_row_limit or is_lowered_in_this_run(idempotency.OUTCOME_BYTES_MAX):
+                return  # the cluster may remember the key without its result
+            # If the client has hedged the call, its session may have expired or dropped the result.
+            result = await self._resend_without_session(arguments)
         what = "the result for an idempotency key"
         self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
         if result.previous_run is not None:  # the state machine has seen this token before
             await self._check_second_run_is_justified(result.previous_run, result.run)
 
-    def _check_dropped_result_is_justified(self, result_size: int) -> None:
-        """Check that a size limit explains why the cluster remembers a key, but not its call's result."""
-        exceeds_row_limit = result_size > sessions.ROW_BYTES_MAX
-        may_exceed_total_limit = is_lowered_in_this_run(idempotency.OUTCOME_BYTES_MAX)
-        text = "an idempotency key has lost its outcome below its limits"
-        self.feature.check(exceeds_row_limit or may_exceed_total_limit, text)
+    async def _resend_without_session(self, arguments: _EnterArguments) -> _EnterResult:
+        """Repeat a call so that only its idempotency key identifies it, and check that it has a result."""
+        request = _enter_request(arguments, idempotency_key=str(arguments.token))
+        response = await retry_if_unknown(partial(_send_enter, self.feature, request))
+        is_dropped = response.failure.cause == rpc.CallFailure.RESULT_DROPPED
+        self.feature.check(not is_dropped, "an idempotency key has lost its outcome below its limits")
+        self.feature.check(bool(response.result), f"a call with an idempotency key got {response}")
+        return _enter_result_in(response)
 
     async def _check_second_run_is_justified(self, first: _Execution, second: _Execution) -> None:
         """Check that the cluster may have forgotten the key of a call between two runs of that call."""
@@ -427,19 +436,17 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
     """Call ``Gate.enter`` through the public client, with its token as the idempotency key.
 
     Returns:
-        The result, or None if the cluster knows that the call has run, but has not kept its outcome
-        because of a size limit.
+        The result, or None if the key, or the session of a hedged call, no longer has the outcome.
     """
 
     async def enter() -> Any:
-        """Make the call. Return None if the cluster has dropped its result."""
+        """Make the call. Return None if its outcome is no longer stored."""
         try:
             return await feature.db.call(
                 Gate.enter, arguments.token, arguments.size, idempotency_key=str(arguments.token)
             )
         except SessionExpired as error:
-            # The client raises this error for a dropped outcome too, and on a first attempt it can mean only
-            # that. After a retry, the session may really have expired, so the call may or may not have run.
+            # After a retry, the error reveals nothing about the key, so the caller repeats the call.
             client_has_retried = error.__cause__ is not None  # the cause is the earlier attempt's error
             if client_has_retried:
                 raise
