@@ -162,8 +162,12 @@ class Lifecycle:
         async def request_removal() -> None:
             """Repeat the request, because a rejection may be temporary, as when two members leave."""
             nonlocal reason, open_requests
+            # With repeated transfers, two leaving members would pass the leadership back and forth. Each new
+            # term invalidates the snapshot that a third voter must install before either of them may leave.
+            has_tried_transfer = False
             while not node.removed.is_set():
-                if node.is_leader and len(node.machine.members.voters()) > 1:
+                if node.is_leader and len(node.machine.members.voters()) > 1 and not has_tried_transfer:
+                    has_tried_transfer = True
                     with suppress(RpcError):  # without the transfer, the failover is only slower
                         await self._calls.serve("member/step-aside", request)
                 open_requests += 1

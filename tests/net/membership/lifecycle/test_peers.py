@@ -250,6 +250,24 @@ async def test_all_leave_together_and_the_last_voter_keeps_the_data(site: Deploy
 
 
 @simulated
+async def test_two_leave_together_while_the_third_needs_a_snapshot(site: Deployment) -> None:
+    a, b, c = site.add("abc")
+    a.flags = b.flags = {"snapshot_count": 5, "snapshot_catchup_entries": 1}
+    await site.start(a, b, c)
+    await site.converge()
+    await site.stop(c)
+    await trio.sleep(3)
+    async with site.connect(a) as db:
+        for number in range(20):
+            await db.put(f"{site.incarnation_of(a)}/large/{number}", "x" * 15_000)
+    with site.world.inflict("bandwidth", c.host, amount=100):
+        await site.start(c)
+        await leave(site, a, b)
+    assert (a.error, b.error) == (None, None)
+    await site.check_writes(c)
+
+
+@simulated
 async def test_leave_raises_if_the_others_need_the_member_or_do_not_respond(site: Deployment) -> None:
     a, b, c = await site.found("abc")
     await site.stop(c)
