@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+import pytest
 
 from .programs import Arguments, run
 from tests.support.paths import ROOT
@@ -46,8 +47,11 @@ def main(arguments: Arguments) -> None:
     shutil.rmtree(_OUTPUT, ignore_errors=True)
     coverage = (sys.executable, "-m", "coverage")
     status = subprocess.call([*coverage, "run", _SETTINGS, "-m", "pytest", "-q", *arguments], cwd=ROOT)
+    if status in (pytest.ExitCode.NO_TESTS_COLLECTED, pytest.ExitCode.USAGE_ERROR):
+        click.echo("No test ran. For a costly test, add --tier=extended to PYTEST_ARGS.", err=True)
+        sys.exit(status)
     run(*coverage, "combine", _SETTINGS, "--quiet")
     run(*coverage, "json", _SETTINGS, "--quiet", "-o", _OUTPUT / "report.json")
     click.echo("\n".join(table_by_package(json.loads((_OUTPUT / "report.json").read_bytes()))))
-    click.echo(f"To see the missed lines: coverage html {_SETTINGS}")
+    click.echo(f"To see the missed lines: coverage report {_SETTINGS} -m --include=FILE")
     sys.exit(status)

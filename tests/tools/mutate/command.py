@@ -118,11 +118,14 @@ def main(
     """Change one statement at a time in PATHS, and print the changes that fail no test.
 
     The default is Raft, the WAL, the store, leases, and the client's retries, watches and recipes.
-    For other modules, name their tests with --tests.
+    With --diff, it is every changed module. For code outside that list, name the tests with --tests.
     """
     cache.mkdir(parents=True, exist_ok=True)
     scope = _modules_in(SCOPE.split())
-    selected = _modules_in(paths) if paths else scope
+    if diff is None:
+        selected = _modules_in(paths) if paths else scope
+    else:
+        selected = [path for path in _modules_in(paths or _PACKAGES) if _changed_lines(diff, path)]
     # The map always covers the default scope, so that a run on another of its modules can use the cache.
     sources = {path: Source(path) for path in sorted({*scope, *selected})}
     mutants: list[Mutant] = []
@@ -130,8 +133,11 @@ def main(
         source = sources[path]
         if diff is None:
             mutants += _mutants(source, cache)
-        elif changed := _changed_lines(diff, path):
+        else:
+            changed = _changed_lines(diff, path)
             mutants += [mutant for mutant in _mutants(source, cache) if changed & source.lines_of(mutant)]
+    if not mutants:
+        raise click.ClickException("no mutant matches: select or change a statement inside a function")
     if survivors:
         surviving = {mutant_id for mutant_id, result in _read(survivors).items() if not result.killed_by}
         mutants = [mutant for mutant in mutants if mutant.id in surviving]

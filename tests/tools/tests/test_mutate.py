@@ -7,8 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from tests.support.paths import ROOT
+from tests.tools.mutate import command
 
 TESTS = """
 from tercet.core.lease.lessor import minimum_ttl
@@ -56,3 +58,15 @@ def test_broken_and_order_dependent_tests_kill_no_mutant(tmp_path: Path) -> None
     (tmp_path / "test_sample.py").write_text(TESTS)
     output = subprocess.check_output([sys.executable, "-c", PROGRAM, tmp_path], cwd=ROOT, text=True)
     assert output.strip().splitlines() == ["3 0", "test_value", "None", "test_first"]
+
+
+def test_diff_covers_every_package_and_no_match_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compared: list[str] = []
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr(command, "SCOPE", "core/lease")
+    monkeypatch.setattr(command, "_changed_lines", lambda _, path: compared.append(path))
+    result = CliRunner().invoke(command.main, ["--diff", "HEAD", "--cache", str(tmp_path)])
+    assert "net/member.py" in compared
+    assert result.exit_code == 1 and "no mutant matches" in result.output
