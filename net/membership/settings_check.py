@@ -36,7 +36,11 @@ def contradictions(config: MemberConfig, own_id: int, members: Sequence[MemberVi
             matches += [member for member in members if set(member.peer_urls) & set(urls)]
         listed = ",".join(urls)
         if not matches and config.peers:
-            yield f"{name} at {listed} is not a member. Start it without data, or drop it from peers"
+            # This also holds during a replacement, which removes the old member before it adds the new one.
+            yield (
+                f"{name} at {listed} is not a member. "
+                "Unless it is already joining, start it without data, or drop it from peers"
+            )
             continue
         if not matches:
             yield (
