@@ -11,7 +11,7 @@
 "Open lessons in the browser.": "在浏览器中打开课程。"
 "Open lessons in the browser (default: the whole course).": "在浏览器中打开课程（默认：全部课程）。"
 "Validate a lesson file.": "校验课程文件。"
-"Run lessons without displaying them. Every command must succeed and every expectation must hold.": "运行课程但不显示。每条命令都必须成功，每项预期都必须成立。"
+"Run lessons without displaying them. Every stage must succeed and every expectation must hold.": "运行课程但不显示。每个阶段都必须成功，每项预期都必须成立。"
 "Export lessons as an offline HTML page.": "把课程导出为离线 HTML 页面。"
 "Export lessons as one HTML page that needs no network, server or installation.": "把课程导出为一个 HTML 页面，无需网络、服务器或安装。"
 "Display language. Default: the language of the browser or terminal.": "显示语言。默认：浏览器或终端的语言。"
