@@ -104,6 +104,7 @@ def random_call(rng: random.Random) -> list[Any]:
     return rng.choice(calls)
 
 
+@pytest.mark.costly
 def test_random_lock_calls_of_three_processes_have_the_results_of_linux(tmp_path: Path) -> None:
     def script(ask: Ask) -> list[Any]:
         rng, log = random.Random(1), []

@@ -282,6 +282,7 @@ def test_small_disk_rejects_puts_without_an_alarm_and_a_deletion_makes_room(tmp_
         assert "ended with" not in member.log
 
 
+@pytest.mark.costly
 def test_garbage_on_client_and_peer_ports_is_harmless(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]

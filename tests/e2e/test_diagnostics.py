@@ -54,6 +54,7 @@ def put(member: Member, key: bytes, *metadata: tuple[str, str]) -> None:
         channel.unary_unary("/etcdserverpb.KV/Put")(request, TIMEOUT, metadata)
 
 
+@pytest.mark.costly
 def test_span_of_a_put_is_a_child_of_the_callers_span(
     tmp_path: Path, collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +82,7 @@ def test_span_of_a_put_is_a_child_of_the_callers_span(
     assert b"hunter2" not in batch.SerializeToString()
 
 
+@pytest.mark.costly
 def test_member_flushes_its_audit_log_and_stops_although_the_collector_is_down(tmp_path: Path) -> None:
     audit_log = tmp_path / "audit.log"
     flags = [

@@ -98,6 +98,7 @@ def test_tercetctl_suggests_http_if_the_peer_closes_the_connection_during_the_ha
             server.shutdown()
 
 
+@pytest.mark.costly
 def test_top_prints_once_without_a_terminal() -> None:
     argv = [*TERCET, "top", f"--endpoints={HOST}:1"]
     done = subprocess.run(argv, capture_output=True, text=True, env=environment(), timeout=TIMEOUT)

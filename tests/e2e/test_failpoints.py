@@ -36,6 +36,7 @@ def test_crash_at_a_failpoint_loses_no_acknowledged_write(
         assert len(cluster.etcdctl("get", "k", "--prefix", "--keys-only").split()) == len(done) == 5
 
 
+@pytest.mark.costly
 def test_sleep_at_a_failpoint_blocks_only_its_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_ports(1)[0]
     monkeypatch.setitem(os.environ, "GOFAIL_HTTP", f"{HOST}:{port}")

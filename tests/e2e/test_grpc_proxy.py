@@ -100,6 +100,7 @@ def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: 
         wait_until("writes succeed again", lambda: etcdctl(address, "put", "k3", "v3") == "OK\n")
 
 
+@pytest.mark.costly
 def test_namespace_isolates_keys_and_proxy_lists_only_itself(tmp_path: Path) -> None:
     metrics = f"http://{HOST}:{free_ports(1)[0]}"
     args = ("--namespace", "team/", "--metrics-addr", metrics, "--max-send-bytes", "5000")
@@ -117,6 +118,7 @@ def test_namespace_isolates_keys_and_proxy_lists_only_itself(tmp_path: Path) -> 
             assert page.read() == b'{"health":"true"}'
 
 
+@pytest.mark.costly
 def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: Path) -> None:
     """One of the two proxies is etcd's."""
     args = ("--resolver-prefix", "proxies", "--resolver-ttl", "1")
@@ -164,6 +166,7 @@ def test_invalid_flags_exit_with_an_error(tmp_path: Path, words: tuple[str, ...]
     assert output in log.read_text()
 
 
+@pytest.mark.costly
 def test_proxy_client_certificate_must_have_no_common_name(tmp_path: Path) -> None:
     """Otherwise the cluster would authenticate every client of the proxy as that user."""
     pair = Authority(tmp_path).sign("somebody")

@@ -116,6 +116,7 @@ else:
 """
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="needs POSIX timers")
 @pytest.mark.parametrize("kind", ["standalone", "embedded"])
 def test_watchdog_ignores_a_pause_and_only_prints_in_an_embedded_member(kind: str) -> None:

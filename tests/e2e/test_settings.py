@@ -49,6 +49,7 @@ def test_server_has_the_flags_defaults_and_gates_of_etcd(tmp_path: Path) -> None
     )
 
 
+@pytest.mark.costly
 def test_memory_mlock_locks_the_process_or_says_why_not(tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=["--memory-mlock", "--cert-file=unused"]) as cluster:
         (member,) = cluster.members

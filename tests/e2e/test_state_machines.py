@@ -39,6 +39,7 @@ def machine(tmp_path: Path) -> str:
     return f"{tmp_path}/counter.py:Counter"
 
 
+@pytest.mark.costly
 def test_guide_example_works_and_survives_a_crash_and_a_restore(tmp_path: Path, machine: str) -> None:
     with Cluster(tmp_path / "one", flags=("--machine", machine)) as cluster:
         (member,) = cluster.members

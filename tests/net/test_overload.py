@@ -126,6 +126,7 @@ def test_overloaded_leader_runs_only_commands_that_succeed(member: int, burst: i
     with_orders(test)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("slow_calls")
 @pytest.mark.parametrize("method", ["query", "command"])
 def test_overloaded_embedded_member_keeps_its_goodput(method: str) -> None:
@@ -211,6 +212,7 @@ def test_constant_latency_within_the_timeout_fails_no_put(is_client_link: bool) 
     with_orders(test)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("slow_calls")
 @pytest.mark.parametrize("method", ["query", "command", "command by name"])
 def test_callers_with_cancel_scopes_keep_the_goodput_and_get_no_error(method: str) -> None:

@@ -138,6 +138,7 @@ def test_command_prints_one_json_object_per_seed() -> None:
     assert needed <= set(rows[0])
 
 
+@pytest.mark.costly
 def test_members_get_the_options_of_the_workload() -> None:
     outcome, _ = plans.run_plan(plans.Plan(seed=1, seconds=1.0, workloads=("v2",)))
     assert outcome.verdict == "valid", outcome.reason

@@ -89,6 +89,7 @@ class Upgrade:
         return str(error)
 
 
+@pytest.mark.costly
 def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade = Upgrade(monkeypatch)
 

@@ -123,6 +123,7 @@ def test_leader_transfers_leadership_in_a_graceful_shutdown_and_returns() -> Non
     assert (outcome.points["leadership handed over"] > 0, outcome.points["start.counted"]) == (True, 4)
 
 
+@pytest.mark.costly
 def test_damaged_snapshot_reveals_a_missing_checksum(
     monkeypatch: pytest.MonkeyPatch, scan: Callable[[range], Iterator[int]]
 ) -> None:

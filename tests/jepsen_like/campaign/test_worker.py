@@ -2,6 +2,8 @@
 
 import gc
 
+import pytest
+
 from tercet.jepsen_like.campaign.worker import Job, run_job
 from tercet.net.node.node import Node
 
@@ -12,6 +14,7 @@ def count_members() -> int:
     return sum(type(instance) is Node for instance in gc.get_objects())
 
 
+@pytest.mark.costly
 def test_members_are_freed_after_a_run_with_many_kinds_of_errors() -> None:
     gc.collect()
     before = count_members()

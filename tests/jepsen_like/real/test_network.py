@@ -66,6 +66,7 @@ async def test_one_way_cut_or_clog_holds_data_until_healed() -> None:
             assert bytes(await stream.receive_some()) == b"c"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("field", "value"), [("extra_latency", 100_000_000), ("bytes_per_second", 10), ("loss", 0.999)]
 )

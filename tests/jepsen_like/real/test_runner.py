@@ -200,6 +200,7 @@ def test_feature_is_skipped_if_members_lack_its_flag(tmp_path: Path) -> None:
         require_supported(Plan(seed=1, against=str(program), workloads=("mix", "auto-compaction")))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("command", ["run", "replay"])
 def test_program_that_fails_to_start_is_a_usage_error(command: str, tmp_path: Path) -> None:
     if command == "run":

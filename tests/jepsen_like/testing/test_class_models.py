@@ -259,6 +259,7 @@ def test_history_with_revisions_is_valid_within_few_steps(workload: str, lost: f
     check(run_clients(workload, lost), workload)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("workload", "lost"), [*((workload, 0) for workload in WORKLOADS), ("register", 0.1)]
 )

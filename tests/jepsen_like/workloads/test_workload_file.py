@@ -107,6 +107,7 @@ async def client(db, rng): await db.call(Wheel.spin)
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("source", "verdict", "reason"), [
     ("async def check(db): return False", "invalid", "check returned False"),
     ("async def check(db): await db.call('no.such')", "unknown", "unknown state machine"),

@@ -78,6 +78,7 @@ async def new_lock(db: tercet.Client, lease: tercet.Lease, key: str) -> tercet.L
     return tercet.LockHandle(key.encode(), await db.put(key, "", lease=lease), lease)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("method", "version"),
     [(Tickets.take, BATCHED_OPTIONS), ("tickets.take", BATCHED_OPTIONS), (Tickets.take, BATCHED_OPTIONS - 1)],
@@ -128,6 +129,7 @@ def test_invalid_key_fails_only_its_call_and_the_others_keep_their_keys(key_byte
     with_cluster(test, options=OPTIONS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("entry_bytes", [ENTRY_BYTES, 1], ids=["one entry", "an entry per call"])
 def test_lock_lost_between_evaluation_and_apply_fails_no_other_call_of_its_batch(
     entry_bytes: int, monkeypatch: pytest.MonkeyPatch

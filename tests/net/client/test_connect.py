@@ -51,6 +51,7 @@ async def assert_unreachable(endpoint: str, cause: str) -> None:
     caught.match(cause)
 
 
+@pytest.mark.costly
 async def test_tls_variables_apply_and_failures_are_definite_with_a_cause(
     tls_endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

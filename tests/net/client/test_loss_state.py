@@ -109,6 +109,7 @@ def test_cleanup_after_an_outer_cancellation_notices_a_deleted_key() -> None:
     run(hold)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("recipe", [*RECIPES, "lease"])
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_thread_keeps_its_lease_after_an_outer_cancellation(recipe: str, backend: str) -> None:

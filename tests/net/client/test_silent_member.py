@@ -184,6 +184,7 @@ REPEATABLE_CALLS: dict[str, Callable[[tercet.Client], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("call", REPEATABLE_CALLS)
 @pytest.mark.parametrize(("timeout", "delay"), [(1, 0.43), (1, 0.55), (1, 0.95), (5, 4.5)])
 def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timeout: float, delay: float) -> None:
@@ -196,6 +197,7 @@ def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timeout: f
     with_clients(test, timeout=timeout)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("call", ["command", "keyed command", "command by name"])
 def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call: str) -> None:
     async def test(clients: Clients) -> None:
@@ -217,6 +219,7 @@ def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call:
     with_clients(test, timeout=5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("call", REPEATABLE_CALLS)
 def test_call_leaves_a_silent_member_after_its_deadline_was_postponed(call: str) -> None:
     async def test(clients: Clients) -> None:

@@ -39,6 +39,7 @@ def test_messages_round_trip_through_json(message: rpc.TxnRequest) -> None:
     assert list(parse_protojson(rpc.TxnRequest, to_json(message).encode())) == [message]
 
 
+@pytest.mark.costly
 @given(JSON)
 def test_parsers_raise_only_input_error(value: object) -> None:
     for message_class in (rpc.TxnRequest, rpc.RangeRequest, rpc.PutRequest, rpc.WatchRequest):

@@ -216,6 +216,7 @@ def test_delays_of_senders_that_stall_in_a_full_pool_do_not_add_up(kind: str) ->
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 def test_senders_without_a_login_do_not_delay_a_user(kind: str) -> None:
     async def test(member: Member) -> None:

@@ -101,6 +101,7 @@ async def assert_rejected(db: tercet.Client, caller: type[Euros], active: type[E
     assert db._client.current_connection is connection
 
 
+@pytest.mark.costly
 @simulated
 async def test_call_across_a_conversion_is_rejected_without_effect(world: Any) -> None:
     async with tercet.connect() as db:
@@ -110,6 +111,7 @@ async def test_call_across_a_conversion_is_rejected_without_effect(world: Any) -
             await assert_rejected(db, Euros, Cents, "has version 1, but version 2 is active: update")
 
 
+@pytest.mark.costly
 @simulated
 async def test_call_of_another_version_runs_without_a_conversion_in_between(world: Any) -> None:
     class Later(Cents, name="shop", version=3):
@@ -139,6 +141,7 @@ async def test_delayed_attempt_of_a_rejected_command_does_not_run_after_the_depl
         assert await db.call(Cents.count) == 0
 
 
+@pytest.mark.costly
 @simulated
 async def test_retry_with_an_idempotency_key_gets_the_result_only_in_its_own_form(world: Any) -> None:
     async with tercet.connect() as db:
@@ -175,6 +178,7 @@ async def test_failed_conversion_of_a_stored_result_is_not_a_rejection(world: An
             await db.call(Broken.buy, idempotency_key="key")
 
 
+@pytest.mark.costly
 def test_subscribers_that_share_a_poll_stop_at_a_converted_event(caplog: pytest.LogCaptureFixture) -> None:
     @simulated
     async def rollout(world: Any) -> None:

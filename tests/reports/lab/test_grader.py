@@ -176,6 +176,7 @@ def test_time_limit_ignores_the_wait_for_a_core(tmp_path: Path) -> None:
             process.wait()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL])
 def test_stopping_the_grader_stops_the_submission(tmp_path: Path, stop: int) -> None:
     pid = tmp_path / "pid"

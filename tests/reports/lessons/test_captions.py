@@ -62,6 +62,7 @@ stages:
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("rule", "error"),
     [

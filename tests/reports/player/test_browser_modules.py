@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from tercet.core.trace import Header, Trace
 from tercet.reports.player.page import packed
@@ -28,6 +29,7 @@ print("election safety" in response)
 """
 
 
+@pytest.mark.costly
 def test_bundled_modules_depend_only_on_msgspec(tmp_path: Path) -> None:
     (tmp_path / "tercet.zip").write_bytes(zip_modules())
     (tmp_path / "msgspec").symlink_to(Path(msgspec.__file__).parent)

@@ -115,6 +115,7 @@ def test_pause_is_excluded_and_rejected(name: str) -> None:
     SimulatedWorld(1, clients=1).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["pause", COPY])
 def test_pause_shrinks_to_the_length_of_the_lease(name: str) -> None:
     failure = run(read_plan(f"0,{name}@10+200:db,{name}@0+20000:app~send1:app"))

@@ -80,6 +80,7 @@ def test_replace_skips_single_member_cluster() -> None:
     assert (result.violations, result.faults_fired) == ([], {})
 
 
+@pytest.mark.costly
 def test_wiped_member_restarts_after_power_cut() -> None:
     faults = (Fault(100, "wipe", 0, ("n2",)), Fault(4000, "power-cut-all", 1000))
     result, _ = run(3, schedule=faults)

@@ -262,6 +262,7 @@ def test_search_finds_an_ignored_short_write(faults: str) -> None:
     assert re.search(r"--tercet-replay '\d+,short-write@0:c1\^write2:c1'", report)
 
 
+@pytest.mark.costly
 def test_search_passes_a_correct_program_that_handles_no_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert search(replace_atomically, 30, faults="disk-errors,disk-full") == ""
     assert re.search("kinds of fault fired|io-error, no-space, short-write", capsys.readouterr().err)

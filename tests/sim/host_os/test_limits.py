@@ -153,6 +153,7 @@ def test_watchdog_stops_a_loop_that_only_reads_a_flag_before_the_cpu_limit(
         run(spin)
 
 
+@pytest.mark.costly
 def test_watchdog_lets_a_loop_compute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog, "BLOCKED_SECONDS", 0.5)
 

@@ -100,6 +100,7 @@ def report_of(worker: Callable[[list[int]], None], faults: str) -> str:
     return caught.value.__notes__[-1]
 
 
+@pytest.mark.costly
 def test_search_stalls_the_holder_of_a_lock_that_expires() -> None:
     def worker(owners: list[int]) -> None:
         for _ in range(10):  # after that, the holder must be dead

@@ -230,6 +230,7 @@ def nest_bare(first: Any, second: Any) -> None:
     second.acquire()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("nest", "kind"), [(nest_with, threading.Lock), (nest_try, threading.Lock), (nest_bare, threading.RLock)]
 )
@@ -407,6 +408,7 @@ def test_timeout_names_each_thread_and_the_call_in_which_it_waits() -> None:
     )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("calls", [1, 50])
 @pytest.mark.parametrize("on_trio", [False, True])
 def test_polling_through_a_worker_thread_is_charged_time(calls: int, on_trio: bool) -> None:

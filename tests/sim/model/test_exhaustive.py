@@ -39,6 +39,7 @@ WITH_SCOPE = [name for name, one in MUTATIONS.items() if one.scope is not None a
 command = explore_command(lambda name: resolve_mutation(name).apply())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "scope",
     [

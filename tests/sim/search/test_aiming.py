@@ -99,6 +99,7 @@ async def test_exempt_host_observes_no_network_fault_of_its_peer(world: tercet.S
     await probe_among_other_hosts(world, "web")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "fault",
     [

@@ -285,6 +285,7 @@ def test_busy_thread_does_not_displace_the_calls_around_a_stall() -> None:
     assert {id(events[position]) for position in (0, 101, 202)} <= shown
 
 
+@pytest.mark.costly
 def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

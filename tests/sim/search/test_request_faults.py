@@ -240,6 +240,7 @@ def test_rare_send_inside_a_package_is_found_in_few_runs(tmp_path: Path) -> None
     assert "kill worker, right after worker sends to db" in search(test, 6, faults="kill")
 
 
+@pytest.mark.costly
 def test_repeated_request_is_also_hit_later_and_on_another_host() -> None:
     lost: Counter[tuple[str, int]] = Counter()
 
@@ -301,6 +302,7 @@ def budget_without_minimum(**limits: Any) -> SearchBudget:
     return SearchBudget(**{**limits, "runs_min": 1})
 
 
+@pytest.mark.costly
 def test_aimed_runs_beyond_the_budget_leave_the_random_runs_their_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -31,6 +31,7 @@ from tercet.sim.search.summary import Summary
 from tests.support.user_pytest import run_pytest
 
 
+@pytest.mark.costly
 @settings(max_examples=5)
 @tercet.simulate(members=3, clients=2)
 async def test_simulated_test_receives_fixtures(world: tercet.SimulatedWorld, pytestconfig: object) -> None:

@@ -110,6 +110,7 @@ def test_code_that_runs_only_while_the_simulator_unwinds_a_program_reaches_nothi
     assert world.situations == {"thread", "task"}
 
 
+@pytest.mark.costly
 def test_first_use_of_a_public_name_does_not_change_the_preemptions(monkeypatch: pytest.MonkeyPatch) -> None:
     def work() -> None:
         time.sleep(1)

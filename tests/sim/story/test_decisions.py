@@ -206,6 +206,7 @@ def test_failing_describers_appear_once_in_any_story_and_do_not_affect_the_run(
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("workloads", [("register", "leases", "watchers"), ("register", "client-bridges")])
 def test_recording_changes_no_digest(monkeypatch: pytest.MonkeyPatch, workloads: tuple[str, ...]) -> None:
     recorders: list[DecisionRecorder] = []

@@ -169,6 +169,7 @@ def test_tercet_is_not_blamed_for_a_member_that_returns_without_its_data() -> No
     assert False in checked_histories(test)
 
 
+@pytest.mark.costly
 def test_first_command_waits_for_its_whole_timeout() -> None:
     async def test(world: SimulatedWorld) -> None:
         for name in HOSTS:

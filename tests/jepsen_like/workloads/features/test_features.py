@@ -325,22 +325,7 @@ def test_every_feature_has_a_planted_bug() -> None:
     assert sorted([*BUGS, *elsewhere]) == sorted(workload_names(features=True))
 
 
-#: `make test` runs these, because none of its other tests runs their code.
-BASIC_SAMPLE = (
-    "client-leases",
-    "large-range",
-    "machine-calls",
-    "machine-client",
-    "machines",
-    "permissions",
-    "queues",
-    "stale-read",
-    "tokens",
-    "transactions",
-)
-
-
-@pytest.mark.parametrize("feature", costly_except(sorted(BUGS), BASIC_SAMPLE))
+@pytest.mark.parametrize("feature", costly_except(sorted(BUGS), ["stale-read", "transactions"]))
 def test_feature_workload_finds_its_planted_bug(
     feature: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -704,6 +689,7 @@ def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     assert any(call.f == f"{feature}.hold" and call.outcome == "ok" for call in record.history.operations)
 
 
+@pytest.mark.costly
 def test_killed_client_restarts_as_a_new_process() -> None:
     faults = (Fault(500, "kill", 300, ("c2",)), Fault(500, "pause", 2000, ("c1",)))
     outcome, record = run_plan(
@@ -719,6 +705,7 @@ def test_killed_client_restarts_as_a_new_process() -> None:
     assert not any(1.6e9 < (one.returned or 0) < 3.4e9 for one in silent), "a paused client receives nothing"
 
 
+@pytest.mark.costly
 def test_feature_without_checks_makes_the_verdict_unknown() -> None:
     _, record = run_workload("leases", 0.5)
     assert record.verdict.verdict == "valid", record.verdict.reason

@@ -68,6 +68,7 @@ def test_mismatch_names_the_key_that_differs(found: object, expected: object, ke
     assert describe_mismatch("rows", found, expected).objects == (ObjectId.key(key),)
 
 
+@pytest.mark.costly
 def test_watch_that_skips_an_event_is_reported_in_one_sentence(scan: Scan) -> None:
     for seed in scan(range(1, 10)):
         plan = seeded_plan(

@@ -8,6 +8,7 @@ from tercet.jepsen_like.workloads.features.client_api import transactions
 from tercet.jepsen_like.workloads.features.client_api.model import Change, Keys
 
 
+@pytest.mark.costly
 def test_write_that_a_failed_read_interrupts_is_no_anomaly(monkeypatch: pytest.MonkeyPatch) -> None:
     write = Keys.write_as_witness
     interrupted: list[Keys] = []

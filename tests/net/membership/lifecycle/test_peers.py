@@ -325,6 +325,7 @@ async def test_waiting_node_is_live_but_not_ready_and_repeats_its_lookups(site: 
     await site.converge()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("peers", "message"),
     [

@@ -91,6 +91,7 @@ def test_dns_converges_after_faults_and_serves_only_registered_instances(seed: i
     tercet.SimulatedWorld(seed, members=3).run(test)
 
 
+@pytest.mark.costly
 def test_dns_serves_the_same_instances_during_and_after_an_outage_and_reports_the_age() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         world.host("web", register, "10.9.0.1", {"10.9.0.1"}, set())

@@ -22,6 +22,7 @@ def test_load_runs_without_failures(load: str, monkeypatch: pytest.MonkeyPatch) 
     assert result["requests"] > 0
 
 
+@pytest.mark.costly
 def test_command_reports_one_request_for_each_get() -> None:
     result = CliRunner().invoke(main, ["--load=get", "--tasks=1"])
     assert result.exit_code == 0

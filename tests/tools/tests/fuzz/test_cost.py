@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.limits import Http2Limits
@@ -12,6 +14,7 @@ from tests.tools.fuzz.cost import SEARCH_BYTES, costliest
 from tests.tools.fuzz.cost_inputs import Pattern, grpc_session
 
 
+@pytest.mark.costly
 def test_search_keeps_the_costliest_pattern_of_each_family() -> None:
     tried: dict[str, list[float]] = {}
 
