@@ -27,7 +27,10 @@ from tests.support.e2e.processes import (
     wait_until,
 )
 
-ETCD = pytest.param("etcd", marks=pytest.mark.needs("etcd37", "etcdctl37", "etcdutl37"))
+#: The control, which shows that the scripts are correct.
+ETCD = pytest.param(
+    "etcd", marks=[pytest.mark.nightly, pytest.mark.needs("etcd37", "etcdctl37", "etcdutl37")]
+)
 pytestmark = [pytest.mark.costly, pytest.mark.parametrize("server", ["tercet", ETCD])]
 
 

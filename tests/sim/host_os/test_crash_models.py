@@ -166,7 +166,7 @@ CASES: dict[Callable[[], None], tuple[set[str], set[str]]] = {
 @pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize(
-    "program", nightly_except(CASES, list(CASES)[:3]), ids=lambda program: program.__name__
+    "program", nightly_except(CASES, [replace_without_syncing_the_file]), ids=lambda program: program.__name__
 )
 def test_power_cut_leaves_exactly_the_states_of_its_model(program: Callable[[], None], model: Model) -> None:
     common, only_posix = CASES[program]

@@ -28,6 +28,7 @@ from tercet.sim.search.search import Search
 from tercet.sim.search.summary import Summary
 from tercet.sim.search.variables import Variables, variable_checksums
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.searches import replace_atomically
 
 #: Every search counts as long, except that of ``test_short``. The file "runs" lists the runs that count.
@@ -206,7 +207,7 @@ def test_search_is_serial_if_it_is_short_or_workers_could_change_its_effects(tmp
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("options", ["", "--pdb", "-p xdist.plugin -n1", "-p measure"])
+@pytest.mark.parametrize("options", ["", "--pdb", nightly("-p xdist.plugin -n1"), nightly("-p measure")])
 def test_option_overrides_a_fixture_but_no_debugger_xdist_or_coverage(tmp_path: Path, options: str) -> None:
     (tmp_path / "measure.py").write_text("import coverage\ncoverage.Coverage(include='test_a.py').start()")
     session = run_session(tmp_path, "-k", "test_serial_fixture", "--tercet-jobs=2", *options.split())
@@ -223,7 +224,7 @@ def test_worker_with_other_values_hides_no_failure(tmp_path: Path) -> None:
         assert f"on one core: {name} has another value" in output
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_workers_run_commands_like_the_fork_server(tmp_path: Path) -> None:
     serial = run_session(tmp_path, "-k", "test_command", "--tercet-jobs=1")
     parallel = run_session(tmp_path, "-k", "test_command", "--tercet-jobs=3")
@@ -252,7 +253,7 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("victim", ["pytest", "runs", "servers"])
+@pytest.mark.parametrize("victim", ["pytest", "runs", nightly("servers")])
 def test_interrupt_or_dead_worker_leaves_no_process_and_loses_no_failure(tmp_path: Path, victim: str) -> None:
     os.mkfifo(tmp_path / "ready")
     with open(os.open(tmp_path / "ready", os.O_RDWR)) as pipe:
@@ -272,7 +273,7 @@ def test_interrupt_or_dead_worker_leaves_no_process_and_loses_no_failure(tmp_pat
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("derandomize", [False, True])
+@pytest.mark.parametrize("derandomize", [False, nightly(True)])
 def test_search_predicts_most_of_its_plans(derandomize: bool) -> None:
     plans: list[TestPlan] = []
     predictions: list[list[TestPlan]] = []

@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 from tests.tools.branch_coverage import load_reasons
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_campaign_reports_missed_branches(tmp_path: Path) -> None:
     options = ["--seeds", "1..9", "--cpu-seconds", "0.001", "--output", str(tmp_path / "branches.txt")]
     output = subprocess.check_output(

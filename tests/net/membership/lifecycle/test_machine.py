@@ -33,6 +33,7 @@ from tercet.net.common.safeguards import Safeguard
 
 from tests.support.net.deployment import Deployment, Directory, Node
 from tests.support.net.lifecycle_checker import REMOVED, LifecycleChecker
+from tests.support.plugins.tiers import nightly_except
 
 LONG_SEARCH = int(os.environ.get("LIFECYCLE_EXAMPLES", "0"))
 RULES: list[str] = []
@@ -596,7 +597,9 @@ PLANTED_BUGS = {
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("bug", PLANTED_BUGS)
+@pytest.mark.parametrize(
+    "bug", nightly_except(PLANTED_BUGS, ["voter lists a minority", "data runs at any address"])
+)
 def test_machine_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, replacement, failure, rules = PLANTED_BUGS[bug]
     original = getattr(owner, name)

@@ -99,10 +99,10 @@ def crash_twice(journal: str, synchronous: str, seed: int, fault: str = "power-c
         ("DELETE", "EXTRA", "power-cut", {"intact"}),
         nightly("TRUNCATE", "FULL", "power-cut", {"intact"}),
         nightly("WAL", "FULL", "power-cut", {"intact"}),
-        ("DELETE", "FULL", "power-cut", {"intact", "lost one commit"}),
+        nightly("DELETE", "FULL", "power-cut", {"intact", "lost one commit"}),
         ("WAL", "NORMAL", "power-cut", {"intact", "lost one commit", "lost more"}),
         nightly("DELETE", "OFF", "kill", {"intact"}),
-        ("WAL", "OFF", "kill", {"intact"}),
+        nightly("WAL", "OFF", "kill", {"intact"}),
     ],
 )
 def test_crashes_do_what_sqlite_documents(

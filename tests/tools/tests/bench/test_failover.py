@@ -47,6 +47,7 @@ def test_calls_that_hang_count_as_failed() -> None:
     assert measure(inf, 0) == Recovery(1, success_share=0, first_success=inf, latency_max=0, recovery=inf)
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("etcd37")
 def test_reference_runs_only_the_kinds_that_it_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -19,6 +19,7 @@ def test_default_loads_run_on_both_servers(tmp_path: Path, monkeypatch: pytest.M
     assert result.exit_code == 0, result.output
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("etcd37")
 def test_kubernetes_loads_run_on_both_servers_with_mutual_tls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

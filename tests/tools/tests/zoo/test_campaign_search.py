@@ -34,7 +34,7 @@ def test_search_ends_at_the_first_failure() -> None:
     assert search.runs < 10
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_search_ends_with_the_run_that_exceeds_the_limit() -> None:
     search = search_campaign(("", 1), cpu_seconds=0.001)
     assert search.runs == 1

@@ -54,7 +54,7 @@ def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path)
     assert second.verdict == "valid", second.reason
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_search_reports_when_it_finds_nothing() -> None:
     result = search_simulator("lease-checkpoint-lost", seeds=1, seconds=1.0)
     assert not result.found
@@ -78,7 +78,7 @@ def test_every_search_hint_names_an_existing_bug_and_gives_a_plan_with_faults() 
         assert plan.schedule or plan.lasting, name
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_zoo_fails_if_it_misses_a_bug_that_only_the_simulator_can_find() -> None:
     """The time limit ends the search after one seed, which rarely finds this bug."""
     arguments = ["--mutation", "snapshot-ahead-of-metadata", "--minutes", "0.0001", "--jobs", "1", "--json"]
