@@ -215,6 +215,28 @@ def test_idle_observer_outlives_a_compaction(many_events: int, monkeypatch: pyte
     with_elections(test)
 
 
+def test_idle_observer_receives_each_value_that_arrives_in_a_snapshot() -> None:
+    async def test(elections: Elections) -> None:
+        harness = elections.harness
+        key = (await elections.elect(1)).key
+        observer = elections.observe()
+        await next_observed(observer)
+        await harness.world.clock.sleep(0.01)
+
+        sender = ServiceHarness(harness.world)
+        for value in (b"v", b"1", b"2"):
+            sender.put(key, value)
+        revision_before = harness.member.machine.revision
+        harness.member.machine = sender.member.machine
+        for listener in harness.member.on_installed:
+            listener(revision_before)
+
+        with trio.fail_after(1):
+            assert [(await next_observed(observer))[2] for _ in range(2)] == [b"1", b"2"]
+
+    with_elections(test)
+
+
 def test_observe_ends_on_compaction_or_shutdown() -> None:
     async def test(elections: Elections) -> None:
         leader = await elections.elect(1)
