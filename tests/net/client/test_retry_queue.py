@@ -76,6 +76,24 @@ def test_backlog_drains_while_new_transactions_keep_the_key_busy() -> None:
     with_cluster(test)
 
 
+def test_quick_transactions_do_not_starve_a_slow_one() -> None:
+    async def test(env: ClusterEnv) -> None:
+        async def start_quick_transactions() -> None:
+            while True:
+                nursery.start_soon(db.transaction, Counter(seconds=0).increment)
+                await trio.sleep(0.02)
+
+        slow = Counter(seconds=0.05)
+        async with env.connect() as db, trio.open_nursery() as nursery:
+            nursery.start_soon(start_quick_transactions)
+            await db.transaction(slow.increment)
+            nursery.cancel_scope.cancel()
+        # A quick transaction that has already sent its commit can still defeat the first retry.
+        assert 2 <= slow.attempts <= 3
+
+    with_cluster(test)
+
+
 def test_retry_that_waits_for_nested_transactions_does_not_block_them() -> None:
     async def test(env: ClusterEnv) -> None:
         outer = Counter()
