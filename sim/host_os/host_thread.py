@@ -613,19 +613,6 @@ def freeze_thread(ident: int) -> None:
     """Block the thread with the Python thread ID ``ident`` forever, when it executes its next bytecode."""
     # The other thread has to construct this exception before it can raise it, and the constructor blocks.
     raise_in_thread(ident, _Freeze)
-    _clear_async_exception_flag()
-
-
-def _clear_async_exception_flag() -> None:
-    """Clear the flag with which Python 3.11 signals that some thread has an asynchronous exception pending.
-
-    All threads share that flag. While it is set, a thread with a trace function spins without progress.
-    Python clears it when any thread receives its exception, so send one to this thread and discard it.
-    """
-    with suppress(ProcessDied):
-        raise_in_thread(get_ident(), ProcessDied)
-        while True:  # until the exception arrives
-            pass
 
 
 def polling_sleep_seconds(busy_ns: int) -> float:

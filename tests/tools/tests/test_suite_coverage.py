@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.paths import TESTS
+from tests.support.paths import ROOT, TESTS
 from tests.tools.suite_coverage import table_by_package
 
 PARENT = """
@@ -42,3 +42,12 @@ def test_report_has_the_branches_of_a_subprocess_and_of_unused_modules(tmp_path:
         ["core/raft", "2", "1", "50.0%"],
         ["total", "4", "3", "25.0%"],
     ]
+
+
+@pytest.mark.costly
+def test_tests_of_time_limits_pass_under_coverage(tmp_path: Path) -> None:
+    coverage = [sys.executable, "-m", "coverage", "run", f"--data-file={tmp_path / 'data'}"]
+    tests = ["tests/net/statemachine/test_user_code.py", "tests/sim/host_os/test_limits.py"]
+    subprocess.run(
+        [*coverage, "-m", "pytest", "-q", "--tier=basic", *tests], cwd=ROOT, check=True, timeout=300
+    )
