@@ -297,3 +297,27 @@ async def test_hedge_of_a_command_goes_to_a_member_with_a_leader(proxy: Proxy) -
                 await client.commands.call(ADD, "")
             assert proxy.hosts("Call") == hosts
             assert rpc.MemberListRequest.FromString(proxy.requests["MemberList"][-1].messages[0]).linearizable
+
+
+@pytest.mark.parametrize("responding_copy", ["first", "hedge"])
+@with_counter
+async def test_failure_of_one_copy_does_not_prove_that_a_hedged_command_has_not_run(
+    proxy: Proxy, responding_copy: str
+) -> None:
+    async def call_with(response: Fault) -> str | CallFailure:
+        async with proxy.client() as client:
+            proxy.inject("MemberList", hang)
+            if responding_copy == "first":
+                proxy.inject("Call", after(3, response), hang)
+            else:
+                proxy.inject("Call", hang, response)
+            try:
+                return await client.commands.call(ADD, "")
+            finally:
+                assert proxy.hosts("Call") == "ab"
+
+    await proxy.direct.commands.call(ADD, "")  # waits for the activation of the machine
+    with pytest.raises(SessionExpired):
+        await call_with(EXPIRED)
+    no_space = respond(CallResponse(failure=CallFailure(code=rpc_errors.Status.RESOURCE_EXHAUSTED)))
+    assert await call_with(no_space) == CallFailure(code=TIMEOUT.code, message=TIMEOUT.message)
