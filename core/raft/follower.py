@@ -89,7 +89,7 @@ def on_append_request(state: RaftState, request: AppendRequest, out: EffectsBuil
         if first <= state.commit_index:
             raise InconsistentData(
                 f"leader {request.sender:x} of term {request.term} tried to replace entry {first}, but "
-                f"this node has committed up to {state.commit_index}"
+                f"this member has committed up to {state.commit_index}"
             )
         # Entry 4 of term 1 was durable, and the leader of term 2 replaces it. If index 4 still counted as
         # durable, this node could apply the new entry, crash, and restart with the old one in its log.
@@ -178,7 +178,7 @@ def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, out: Effec
     # not stop the new process, so only the response to this node's own report counts.
     if lacks and request.lost and state.reported_missing == (request.session, commit):
         raise InconsistentData(
-            f"this node acknowledged entry {commit} of term {request.commit_term} to leader "
+            f"this member acknowledged entry {commit} of term {request.commit_term} to leader "
             f"{request.sender:x} of term {request.term}, but "
             f"{_describe_mismatch(state.log, commit)}: durable "
             "entries were lost (an old copy of the data was restored, or the disk lost synced writes)"

@@ -16,9 +16,11 @@ class Rule(NamedTuple):
 
 RULES: dict[str, Rule] = {
     "term/stale": Rule("A member rejects a request of an earlier term, and ignores such a response.", "5.1"),
-    "message/stranger": Rule("The message is addressed to another node or comes from an unknown peer.", "6"),
+    "message/stranger": Rule(
+        "The message is addressed to another member or comes from an unknown peer.", "6"
+    ),
     "message/late-reply": Rule("The response is for a request that is no longer pending.", "5.2"),
-    "vote/already-voted": Rule("A node grants at most one vote per term.", "5.2"),
+    "vote/already-voted": Rule("A member grants at most one vote per term.", "5.2"),
     "vote/counted-already": Rule("This voter's response has already been counted.", "5.2"),
     "vote/log-not-up-to-date": Rule("The candidate's log is less up to date than the voter's log.", "5.4.1"),
     "vote/leader-alive": Rule(
@@ -40,9 +42,9 @@ RULES: dict[str, Rule] = {
     "append/ack-beyond-log": Rule("The follower acknowledged entries that this leader does not have.", "5.3"),
     "append/old-ack": Rule("The follower has already acknowledged a higher index.", "5.3"),
     "propose/no-leader": Rule("The member knows no leader that could append the proposal.", "8"),
-    "propose/not-leader": Rule("A forwarded proposal reached a node that is not the leader.", "8"),
+    "propose/not-leader": Rule("A forwarded proposal reached a member that is not the leader.", "8"),
     "read/no-leader": Rule("The member knows no leader that could confirm a read index.", "8; thesis 6.4"),
-    "read/not-leader": Rule("A forwarded read reached a node that is not the leader.", "8; thesis 6.4"),
+    "read/not-leader": Rule("A forwarded read reached a member that is not the leader.", "8; thesis 6.4"),
     "read/old-round": Rule(
         "The heartbeat predates the round that the pending reads need, so its response confirms none of "
         "them.",
@@ -85,13 +87,13 @@ RULES: dict[str, Rule] = {
     "conf/joint": Rule("The configuration is joint: it must be left first.", "6; thesis 4.3"),
     "conf/not-joint": Rule("The configuration is not joint: there is nothing to leave.", "6; thesis 4.3"),
     "conf/no-voters": Rule("A configuration must have at least one voter, before and after a change.", "6"),
-    "conf/bad-id": Rule("Node id 0 is reserved and cannot be a member.", "6"),
+    "conf/bad-id": Rule("The ID 0 is reserved, so no member can have it.", "6"),
     "conf/malformed": Rule("The entry's data is not a valid configuration change.", "6"),
     "conf/refused": Rule("The state machine rejected the change, so the entry is a no-op.", "6"),
     "conf/leader-removed": Rule("The leader is no longer a voter and steps down.", "6; thesis 4.2.2"),
     "transfer/no-leader": Rule("The member knows no leader that could transfer leadership.", "thesis 3.10"),
     "transfer/not-leader": Rule(
-        "A forwarded transfer request reached a node that is not the leader.", "thesis 3.10"
+        "A forwarded transfer request reached a member that is not the leader.", "thesis 3.10"
     ),
     "transfer/already-leader": Rule("The target is already the leader.", "thesis 3.10"),
     "transfer/not-a-voter": Rule("The target is not a voter, so it cannot become leader.", "thesis 3.10"),

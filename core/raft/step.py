@@ -161,7 +161,7 @@ def _receive(state: RaftState, event: Receive, out: EffectsBuilder) -> RaftState
         if state.leader_id != message.sender or state.role:  # a follower's role is 0
             if state.leadership is not None:
                 raise Corruption(
-                    f"node {message.sender:x} and this node are both leader of term {state.current_term}"
+                    f"member {message.sender:x} and this member are both leader of term {state.current_term}"
                 )
             state = election.become_follower(state, state.current_term, message.sender, out)
         if state.config.read_only_lease:

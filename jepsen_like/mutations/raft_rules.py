@@ -176,7 +176,7 @@ def _truncate_after_request(
     if end < after.commit_index:  # the core stops likewise at a conflict with a committed entry
         raise InconsistentData(
             f"leader {request.sender:x} of term {request.term} tried to replace entry {end + 1}, but "
-            f"this node has committed up to {after.commit_index}"
+            f"this member has committed up to {after.commit_index}"
         )
     out.entries += (log.entry(end),)  # a disk truncates its log only after an entry that it writes
     persisted = min(after.persisted_index, end - 1)

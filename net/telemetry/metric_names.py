@@ -206,7 +206,7 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_log_records_dropped_total": _counter("Log records dropped because the output was too slow."),
     "tercet_data_format_version": _gauge("The format version of the data directory."),
     "tercet_backlog_full_total": _counter("Times that the member stopped accepting entries to save others."),
-    "tercet_peer_messages_dropped_total": _counter("Messages dropped because the node was behind."),
+    "tercet_peer_messages_dropped_total": _counter("Messages dropped because the member was behind."),
     "tercet_spread_tasks": _gauge("Tasks of the named spread block that run in this member's process."),
     "tercet_spread_waiting_rows": _gauge("Rows of the named spread block that wait for a task on this node."),
     "tercet_spread_failing_rows": _gauge("Waiting rows of the named spread block whose last run has failed."),

@@ -30,7 +30,7 @@ def test_message_that_stops_a_member_arrives() -> None:
     view = view_of(trace)
     step = view.steps[position]
     assert render_phrase(step.title).startswith("receives from n1: heartbeat")
-    assert render_phrase(step.details[0]).startswith("n3 stops: this node acknowledged entry 3")
+    assert render_phrase(step.details[0]).startswith("n3 stops: this member acknowledged entry 3")
     assert (step.downs, step.mismatch) == ((2,), "")
     assert view.flights[step.flight].arrived == position
     assert [flight for flight in view.flights if flight.lost >= 0] == []
