@@ -207,7 +207,7 @@ groups:
           en: rejects the candidate, whose log is longer but ends in an earlier term
           zh: 拒绝该候选人，因为其日志虽然更长，却以更早的任期结尾
         without:
-          en: Voters do not compare logs. A former leader wins, and overwrites committed entries. Comparing only lengths would not help. That leader kept appending writes while it was cut off, so its log is the longest.
+          en: Voters do not compare logs. A former leader wins, and overwrites committed entries. Comparing only lengths would not help, because that leader kept appending writes while it was cut off, and so has the longest log.
           zh: 投票者不比较日志。旧领导者当选，并覆盖已提交的条目。只比较长度也无济于事，因为旧领导者在失联期间仍不断追加写入，所以它的日志最长。
         scope:
           harm: lost write
