@@ -21,7 +21,6 @@ from typing import Final
 import trio
 
 from tercet.core.errors import Corruption, InconsistentData
-from tercet.core.raft.types import MemberDown, Unreachable
 from tercet.core.trace import Header
 from tercet.core.wire.peer import HelloReject
 
@@ -37,7 +36,6 @@ from .common.safeguards import disabled_safeguards
 from .common.tasks import in_background
 from .common.work import WorkReport, components_of
 from .config.member_config import MemberConfig
-from .connections.channel import Identity
 from .connections.dial import Dialer
 from .connections.listeners import Listeners, warn_if_unauthenticated, with_auto_certificates
 from .membership.auto_promote import AutoPromoter
@@ -51,8 +49,9 @@ from .membership.lifecycle.start import confirm_address, find_place, has_data, l
 from .membership.publish import log_soft_state, publish, publish_cluster_version
 from .membership.settings_check import configured_urls, warn_about_settings
 from .node.future import Future
-from .node.incarnation_guard import IncarnationGuard
-from .node.node import Limits, Node
+from .node.limits import Limits
+from .node.loop import RaftLoop
+from .node.node import Node
 from .node.peer_calls import PeerCalls
 from .node.startup_gate import StartupGate
 from .peers.server import HELLO_TIMEOUTS, PeerServer
@@ -62,6 +61,7 @@ from .server.console.handler import Console
 from .server.grpc.durations import CallDurations
 from .server.grpc.flush import Flusher
 from .server.http.connection import make_http1_handler, make_metrics_handler, only_http
+from .server.http.health import Notices
 from .server.limits import server_limits
 from .server.mux import ClientServer
 from .server.node_metrics import node_samples
@@ -105,6 +105,8 @@ class RunningMember:
     console: Console
     ready: trio.Event
     lifecycle: Lifecycle
+    notices: Notices
+    peers: Peers
     components: Callable[[], list[object]]  # returns the current ones; see ``net.common.work``
     task: trio.lowlevel.Task  # the ancestor of their tasks
     client_addresses: tuple[str, ...]
@@ -193,8 +195,7 @@ async def _run(
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
             world = tracer.world
             await scopes.enter_async_context(tracer.writing())
-        member = _Member(world, config, start, recovered)
-        member.node.ignored_force_reason = ignored_force_reason
+        member = _Member(world, config, start, recovered, ignored_force_reason)
         for url, claim in claims.items():  # an election may be faster than the first handshake
             member.node.guard.on_claim_at(url, claim)
         try:
@@ -290,10 +291,12 @@ def _record_diagnosis(world: World, config: MemberConfig, node: Node, error: Bas
         record_exclusion(world, config.data_dir, exclusion)
     elif node.guard.is_superseded:
         record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.SUPERSEDED, SUPERSEDED))
-    elif node.removed.is_set() and read_identity(world.disk, config.data_dir).stage_of(node.member_id):
-        if node.removal_confirmed.is_set() or node.member_id in node.machine.members.removed:
+    elif node.removal.noticed.is_set() and read_identity(world.disk, config.data_dir).stage_of(
+        node.member_id
+    ):
+        if node.removal.confirmed.is_set() or node.member_id in node.machine.members.removed:
             update_identity(world.disk, config.data_dir, join=Join(node.member_id, Stage.EVICTED))
-    elif node.removal_confirmed.is_set():  # until then, the last voter may need this member's vote
+    elif node.removal.confirmed.is_set():  # until then, the last voter may need this member's vote
         record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.REMOVED, REMOVED))
 
 
@@ -301,17 +304,22 @@ class _Member:
     """The components of a member, constructed but not yet running."""
 
     COMPONENTS = (
-        "node", "_committer", "_snapshots", "_peers", "_peer_server", "_parts.peer_calls", "_promoter",
-        "_services", "_v2", "_client_server", "_client_http", "_metrics_http", "_limiters", "_world.budget",
-        "_world.request_memory", "_world.response_memory", "_space_alarm",
-        "_compactor", "_corruption", "_versions", "_apply_version", "_clock_check", "_peer_http",
-        "_lifecycle", "_certificates",
+        "node", "_loop", "_committer", "_snapshots", "_peers", "_peer_server", "_parts.peer_calls",
+        "_promoter", "_services", "_v2", "_client_server", "_client_http", "_metrics_http", "_limiters",
+        "_world.budget", "_world.request_memory", "_world.response_memory", "_space_alarm", "_compactor",
+        "_corruption", "_versions", "_apply_version", "_clock_check", "_peer_http", "_lifecycle",
+        "_certificates",
     )  # fmt: skip
     PENDING_WORK = ("_failed",)
     BACKGROUND_TASKS = ("_run_tasks",)
 
     def __init__(
-        self, world: World, config: MemberConfig, start: BootstrapResult, recovered: RecoveredState
+        self,
+        world: World,
+        config: MemberConfig,
+        start: BootstrapResult,
+        recovered: RecoveredState,
+        ignored_force_reason: str,
     ) -> None:
         """Create the components around the recovered state, and connect them to each other."""
         recorder = FlightRecorder(world)
@@ -326,35 +334,27 @@ class _Member:
         self._hello_seconds = HELLO_TIMEOUTS * config.peer_timeout
         if config.peer_tls.wants_client_certificates:
             self._hello_seconds = max(self._hello_seconds, HANDSHAKE_SECONDS)
-        identity = Identity(start.identity.cluster_id, start.identity.member_id)
         flusher = Flusher()
 
-        self._guard = IncarnationGuard(
-            world, recovered.claim, config.peer_timeout, has_peers=bool(config.peers)
+        # Each component gets all that it needs as arguments: the node first, and the loop last.
+        self.node = Node(
+            world,
+            cluster_id=start.identity.cluster_id,
+            state=recovered.state,
+            machine=self._committer.machine,
+            claim=recovered.claim,
+            limits=_limits(config),
+            start_count=recovered.start_count,
+            has_peers=bool(config.peers),
         )
-        self._peers = self._create_peers(identity)
-        # The node and the snapshot driver need each other, so the driver looks the node up when it is called.
+        self._peers = self._create_peers()
         self._snapshots = SnapshotDriver(
             world,
-            identity.member_id,
-            lambda event: self.node.post_event(event),
+            self.node.member_id,
+            self.node.inbox.post,
             self._peers,
             self._committer,
             config.peer_timeout,
-        )
-        self.node: Node = Node(
-            world,
-            member_id=identity.member_id,
-            cluster_id=identity.cluster_id,
-            state=recovered.state,
-            machine=self._committer.machine,
-            storage=recovered.storage,
-            outbox=self._peers,
-            snapshots=self._snapshots,
-            flush=flusher.flush,
-            limits=_limits(config),
-            guard=self._guard,
-            start_count=recovered.start_count,
         )
         self._committer.attach(self.node)
 
@@ -371,15 +371,27 @@ class _Member:
         )
         self._build_background_tasks(world, config, self.node, self._parts.peer_calls)
         self._services = Services(self._parts, world, config)
+        rollout = self._services.rollout
+        self._notices = Notices(
+            ignored_force_reason, rollout.unavailable_machines, rollout.unreadable_machines
+        )
         health = self._services.health_monitor
         self._lifecycle = Lifecycle(world, config, self._parts, self._peers, health, self._is_removal_final)
         compact = self._compactor.compact if config.compacts_near_quota else None
         self._space_alarm = SpaceAlarmMonitor(world, self.node, self._services.quota, compact)
-        self._build_peer_server(world, config, self.node, identity)
+        self._build_peer_server(world, config, self.node)
         self._build_client_servers(world, config, self.node, flusher)
         self._subscribe(world, self.node, self._peers)
+        self._loop = RaftLoop(
+            world,
+            self.node,
+            storage=recovered.storage,
+            outbox=self._peers,
+            snapshots=self._snapshots,
+            flush=flusher.flush,
+        )
 
-    def _create_peers(self, identity: Identity) -> Peers:
+    def _create_peers(self) -> Peers:
         """Return the component that keeps this member connected to the other members."""
         config = self._config
         # A dialed peer can ask for a reverse connection and send on it, so it must not be revoked either.
@@ -387,15 +399,13 @@ class _Member:
         is_tls_only = all(read_url(url).secure for url in config.listen_peer_urls)
         return Peers(
             self._world,
-            identity,
+            self.node,
             self._initial_peer_urls,
             config.initial_advertise_peer_urls,
             dialer,
             config.shared_limits.peer_calls,
             self._hello_seconds,
-            peer_timeout=config.peer_timeout,
             requires_certificates=is_tls_only and config.peer_tls.wants_client_certificates,
-            guard=self._guard,
         )
 
     def _build_background_tasks(
@@ -415,24 +425,23 @@ class _Member:
         )
         self._corruption = _create_corruption_check(world, config, node, peer_calls)
 
-    def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
+    def _build_peer_server(self, world: World, config: MemberConfig, node: Node) -> None:
         """Create the server of the peer port, which also serves the reverse connections of ``Peers``."""
-        self._peer_http = make_http1_handler(node, config, None, health_monitor=self._services.health_monitor)
+        self._peer_http = make_http1_handler(
+            node, config, None, health_monitor=self._services.health_monitor, notices=self._notices
+        )
         self._peer_server = PeerServer(
             world,
-            identity,
+            node,
             admit=self._admit,
-            deliver=node.deliver,
-            guard=self._guard,
+            deliver=node.inbox.deliver,
             call_handler=self._parts.peer_calls.serve,
             http_handler=partial(self._peer_http, world),
             snapshot_handler=self._snapshots.serve,
             inquiry_handler=self._lifecycle.respond,
             outgoing=self._peers,
             hello_seconds=self._hello_seconds,
-            peer_timeout=config.peer_timeout,
         )
-        self._peers.serve = self._peer_server.serve
 
     def _build_client_servers(self, world: World, config: MemberConfig, node: Node, flusher: Flusher) -> None:
         """Create the v2 API and the handlers of the client and metrics ports."""
@@ -460,6 +469,7 @@ class _Member:
             gate,
             durations,
             services.health_monitor,
+            self._notices,
         )
         has_separate_http_port = bool(config.listen_client_http_urls)
         self._client_server = ClientServer(
@@ -471,10 +481,10 @@ class _Member:
             durations=durations,
             flusher=flusher,
         )
-        self._metrics_http = make_metrics_handler(node, config, gate, services.health_monitor)
+        self._metrics_http = make_metrics_handler(node, config, gate, services.health_monitor, self._notices)
 
     def _subscribe(self, world: World, node: Node, peers: Peers) -> None:
-        """Register for metric scrapes, and for the events of the node and the transport."""
+        """Register for metric scrapes, and for the events of the node."""
         world.probe.add_source(partial(node_samples, self._parts, self._config, world.build))
         world.probe.add_source(self._committer.space.samples)
         world.probe.add_source(partial(peer_samples, peers, self._peer_server))
@@ -488,24 +498,6 @@ class _Member:
         node.on_members.append(self._update_peers)
         node.on_slow_entry.append(self._services.request_recorder.on_slow_entry)
         node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
-        self._guard.on_superseded = node.removed.set
-        self._guard.has_leader = lambda: bool(node.leader_id) and not (node.is_learner or node.is_stopping)
-        peers.on_removed = self._confirm_removal
-        peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
-        peers.has_quorum = self._has_quorum
-        peers.on_refused = self._on_refused
-
-    def _has_quorum(self) -> bool:
-        """Return whether this member knows a leader, or is connected to enough voters to elect one."""
-        node = self.node
-        voters = node.state.configuration.voters
-        reached = sum(voter == node.member_id or self._peer_server.is_connected(voter) for voter in voters)
-        return bool(node.leader_id) or 2 * reached > len(voters)
-
-    def _on_refused(self, member_id: int) -> None:
-        # A leader whose own connection is still open is running, even if its port has become unreachable.
-        if member_id == self.node.leader_id and not self._peer_server.is_connected(member_id):
-            self.node.post_event(MemberDown(member_id))
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
         """Run until cancelled or removed, and then shut down gracefully, unless a task has failed."""
@@ -520,6 +512,8 @@ class _Member:
                     console=self._services.console,
                     ready=self._ready,
                     lifecycle=self._lifecycle,
+                    notices=self._notices,
+                    peers=self._peers,
                     components=partial(components_of, self),
                     task=self._task,
                     client_addresses=tuple(listener.address for listener in listeners.client),
@@ -528,7 +522,7 @@ class _Member:
                 )
             )
             try:
-                await self.node.removed.wait()
+                await self.node.removal.noticed.wait()
                 await self._leave_the_cluster()
             finally:
                 if not self._failed:
@@ -550,18 +544,14 @@ class _Member:
         log = self._world.probe.log
         log("warn", "server error", error=REMOVED)
         seconds = self._config.peer_timeout  # peers may still need responses
-        if self.node.led_when_removed:
+        if self.node.removal.was_leader:
             seconds += 2 * self._config.election_timeout_ms / 1000
         await self._world.clock.sleep(seconds)
-        may_be_needed = len(self.node.machine.members.voters()) == 1 and not self._guard.is_superseded
-        if may_be_needed and not self.node.removal_confirmed.is_set():
+        may_be_needed = len(self.node.machine.members.voters()) == 1 and not self.node.guard.is_superseded
+        if may_be_needed and not self.node.removal.confirmed.is_set():
             log("warn", "waiting until the last voter has saved the removal; it may need this member's vote")
-            await self.node.removal_confirmed.wait()
+            await self.node.removal.confirmed.wait()
         log("warn", "move this data-dir aside before starting a new member", data_dir=self._config.data_dir)
-
-    def _confirm_removal(self) -> None:
-        self.node.removed.set()
-        self.node.removal_confirmed.set()
 
     # Peers.
 
@@ -648,7 +638,7 @@ class _Member:
 
     def _start_components(self, nursery: trio.Nursery) -> None:
         """Start the tasks of the components. None of them accepts a connection."""
-        nursery.start_soon(self.node.run)
+        nursery.start_soon(self._loop.run)
         nursery.start_soon(self._committer.run)
         nursery.start_soon(self._committer.space.run, self.node)
         nursery.start_soon(self._compactor.run)
@@ -662,7 +652,7 @@ class _Member:
             nursery.start_soon(self._space_alarm.run)
         nursery.start_soon(self._corruption.run)
         nursery.start_soon(self._snapshots.run)
-        nursery.start_soon(self._peers.run)
+        nursery.start_soon(self._peers.run, self._peer_server)
         nursery.start_soon(self._client_server.run)
         nursery.start_soon(self._services.run)
         nursery.start_soon(self._v2.run)
@@ -670,8 +660,8 @@ class _Member:
         nursery.start_soon(self._apply_version.run)
         if self._config.clock_check_time:
             nursery.start_soon(self._clock_check.run)
-        if self.node.ignored_force_reason:
-            nursery.start_soon(report_ignored_flag, self._world, self.node)
+        if reason := self._notices.ignored_force_reason:
+            nursery.start_soon(report_ignored_flag, self._world, self.node, reason)
         if self._config.peers:
             nursery.start_soon(self._lifecycle.run)
         nursery.start_soon(warn_about_settings, self._world, self._config, self.node, self._ready)
@@ -729,7 +719,7 @@ class _Member:
     async def _save_backend(self) -> None:
         """Wait until the backend has all applied entries, because ``tercetutl`` does not read the WAL."""
         index = self.node.machine.applied_index
-        if self.node.removed.is_set():  # its data directory is obsolete
+        if self.node.removal.noticed.is_set():  # its data directory is obsolete
             return
         with self._world.clock.timeout(SAVE_SECONDS) as scope:
             await self._committer.wait_saved(index)
@@ -747,7 +737,7 @@ class _Member:
         node = self.node
         clock = self._world.clock
         other_voters = [member for member in node.machine.members.voters() if member.id != node.member_id]
-        if not node.is_leader or not other_voters or node.removed.is_set():
+        if not node.is_leader or not other_voters or node.removal.noticed.is_set():
             return
         node.transfer_leadership(0)  # to the most up-to-date voter
         with clock.timeout(self._config.peer_timeout):
@@ -757,9 +747,9 @@ class _Member:
     def report_work(self, report: WorkReport) -> None:
         """Report the work that spans several components."""
         node = self.node
-        if not node.has_driver_events:  # they may report the end of a transfer
+        if not node.inbox.events:  # they may report the end of a transfer
             self._snapshots.sender.report_transfers(report, node.state)
-            if not node.is_installing:
+            if not self._loop.is_installing:
                 self._snapshots.receiver.report_received(report)
         if report.is_audit:
             # Only a read, a query or a busy handler can have reserved memory for a response.

@@ -507,7 +507,7 @@ class SimMember:
     @property
     def may_delete_data(self) -> bool:
         """Whether it has stopped after its removal. A node that was joining then starts over."""
-        return self.has_stopped and self.node is not None and self.node.removed.is_set()
+        return self.has_stopped and self.node is not None and self.node.removal.noticed.is_set()
 
     @property
     def has_own_data(self) -> bool:

@@ -67,7 +67,7 @@ _MODULES: Final = {
                         "net.startup.vote_promise",
     Component.REPLICATION: "core.raft net.node",
     Component.READS: "core.raft.leader_lease core.raft.read net.node.read_index net.server.read_scheduler",
-    Component.PROPOSALS: "core.raft.proposals net.node.pending net.node.proposal_queue "
+    Component.PROPOSALS: "core.raft.proposals net.node.requests net.node.pending net.node.proposal_queue "
                          "net.server.services.write_",
     Component.SNAPSHOTS: "core.raft.snapshot net.peers.snapshot",
     Component.MEMBERSHIP: "core.members core.raft.confchange core.raft.membership "

@@ -31,7 +31,7 @@ _seconds_until_sweep = LeaseExpirer._seconds_until_sweep
 
 async def _renew_after_applying(self: LeaseExpirer, lease_ids: Sequence[int]) -> list[int | None]:
     self._require_leader()
-    await self._confirm_still_leader(self._node.read_index)
+    await self._confirm_still_leader(self._node.requests.read_index)
     now = self._clock.monotonic()
     return [self._restart_ttl(lease_id, now, now) for lease_id in lease_ids]
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.node import Node
 from tercet.net.node.pending import PendingProposals
 from tercet.net.node.read_index import Done
+from tercet.net.node.requests import Requests
 from tercet.net.server.services.watch import WatchService
 from tercet.net.server.services.watcher import Watcher
 
@@ -23,8 +23,8 @@ def _fail_and_keep_bytes(self: PendingProposals, sequences: Iterable[int], error
     return _fail(self, failed, error)
 
 
-def _read_without_waking(self: Node, done: Done, deadline: float | None = None) -> None:
-    self._reads.enqueue(done, min(deadline or self._default_deadline, self._default_deadline))
+def _read_without_waking(self: Requests, done: Done, deadline: float | None = None) -> None:
+    self.reads.enqueue(done, min(deadline or self._default_deadline, self._default_deadline))
 
 
 def _keep_watchers(self: WatchService, watchers: list[Watcher]) -> None:
@@ -45,7 +45,7 @@ MUTATIONS = (
         "liveness review",
         "A linearizable read waits until another event wakes the Raft task.",
         "a read on a member that has nothing else to do",
-        partial(replaced, Node, "read_index", _read_without_waking),
+        partial(replaced, Requests, "read_index", _read_without_waking),
         world="simulated",
     ),
     Mutation(

@@ -14,7 +14,7 @@ from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.state_machines import NamedSubscription, Subscription
-from tercet.net.node.node import Node
+from tercet.net.node.requests import Requests
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
@@ -32,7 +32,7 @@ _fetch = Subscription._fetch
 _set_timer = Transaction.set_timer
 _init = Evaluator.__init__
 _known = Sessions.calls_to_skip
-_propose = Node.propose_internal
+_propose = Requests.propose_internal
 _evaluate = Queries._evaluate
 
 
@@ -44,11 +44,11 @@ def _ignore(_: object) -> None:
     pass
 
 
-def _respond_when_proposed(self: Node, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
+def _respond_when_proposed(self: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
     if isinstance(done, partial) and isinstance(leader := getattr(done.func, "__self__", None), Leader):
         # The entry no longer counts as in flight, so the leader would evaluate it again in an endless loop.
         vars(leader)["_is_outdated"] = lambda: False
-        done(ApplyResult(0, 0, self.machine.revision))
+        done(ApplyResult(0, 0, self._node.machine.revision))
         done = _ignore
     _propose(self, kind, payload, done)
 
@@ -156,7 +156,7 @@ MUTATIONS = (
         "Redis with asynchronous replication",
         "The leader sends the result of a command as soon as it has proposed its writes.",
         "a query or a leader change right after a command",
-        Node, "propose_internal", _respond_when_proposed,
+        Requests, "propose_internal", _respond_when_proposed,
     ),
     _mutation(
         "query-sees-pending-writes",

@@ -16,6 +16,7 @@ from tercet.core.raft import RaftState
 from tercet.core.raft.types import Effects, Persisted, SnapshotMeta
 from tercet.core.wal import Tail
 from tercet.net.common import directories
+from tercet.net.node.loop import RaftLoop
 from tercet.net.node.node import Node
 from tercet.net.node.startup_gate import StartupGate
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
@@ -25,22 +26,22 @@ from tercet.net.world import Backend, BackendView, Change, Probe
 
 from .mutation import Mutation, replaced
 
-_gather = Node._collect_effects
+_gather = RaftLoop._collect_effects
 _attach = Committer.attach
 _next_meta = Committer._next_meta
 _view = Committer.view
 _begin = SnapshotReceiver._start_or_resume
 
 
-def _report_persisted_early(self: Node, effects: Effects) -> None:
+def _report_persisted_early(self: RaftLoop, effects: Effects) -> None:
     _gather(self, effects)
     entries = effects.entries
-    if entries and len(self._state.configuration.members) == 1:
-        self.post_event(Persisted(entries[-1].index, entries[-1].term, self._state.current_term))
+    if entries and len(self._node.state.configuration.members) == 1:
+        self._inbox.post(Persisted(entries[-1].index, entries[-1].term, self._node.state.current_term))
 
 
 def _single_node_skips_fsync() -> AbstractContextManager[None]:
-    return replaced(Node, "_collect_effects", _report_persisted_early)
+    return replaced(RaftLoop, "_collect_effects", _report_persisted_early)
 
 
 class _TwoCommits:

@@ -76,7 +76,7 @@ class ApplyVersionMonitor:
             return False
         try:
             payload = encode_activation(newest, tuple(sorted(announced)))
-            await self._node.propose_and_wait(Command.APPLY_VERSION, payload)
+            await self._node.requests.propose_and_wait(Command.APPLY_VERSION, payload)
         except RpcError as error:
             self._world.probe.log("warn", "failed to raise the apply version", error=error.message)
             return False

@@ -141,7 +141,7 @@ class Compactor:
         log = self._world.probe.log
         request = rpc.CompactionRequest(revision=revision).SerializeToString()
         try:
-            await self._node.propose_and_wait(Command.COMPACTION, request)
+            await self._node.requests.propose_and_wait(Command.COMPACTION, request)
         except RpcError as error:
             was_already_compacted = error.message == rpc_errors.COMPACTED.message
             if not was_already_compacted:

@@ -255,7 +255,7 @@ class CorruptionCheck:
         before = await self._hash_keys(_NEWEST)
         responses = await self._query_peers(_KEYS_METHOD, before.revision, _KeysHash)
         # Catch up, so that no correct peer can have reported a later revision than ``after`` has.
-        await wait_for(node.read_index)
+        await wait_for(node.requests.read_index)
         after = await self._hash_keys(_NEWEST)
         position = f"revision {before.revision}"
         is_same_history = before.revision == after.revision and before.compacted == after.compacted
@@ -303,7 +303,7 @@ class CorruptionCheck:
     async def _compare_state(self) -> list[_Comparison]:
         """Capture the state on all members and return their hashes, grouped by component and layout."""
         node = self._node
-        outcome = await node.propose_and_wait(Command.CAPTURE_STATE, b"")
+        outcome = await node.requests.propose_and_wait(Command.CAPTURE_STATE, b"")
         # The result of the entry is its own log index, which identifies the capture on every member.
         index = int.from_bytes(b"".join((outcome.body, *outcome.parts)), "big")
         responses: list[tuple[int, _StateHashes]] = []
@@ -355,7 +355,7 @@ class CorruptionCheck:
         if Alarm(member_id, rpc.CORRUPT) in self._node.machine.alarms:
             return
         alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc.CORRUPT)
-        await self._node.propose_and_wait(Command.ALARM, alarm.SerializeToString())
+        await self._node.requests.propose_and_wait(Command.ALARM, alarm.SerializeToString())
 
     async def _hash_keys(self, revision: int) -> _KeysHash:
         """Hash the keys up to a revision (0: the newest). Raises ``RpcError`` if it is not available."""

@@ -164,7 +164,7 @@ class LeaseExpirer:
         with self._prevent_expiry([lease_id]) as arrived:
             if self._has_checkpoint(lease_id):  # the next leader must not resume from a stale checkpoint
                 await self._clear_checkpoint(lease_id)
-            await self._confirm_still_leader(self._node.read_index)
+            await self._confirm_still_leader(self._node.requests.read_index)
             ttl = self._restart_ttl(lease_id, arrived, self._clock.monotonic())
         if ttl is not None:
             return ttl
@@ -181,7 +181,7 @@ class LeaseExpirer:
         """
         self._require_leader()
         with self._prevent_expiry(lease_ids) as arrived:
-            await self._confirm_still_leader(self._node.confirm_leadership)
+            await self._confirm_still_leader(self._node.requests.confirm_leadership)
             now = self._clock.monotonic()
             if self._node.applied_index >= self._node.commit_index:
                 return [self._restart_ttl(lease_id, arrived, now) for lease_id in lease_ids]
@@ -441,7 +441,7 @@ class LeaseExpirer:
         # The entry may commit even after the proposal has timed out, so nothing may extend the lease again.
         self._deadlines.set(lease_id, -inf)
         request = internal.LeaseExpire(ID=lease_id, term=self._tracked_term)
-        self._node.propose(
+        self._node.requests.propose(
             Command.LEASE_EXPIRE,
             request.SerializeToString(),
             self._expiry_callback(lease_id, self._tracked_term),
@@ -522,7 +522,7 @@ class LeaseExpirer:
                     self._forget_checkpoint(lease_id, proposal)
 
         payload = rpc.LeaseCheckpointRequest(checkpoints=checkpoints).SerializeToString()
-        self._node.propose(Command.LEASE_CHECKPOINT, payload, done)
+        self._node.requests.propose(Command.LEASE_CHECKPOINT, payload, done)
 
     def _forget_checkpoint(self, lease_id: int, proposal: object) -> None:
         """Forget a proposed checkpoint, unless the lease has had a later one."""
@@ -549,7 +549,7 @@ class LeaseExpirer:
         earlier_proposal = self._proposed_checkpoints.get(lease_id)
         checkpoint = rpc.LeaseCheckpoint(ID=lease_id, remaining_TTL=0)  # 0 means the full TTL
         payload = rpc.LeaseCheckpointRequest(checkpoints=[checkpoint]).SerializeToString()
-        self._node.propose(Command.LEASE_CHECKPOINT, payload, done)
+        self._node.requests.propose(Command.LEASE_CHECKPOINT, payload, done)
         await finished.wait()
         if errors:
             raise errors[0].fresh()
@@ -573,7 +573,7 @@ class LeaseExpirer:
         """Respond with the remaining and the granted TTL of a lease. A TTL of -1 means that it is gone."""
         request = rpc.LeaseTimeToLiveRequest.FromString(payload)
         self._require_leader()
-        await _wait_read_index(self._node.read_index)
+        await _wait_read_index(self._node.requests.read_index)
         remaining_ttl = self.remaining(request.ID)
         lease = self._node.machine.lessor.get(request.ID)
         if remaining_ttl is None or lease is None:
@@ -585,7 +585,7 @@ class LeaseExpirer:
     def report_work(self, report: WorkReport) -> None:
         """Report the next sweep, the renewals that delay it, and the expiries."""
         node = self._node
-        if self._sweep_at < node.now:
+        if self._sweep_at < node.requests.now:
             report.wait(Wait(self, "leases are not checked for expiry", self._sweep_at))
         # A renewal waits for a checkpoint, a ReadIndex round and an expiry at most.
         seconds = 3 * node.limits.request_timeout + DEADLINE_SECONDS
@@ -593,7 +593,7 @@ class LeaseExpirer:
             report.wait(Wait(self, "a renewal holds its leases", next(iter(self._renewing)), seconds))
         if self._log_wait_starts:
             report.wait(Wait(self, "a renewal waits for the log", self._log_wait_starts[0], seconds))
-        if report.is_audit and not node.pending_proposals:
+        if report.is_audit and not node.requests.pending_proposals:
             report.counter(self, "_expiring", len(self._expiring), 0)
         if report.expects_idle and node.is_leader:
             now = self._clock.monotonic()

@@ -148,7 +148,7 @@ class V2Expiry:
         self._expiring.update(dict.fromkeys(paths))
         expiry = Expiry(int(self._clock.wall() * SECOND), tuple(overdue.items()))
         # A member with a higher --max-request-bytes may have accepted a path that exceeds this one's.
-        self._node.propose_internal(
+        self._node.requests.propose_internal(
             Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), partial(self._on_expiry_outcome, paths)
         )
 

@@ -68,7 +68,7 @@ class VersionMonitor:
 
     async def _end_downgrade(self) -> None:
         without_target = internal.Downgrade().SerializeToString()
-        await self._node.propose_and_wait(Command.DOWNGRADE, without_target)
+        await self._node.requests.propose_and_wait(Command.DOWNGRADE, without_target)
         version_text = self._node.machine.cluster_version
         self._world.probe.log("info", "the cluster has been downgraded", cluster_version=version_text)
 
@@ -77,7 +77,7 @@ class VersionMonitor:
         major, minor = version
         after = f"{major}.{minor}.0"
         payload = internal.ClusterVersion(version=after).SerializeToString()
-        await self._node.propose_and_wait(Command.CLUSTER_VERSION, payload)
+        await self._node.requests.propose_and_wait(Command.CLUSTER_VERSION, payload)
         fields = {"from": before, "to": after}
         self._world.probe.log("info", "updated cluster version", **fields)
 

@@ -220,7 +220,7 @@ class AutoPromoter:
         request = msgspec.msgpack.encode(_Promotion(self._node.member_id, voters))
         try:
             await self._peer_calls.call_leader(_PROMOTE_METHOD, request)
-            await wait_for(self._node.read_index)  # until this member has applied its promotion
+            await wait_for(self._node.requests.read_index)  # until this member has applied its promotion
         except RpcError as error:
             self._log_waiting(f"the request to the leader failed, and is retried: {error.message}")
 

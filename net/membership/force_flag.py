@@ -113,11 +113,11 @@ def check_used_flag(config: MemberConfig, member_id: int, members: Members) -> N
         )
 
 
-async def report_ignored_flag(world: World, node: Node) -> None:
+async def report_ignored_flag(world: World, node: Node, reason: str) -> None:
     """Log an error once per request timeout while a member that has ignored the flag has no leader."""
     message = "this member has no quorum, and has ignored --force-new-cluster"
     while True:
         had_leader = bool(node.leader_id)  # a single observation could fall into an ordinary election
         await world.clock.sleep(node.limits.request_timeout)
         if not had_leader and not node.leader_id:
-            world.probe.log("error", message, reason=node.ignored_force_reason, hint=LOST_QUORUM_ADVICE)
+            world.probe.log("error", message, reason=reason, hint=LOST_QUORUM_ADVICE)

@@ -33,13 +33,13 @@ async def publish(world: World, config: MemberConfig, node: Node, receiver: Snap
     while True:
         attributes.incarnation = node.guard.proposal()
         try:
-            await node.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes.SerializeToString())
+            await node.requests.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes.SerializeToString())
             break
         except RpcError as error:
             hint = "this needs a quorum; start the other members, or check the network to them"
             if receiver.received_bytes is not None:
                 hint = f"wait: this member is receiving a snapshot, and has {receiver.received_bytes} bytes"
-            elif node.guard.has_leader() or node.connected_since(node.leader_id) is not None:
+            elif node.has_leader or node.connected_since(node.leader_id) is not None:
                 hint = f"this member has a leader, and has applied its log up to entry {node.applied_index}"
             world.probe.log("warn", "failed to publish local member", error=error.message, hint=hint)
         await world.clock.sleep(PUBLISH_RETRY_SECONDS)
@@ -59,7 +59,7 @@ async def publish_cluster_version(world: World, config: MemberConfig, node: Node
         if node.is_leader:
             try:
                 payload = internal.ClusterVersion(version=version).SerializeToString()
-                await node.propose_and_wait(Command.CLUSTER_VERSION, payload)
+                await node.requests.propose_and_wait(Command.CLUSTER_VERSION, payload)
                 world.probe.log("info", "set initial cluster version", cluster_version=version)
                 break
             except RpcError as error:

@@ -37,9 +37,8 @@ from tercet.core.raft.types import AppendRequest, HeartbeatReply, HeartbeatReque
 from ..common import cluster_health
 from ..world import World
 from .backlog import Backlog
-from .interfaces import Outbox
+from .links import Links
 from .pace import PaceMonitor
-from .persist import Persister
 
 #: The delay, in peer timeouts, from which a member is unfit.
 STALL_TIMEOUTS: Final = 3
@@ -103,16 +102,14 @@ class Fitness:
         self,
         world: World,
         state: RaftState,
-        persister: Persister,
         backlog: Backlog,
-        outbox: Outbox,
+        links: Links,
         peer_timeout: float,
     ) -> None:
         """Start as a fit member of a fit cluster."""
         self._world = world
-        self._persister = persister
         self._backlog = backlog
-        self._outbox = outbox
+        self._links = links
         self._timeout_ms = round(1000 * peer_timeout)
         self._stall_ms = STALL_TIMEOUTS * self._timeout_ms
         self.pace = PaceMonitor(state, peer_timeout, STALL_TIMEOUTS)
@@ -160,11 +157,14 @@ class Fitness:
         self._abstentions = 0  # since the commit index has last changed
         self._abstained_at_index = 0
 
-    def tick(self, state: RaftState) -> int:
-        """Advance one tick. Return the voter to which this member should transfer its leadership, or 0."""
+    def tick(self, state: RaftState, wal_write: object) -> int:
+        """Advance one tick. Return the voter to which this member should transfer its leadership, or 0.
+
+        ``wal_write`` identifies the WAL write in progress, and is None if there is none.
+        """
         self._now_ms += state.config.tick_ms
         self.pace.tick(state)
-        self._measure_delays(state)
+        self._measure_delays(state, wal_write)
         self._update_abstention(state)
         self.update(state)
         if self.problem is not None:
@@ -186,11 +186,11 @@ class Fitness:
             return "check the network to its peers, including the MTU"
         return f"work has been pending for at least {self._stall_ms / 1000:g}s; check its disks and its CPU"
 
-    def _measure_delays(self, state: RaftState) -> None:
+    def _measure_delays(self, state: RaftState, wal_write: object) -> None:
         """Set ``_delays_ms`` and ``_peak_ms``."""
         now_ms = self._now_ms
         delays_ms = {
-            Problem.WAL: self._wal.age_ms(self._persister.writing, now_ms),
+            Problem.WAL: self._wal.age_ms(wal_write, now_ms),
             Problem.BACKEND: self._backend.age_ms(self.backend_commit, now_ms),
             Problem.BEHIND: max(
                 self._apply_delay_ms(state),
@@ -372,7 +372,7 @@ class Fitness:
     def _cannot_replicate(self, state: RaftState) -> bool:
         """Return whether the other voters are a quorum, and no slowness explains why nothing commits."""
         # On a narrow link, one large entry can take longer than any limit, and would under any leader.
-        if self._world.clock.monotonic() - self._outbox.slow_transfer_at < self._stall_ms / 1000:
+        if self._world.clock.monotonic() - self._links.slow_transfer_at < self._stall_ms / 1000:
             return False
         expected_ms = self._stall_ms + FASTER_FACTOR * self._fastest_quorum_ms(state, _UNKNOWN)
         # If the later leaders have committed nothing either, the fault is probably not this member's.

@@ -10,7 +10,6 @@ while it is the only member and an incarnation with a leader keeps dialing its I
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
@@ -23,6 +22,7 @@ from tercet.core.raft.types import Message, VoteReply, VoteRequest
 
 from ..common.safeguards import Safeguard
 from ..world import World
+from .removal import Removal
 
 #: Peer timeouts without a leader that an ordinary election does not take.
 LEADERLESS_TIMEOUTS: Final = 5
@@ -54,20 +54,17 @@ class IncarnationGuard:
 
     PENDING_WORK = ("is_superseded",)
 
-    def __init__(self, world: World, claim: Claim, peer_timeout: float, *, has_peers: bool = False) -> None:
+    def __init__(
+        self, world: World, claim: Claim, removal: Removal, peer_timeout: float, *, has_peers: bool = False
+    ) -> None:
         self._has_peers = has_peers
         self._world = world
+        self._removal = removal
         self._leaderless_seconds = LEADERLESS_TIMEOUTS * peer_timeout
         self._contact_seconds = _CONTACT_TIMEOUTS * peer_timeout
         self.claim = claim  # final once it is committed
         self.committed = trio.Event()
-        #: Called when ``claim`` has changed.
-        self.on_claim: Callable[[], None] = lambda: None
-        #: Called when this member must stop because a successor has replaced its incarnation.
-        self.on_superseded: Callable[[], None] = lambda: None
         self.is_superseded = False
-        #: Returns whether this member is a voter that knows a leader.
-        self.has_leader: Callable[[], bool] = lambda: False
         #: The claim with which each peer has last opened a snapshot connection.
         self.snapshot_claims: dict[int, Claim] = {}
         self._started_at = world.clock.monotonic()
@@ -83,7 +80,6 @@ class IncarnationGuard:
         self.claim = claim
         if claim.is_committed:
             self.committed.set()
-        self.on_claim()
 
     def proposal(self) -> bytes:
         """Return a new encoded incarnation for one entry, or b"" if the cluster is known to have one."""
@@ -152,7 +148,7 @@ class IncarnationGuard:
         return self._stays_leaderless(since=self._started_at)
 
     def on_claim_at(self, url: str, claim: Claim) -> None:
-        """Record the claim of the node at a peer's URL, and call ``on_superseded`` when that is due."""
+        """Record the claim of the node at a peer's URL, and stop this member when it is superseded."""
         if compare(self.claim, claim, by_clock=self._has_peers) is not Relation.SUCCESSOR:
             return
         now = self._world.clock.monotonic()
@@ -163,7 +159,7 @@ class IncarnationGuard:
             self.is_superseded = True
             message = "stopping: this member has no leader, and its cluster has continued without it"
             self._world.probe.log("warn", message, url=url, hint=_REMEDY)
-            self.on_superseded()
+            self._removal.noticed.set()
 
     def _stays_leaderless(self, since: float) -> bool:
         return self._world.clock.monotonic() - max(since, self._leader_lost_at) >= self._leaderless_seconds

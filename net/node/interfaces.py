@@ -11,14 +11,11 @@ from tercet.core.raft.types import HardState, Message, SnapshotMeta, SnapshotReq
 class Outbox(Protocol):
     """The part of ``net.peers.transport.Peers`` that the loop uses."""
 
-    #: The monotonic time at which a peer last reported that it is still receiving a large message.
-    slow_transfer_at: float
-
     def send(self, messages: list[Message]) -> list[Message]:
         """Send on a best-effort basis (Raft retransmits). Return the messages that were not sent."""
 
-    def connected_since(self, member_id: int) -> float | None:
-        """Return the monotonic time at which the member connected, or None if it is disconnected."""
+    def announce_claim(self) -> None:
+        """Send this member's new claim to all peers, ahead of the messages that depend on it."""
 
 
 class Snapshots(Protocol):

@@ -34,7 +34,7 @@ class PeerCalls:
         self._node = node
         self._handlers: dict[str, Handler] = {}
         self._forwarded: dict[trio.CancelScope, int] = {}  # the calls of ``forward``, with their receivers
-        node.leader_change.on_replaced.append(self._abandon_former_leaders)
+        node.requests.leader_change.on_replaced.append(self._abandon_former_leaders)
 
     def register(self, method: str, handler: Handler) -> None:
         """Serve ``method`` with ``handler``."""

@@ -26,7 +26,7 @@ class ProposalObserver(Protocol):
     """Follows the proposals of one member, for its audit log. Its methods must not raise."""
 
     def on_proposed(self, sequence: int, origin: object) -> None:
-        """Note the request that has caused a proposal, as it was passed to ``Node.propose``."""
+        """Note the request that has caused a proposal, as it was passed to ``Requests.propose``."""
 
     def on_applied(self, entry: Entry, result: ApplyResult) -> None:
         """Note an entry of this member before its callback runs, even if it has timed out or is replayed."""

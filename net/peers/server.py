@@ -57,7 +57,8 @@ from ..connections.channel import (
     read_frames,
     until_error,
 )
-from ..node.incarnation_guard import IncarnationGuard, Unverified
+from ..node.incarnation_guard import Unverified
+from ..node.node import Node
 from ..world import Connection, World
 from .pings import Pongs
 from .v2_stats import Traffic
@@ -97,7 +98,6 @@ class PeerServer:
     """Serves incoming peer connections: ``deliver`` receives messages and ``call_handler`` handles calls.
 
     ``hello_seconds`` limits the time until the hello has arrived, including the TLS handshake.
-    ``peer_timeout`` is as in ``MemberConfig``.
     """
 
     COMPONENTS = ("_calls",)
@@ -107,26 +107,25 @@ class PeerServer:
     def __init__(
         self,
         world: World,
-        identity: Identity,
+        node: Node,
         *,
         admit: Admission,
         deliver: Callable[[tuple[Message | Unverified, ...]], None],
         call_handler: CallHandler,
-        guard: IncarnationGuard,
         http_handler: HttpHandler | None = None,
         snapshot_handler: SnapshotHandler | None = None,
         inquiry_handler: InquiryHandler | None = None,
         outgoing: Outgoing | None = None,
         hello_seconds: float = HELLO_TIMEOUTS,
-        peer_timeout: float = 1.0,  # Fixed: the minimum; a member passes its own
     ) -> None:
         """Store the handlers. A connection whose optional handler is None is closed."""
         self._outgoing = outgoing
-        self._guard = guard
+        self._node = node
+        self._guard = node.guard
         self._hello_seconds = hello_seconds
-        self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
+        self._idle_seconds = IDLE_TIMEOUTS * node.limits.peer_timeout
         self._world = world
-        self._identity = identity
+        self._identity = Identity(node.cluster_id, node.member_id)
         self._admission = admit
         self._snapshot_handler = snapshot_handler
         self._inquiry_handler = inquiry_handler
@@ -243,7 +242,7 @@ class PeerServer:
         if reason:
             if hello.has_leader and hello.to == local.member_id:
                 self._guard.on_dialed_by_other_cluster()
-            return HelloReject(reason, claim=self._guard.claim, has_leader=self._guard.has_leader())
+            return HelloReject(reason, claim=self._guard.claim, has_leader=self._node.has_leader)
         if hello.to != local.member_id:
             reason = f"member ID mismatch: dialed {hello.to:x}, this is {local.member_id:x}"
             return HelloReject(reason, wrong_member=True)

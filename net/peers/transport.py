@@ -14,7 +14,7 @@ A member that cannot reach a peer, but receives its pings, asks it for a reverse
 and the two then swap roles. So one working direction is enough, as in etcd, also for snapshots.
 
 A lost connection does not show that the peer has exited. A refusal to connect again at the same URL does
-(``on_refused``): the host is up, and nothing listens there any more.
+(``MemberDown``): the host is up, and nothing listens there any more.
 
 Each method has its own window of calls per peer, and further calls queue here. So a peer never rejects a call
 for its load, and calls that wait for the log do not delay those of another method, such as lease renewals.
@@ -26,16 +26,14 @@ a lagging member could never catch up from a newly added leader.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.incarnation import NO_CLAIM
-from tercet.core.raft.types import AppendRequest, Message, ProposeRequest
+from tercet.core.raft.types import AppendRequest, MemberDown, Message, ProposeRequest, Unreachable
 from tercet.core.rpc_errors import RpcRejected, RpcUnknown, Status
 from tercet.core.wire.peer import (
     CALLS_MAX,
@@ -62,7 +60,7 @@ from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..common.work import WorkReport
 from ..connections.channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from ..connections.dial import Dialer
-from ..node.incarnation_guard import IncarnationGuard
+from ..node.node import Node
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
 from .opening import Opening
@@ -110,7 +108,6 @@ class Peer:
         self.urls = urls
         self.channel: Channel | None = None  # of the main connection
         self.priority_channel: Channel | None = None  # None whenever ``channel`` is
-        self.connected_since: float | None = None  # monotonic seconds; None if disconnected
         self.disconnected_at = 0.0  # monotonic seconds; at first, when it became a peer
         self.scope = trio.CancelScope()  # cancels the dial task
         self.unknown = False  # not in the local membership
@@ -190,16 +187,13 @@ class _PendingCall:
         self.response: CallResponse | None = None
 
 
-def _ignore_lost(member_id: int) -> None:
-    """Do nothing; the default ``on_lost`` and ``on_refused``."""
+class Incoming(Protocol):
+    """The part of ``net.peers.server.PeerServer`` that the outgoing connections need."""
 
+    async def serve(self, connection: Connection) -> None:
+        """Serve a reverse connection that this member has dialed, like one that it has accepted."""
 
-def _ignore_removed() -> None:
-    """Do nothing; the default ``on_removed``."""
-
-
-async def _ignore_connection(connection: Connection) -> None:
-    """Do nothing; the default ``serve``."""
+    def is_connected(self, member_id: int) -> bool: ...
 
 
 class Peers:
@@ -211,10 +205,8 @@ class Peers:
         dialer: Connects to a URL. The default presents no client certificate.
         calls_max: The calls of one method that may be in flight to one peer; capped at ``CALLS_MAX``.
         hello_seconds: The time that a peer has for its part of the handshake.
-        peer_timeout: Seconds; see ``MemberConfig.peer_timeout``. The other timeouts are multiples of it.
         requires_certificates: Whether the peer port admits only peers with a verified certificate. Then
             only such peers get a reverse connection.
-        guard: Has the member's claim. The default is that of a member without an incarnation.
     """
 
     COMPONENTS = ("peers",)
@@ -223,44 +215,33 @@ class Peers:
     def __init__(
         self,
         world: World,
-        identity: Identity,
+        node: Node,
         peer_urls: Mapping[int, tuple[str, ...]],
         own_urls: tuple[str, ...] = (),
         dialer: Dialer | None = None,
         calls_max: int = CALLS_MAX,
         hello_seconds: float = HELLO_TIMEOUTS,
         *,
-        peer_timeout: float = 1.0,  # Fixed: the minimum; a member passes its own
         requires_certificates: bool = False,
-        guard: IncarnationGuard | None = None,
     ) -> None:
         """Record the initial peers. They are dialed only once ``run`` is running."""
         self._requires_certificates = requires_certificates  # of a peer that requests a reverse connection
         self._hello_seconds = hello_seconds
+        peer_timeout = node.limits.peer_timeout
         self._connect_seconds = CONNECT_TIMEOUTS * peer_timeout
         self._reverse_seconds = REVERSE_TIMEOUTS * peer_timeout
         self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
         self._calls_max = min(calls_max, CALLS_MAX)
         self._world = world
         self._dialer = dialer or Dialer(world)
-        self._identity = identity
-        self._guard = guard or IncarnationGuard(world, NO_CLAIM, peer_timeout)
-        self._guard.on_claim = self._announce_claim
+        self._node = node
+        self._identity = Identity(node.cluster_id, node.member_id)
+        self._guard = node.guard
+        self._links = node.links
         self._own_urls = own_urls if sum(map(len, own_urls)) <= OWN_URLS_BYTES_MAX else ()
         self.peers: dict[int, Peer] = {}
         self.sent = Traffic()
-        #: The monotonic time of the last unsolicited pong (``net.peers.pings``).
-        self.slow_transfer_at = -inf
-        #: Called with the member ID when a connection is lost.
-        self.on_lost: Callable[[int], None] = _ignore_lost
-        #: Called with the member ID when the URL of a lost connection refuses the next one.
-        self.on_refused: Callable[[int], None] = _ignore_lost
-        #: Called when a peer reports that this member was removed.
-        self.on_removed: Callable[[], None] = _ignore_removed
-        #: Returns whether this member knows a leader or reaches a quorum. It only decides what is logged.
-        self.has_quorum: Callable[[], bool] = lambda: True
-        #: Serves a reverse connection that this member has dialed, like one that it has accepted.
-        self.serve: Callable[[Connection], Awaitable[None]] = _ignore_connection
+        self._incoming: Incoming  # set by ``run``, whose tasks are its only users
         self._member_urls: tuple[str, ...] = ()  # of all members, including this one
         self._nursery: trio.Nursery | None = None
         self._call_number = 0
@@ -284,6 +265,7 @@ class Peers:
             may_be_new_member = peer.unknown and member_id not in removed
             if member_id not in peer_urls and not may_be_new_member:
                 del self.peers[member_id]
+                self._links.connected_at.pop(member_id, None)
                 peer.scope.cancel()
         for member_id, urls in sorted(peer_urls.items()):
             if member_id == self._identity.member_id:
@@ -303,15 +285,10 @@ class Peers:
         peer.unknown = True
         return True
 
-    def connected_since(self, member_id: int) -> float | None:
-        """Return the monotonic time at which the member connected, or None if it is disconnected."""
-        peer = self.peers.get(member_id)
-        return None if peer is None else peer.connected_since
-
     def silent_seconds(self, member_id: int) -> float:
         """Return for how long a peer has been disconnected; 0 if it is connected or is no peer."""
         peer = self.peers.get(member_id)
-        if peer is None or peer.connected_since is not None:
+        if peer is None or member_id in self._links.connected_at:
             return 0.0
         return self._world.clock.monotonic() - peer.disconnected_at
 
@@ -346,7 +323,7 @@ class Peers:
                 unsent += batch
         return unsent
 
-    def _announce_claim(self) -> None:
+    def announce_claim(self) -> None:
         """Send this member's new claim on all connections, ahead of the messages that depend on it."""
         for peer in self.peers.values():
             for channel in (peer.channel, peer.priority_channel):
@@ -416,8 +393,9 @@ class Peers:
 
     # Dialing.
 
-    async def run(self) -> None:
+    async def run(self, incoming: Incoming) -> None:
         """Maintain a connection to every peer until cancelled."""
+        self._incoming = incoming
         async with trio.open_nursery() as nursery:
             for peer in self.peers.values():
                 nursery.start_soon(self._dial_until_removed, peer)
@@ -441,7 +419,7 @@ class Peers:
                 assert opening.result is not None
                 connection, decoder = opening.result
                 connected_at = self._world.clock.monotonic()
-                peer.connected_since = connected_at
+                self._links.connected_at[peer.member_id] = connected_at
                 try:
                     await self._run_connections(peer, connection, decoder)
                 finally:
@@ -467,7 +445,7 @@ class Peers:
                 # A refusal shows that the peer has exited only if the previous attempt has succeeded.
                 # Otherwise the URL may be wrong, or a firewall may reject this direction.
                 if was_listening and isinstance(error, ConnectionRefusedError):
-                    self.on_refused(peer.member_id)
+                    self._on_refused(peer.member_id)
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
                 was_rejected = False
             except PeerProtocolError as error:
@@ -475,10 +453,22 @@ class Peers:
                 was_rejected = True
             await self._back_off(peer, backoff, was_rejected=was_rejected, url=route.url, error=reason)
 
+    def _on_refused(self, member_id: int) -> None:
+        # A leader whose own connection is still open is running, even if its port has become unreachable.
+        if member_id == self._node.leader_id and not self._incoming.is_connected(member_id):
+            self._node.inbox.post(MemberDown(member_id))
+
+    def _has_quorum(self) -> bool:
+        """Return whether this member knows a leader, or is connected to enough voters to elect one."""
+        node = self._node
+        voters = node.state.configuration.voters
+        reached = sum(voter == node.member_id or self._incoming.is_connected(voter) for voter in voters)
+        return bool(node.leader_id) or 2 * reached > len(voters)
+
     async def _back_off(self, peer: Peer, backoff: Backoff, *, was_rejected: bool, **fields: str) -> None:
         """Log a failure with ``fields``, and sleep until the next attempt is due."""
         level = "warn" if backoff.should_warn() else "debug"
-        if not self.has_quorum():
+        if not self._has_quorum():
             fields["hint"] = (
                 "this member has no leader; start the other members, or check the network to them; "
                 f"{LOST_QUORUM_ADVICE}"
@@ -505,14 +495,14 @@ class Peers:
 
     def _on_disconnected(self, peer: Peer) -> None:
         """Mark a peer as disconnected, fail its calls, and report the loss."""
-        peer.connected_since = None
+        self._links.connected_at.pop(peer.member_id, None)
         peer.disconnected_at = self._world.clock.monotonic()
         peer.channel = None
         peer.priority_channel = None
         peer.fail_calls()
         labels = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
         self._world.probe.count("etcd_network_disconnected_peers_total", **labels)
-        self.on_lost(peer.member_id)
+        self._node.inbox.post(Unreachable(peer.member_id))
 
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
@@ -529,7 +519,7 @@ class Peers:
             purpose,
             reverse,
             self._guard.claim,
-            self._guard.has_leader(),
+            self._node.has_leader,
         )
         return MAGIC + encode(hello)
 
@@ -553,7 +543,7 @@ class Peers:
                 if url in self._member_urls or url in peer.configured_urls:
                     self._guard.on_claim_at(url, response.claim)
             if response.removed:
-                self.on_removed()
+                self._node.removal.confirm()
             if response.wrong_member:
                 # Another member listens at the peer's URL. If the two have swapped addresses, the peer is
                 # at that member's URL, so try the URLs of all members.
@@ -644,7 +634,7 @@ class Peers:
                 peer.reverse_dials.remove(purpose)
             with closing(connection):
                 await connection.send_all(self._hello(peer, purpose, reverse=True))
-                await self.serve(connection)
+                await self._incoming.serve(connection)
         peer.reverse_connections -= 1
 
     # Established connections.
@@ -704,7 +694,7 @@ class Peers:
                 elif isinstance(frame, Pong):
                     seconds = pings.on_pong(frame)
                     if frame.read_bytes:
-                        self.slow_transfer_at = pings.alive_at
+                        self._links.slow_transfer_at = pings.alive_at
                     # The main connection's round trip includes the wait behind entries, as replication does.
                     if seconds is not None and channel is peer.channel:
                         self._record_round_trip(peer, seconds)

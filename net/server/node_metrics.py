@@ -23,8 +23,8 @@ def node_samples(parts: MemberParts, config: MemberConfig, build: str) -> Iterat
     yield from _store_samples(parts)
     yield from _operation_samples(parts)
     yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
-    yield Sample("etcd_server_slow_read_indexes_total", float(node.slow_reads))
-    yield Sample("etcd_server_read_indexes_failed_total", float(node.failed_reads))
+    yield Sample("etcd_server_slow_read_indexes_total", float(node.requests.reads.overdue_rounds))
+    yield Sample("etcd_server_read_indexes_failed_total", float(node.requests.reads.timed_out_reads))
     yield Sample("etcd_server_quota_backend_bytes", float(config.quota_backend_bytes or DEFAULT_QUOTA_BYTES))
 
 
@@ -57,8 +57,8 @@ def _raft_samples(parts: MemberParts) -> Iterator[Sample]:
     node = parts.node
     yield Sample("etcd_server_proposals_committed_total", float(node.commit_index))
     yield Sample("etcd_server_proposals_applied_total", float(node.applied_index))
-    yield Sample("etcd_server_proposals_pending", float(node.pending_proposals))
-    yield Sample("etcd_server_proposals_failed_total", float(node.failed_proposals))
+    yield Sample("etcd_server_proposals_pending", float(node.requests.pending_proposals))
+    yield Sample("etcd_server_proposals_failed_total", float(node.requests.failed_proposals))
     yield Sample("etcd_server_leader_changes_seen_total", float(node.leader_changes))
 
 

@@ -726,7 +726,7 @@ class Committer:
         meta = self.meta
         if meta.base_index > self._announced_base_index:
             self._announced_base_index = meta.base_index
-            node.post_event(SnapshotReady(meta.configuration, meta.base_index))
+            node.inbox.post(SnapshotReady(meta.configuration, meta.base_index))
             self._world.probe.log("info", "saved snapshot", snapshot_index=meta.index)
             self._world.probe.log(
                 "info", "compacted Raft logs", compact_index=meta.base_index, applied_index=meta.index

@@ -113,7 +113,7 @@ class DefragTurns:
             for member in node.machine.members.all():
                 nursery.start_soon(query, member.id)
         # A leader that has lost its quorum would ignore the very members that now form one.
-        await wait_for(node.confirm_leadership)
+        await wait_for(node.requests.confirm_leadership)
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.fresh()
         # By ID, with the leader last.

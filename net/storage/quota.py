@@ -118,7 +118,7 @@ class Quota:
             alarm = rpc.AlarmRequest(
                 action=rpc.AlarmRequest.ACTIVATE, memberID=member.member_id, alarm=rpc.NOSPACE
             )
-            member.propose(Command.ALARM, alarm.SerializeToString(), lambda _: then())
+            member.requests.propose(Command.ALARM, alarm.SerializeToString(), lambda _: then())
 
     def room(self) -> float:
         """Return the bytes that may still be admitted; infinity without a quota. See also ``count``."""

@@ -73,7 +73,7 @@ class SpaceAlarmMonitor:
                     action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.member, alarm=rpc.NOSPACE
                 )
                 with suppress(RpcError):  # the next poll retries
-                    await self._node.propose_and_wait(Command.ALARM, request.SerializeToString())
+                    await self._node.requests.propose_and_wait(Command.ALARM, request.SerializeToString())
 
     def _decides_for(self, member_id: int) -> bool:
         node = self._node

@@ -13,7 +13,6 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Tick
 from tercet.net.connections import channel
 from tercet.net.node import backlog
-from tercet.net.peers.transport import Peers
 from tercet.net.storage import committer
 
 from ..cluster import Cluster
@@ -78,9 +77,7 @@ class BufferChecker:
         saved_bytes = _bytes_between(log, 0, saved_index)
         yield _Buffer("saved entries", saved_bytes, retained_max + 2 * unsaved_max, Component.SNAPSHOTS)
 
-        transport = parts.node._outbox
-        assert isinstance(transport, Peers)
-        for peer in transport.peers.values():
+        for peer in self._cluster.members[name].peers.peers.values():
             for connection in (peer.channel, peer.priority_channel):
                 if connection is not None:
                     queued_bytes = sum(map(len, connection._pending))

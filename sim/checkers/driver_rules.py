@@ -157,7 +157,7 @@ class DriverChecker:
         node = self._node_of(name)
         if node is not None and node is not member.previous_node:
             member.node = node
-            reads = node._reads
+            reads = node.requests.reads
             reads.enqueue = partial(self._enqueue_checked_read, name, member, reads.enqueue)  # type: ignore[method-assign]
 
     def _check_node(self, name: str, member: _MemberProcess, node: Node) -> None:
@@ -222,9 +222,9 @@ class DriverChecker:
         if process is None or not process.alive:
             return
         member = self._members[name]
-        if member.node is None or member.node._pending is not pending:
+        if member.node is None or member.node.requests.pending is not pending:
             return
-        queue = member.node._proposals
+        queue = member.node.requests.queue
         unsent = chain(member.dropped, queue.entries, (change.context for change in queue.changes))
         if sequence not in map(queue.sequence_of, unsent):
             detail = f"it failed proposal {sequence} with {error!r}, but had appended or forwarded it"

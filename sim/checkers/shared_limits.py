@@ -23,6 +23,7 @@ from tercet.net.node.node import Node
 from tercet.net.server.services.renewals import Renewals, _Progress
 from tercet.net.server.services.watch import _Stream
 from tercet.net.server.services.watcher import Watcher
+from tercet.net.world import Clock
 
 from ..objects import Component, ObjectId
 from ..violation import Checker, Discrepancy, Violation
@@ -36,8 +37,9 @@ _MARGIN_SECONDS: Final = 0.06  # a member counts the wait in checks, of which th
 class _Compactions:
     """The compactions that one process of a member has applied."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, clock: Clock) -> None:
         self._node = node
+        self._clock = clock
         self._store = node.machine.store
         # Ascending revisions, with times on the member's clock. The first is that of the start.
         self._times = [(self._store.compacted, -inf)]
@@ -49,7 +51,7 @@ class _Compactions:
             self._store = store
             self._times = [(store.compacted, -inf)]
         elif store.compacted != self._times[-1][0]:
-            self._times.append((store.compacted, self._node._world.clock.monotonic()))
+            self._times.append((store.compacted, self._clock.monotonic()))
 
     def seconds_since(self, revision: int) -> float:
         """Return the seconds since the compaction that has removed ``revision``, or 0 if none has.
@@ -57,7 +59,7 @@ class _Compactions:
         The result is infinity if the member has started, or installed a snapshot, without that revision.
         """
         self._observe()
-        now = self._node._world.clock.monotonic()
+        now = self._clock.monotonic()
         for compacted, compacted_at in self._times:
             if compacted > revision:
                 return now - compacted_at
@@ -79,7 +81,7 @@ class SharedLimitsChecker:
 
     def attach(self, name: str, node: Node) -> None:
         """Observe the member that has just started on a host."""
-        self._compactions[name] = _Compactions(node)
+        self._compactions[name] = _Compactions(node, node.requests._clock)
 
     @contextmanager
     def observing(self) -> Iterator[None]:

@@ -121,7 +121,7 @@ async def reject_own_work(operator: SimOperator, client: RpcClient, task: Task) 
     with ExitStack() as healing:
         while not task.ending:
             for name, node in operator.cluster.nodes.items():
-                overrides = vars(node._proposals)
+                overrides = vars(node.requests.queue)
                 if "take" not in overrides:  # a restarted member has a new queue
                     overrides["take"] = _rejecting_take(operator.cluster, name)
                     healing.callback(overrides.pop, "take")
@@ -130,7 +130,7 @@ async def reject_own_work(operator: SimOperator, client: RpcClient, task: Task) 
 
 def _rejecting_take(cluster: Cluster, name: str) -> Callable[[], list[Event]]:
     """Return a ``ProposalQueue.take`` that rejects every second proposal of each of ``_OWN_COMMANDS``."""
-    queue = cluster.nodes[name]._proposals
+    queue = cluster.nodes[name].requests.queue
     machines = cluster.services[name]._machines._leader
     usual_take = queue.take
     rejected_commands: set[int] = set()  # their next proposal is accepted

@@ -63,7 +63,7 @@ class _SlowApplier(Applier):
 async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> None:
     """Make the target wait ``amount`` ms before it applies the entries that have been committed."""
     node = operator.cluster.nodes.get(task.target)
-    applier: Any = None if node is None else node._applier
+    applier: Any = None if node is None else node.applier
     if type(applier) is not Applier:  # the member has never started, or another such fault is active
         return
     batch_end = 0  # the index of the last entry of the current batch

@@ -380,7 +380,8 @@ class SimulatedWorld:
             return True
         node = self._cluster.nodes[self.leader]
         groups = node.machine.custom.groups
-        if definition.name in node.unavailable_machines or definition.name in stored_operations(groups):
+        unavailable = self._cluster.services[self.leader].rollout.unavailable_machines()
+        if definition.name in unavailable or definition.name in stored_operations(groups):
             return False
         return stored_schemas(groups).get(definition.name) != definition.schema
 

@@ -96,7 +96,7 @@ def test_followers_keep_a_connected_leader_whose_port_refuses_them() -> None:
         changes = [cluster.nodes[name].leader_changes for name in followers]
         sim.hosts[leader].refuses = True
         for name in followers:
-            cluster.nodes[name]._outbox.peers[cluster.nodes[leader].member_id].channel.connection.close()  # type: ignore[attr-defined]
+            cluster.members[name].peers.peers[cluster.nodes[leader].member_id].channel.connection.close()  # type: ignore[attr-defined]
         await sim.sleep(0.3)
         sim.hosts[leader].refuses = False
         await sim.sleep(1.0)

@@ -198,7 +198,7 @@ class Run:
         """Apply ``size`` commands, numbered from 1, and wait for the backend."""
         results: list[object] = []
         for number in range(1, self.size + 1):
-            self.node.propose(kind, request_of(number).SerializeToString(), results.append)
+            self.node.requests.propose(kind, request_of(number).SerializeToString(), results.append)
         await self.sim.sleep(0.6)
         assert [isinstance(one, ApplyResult) and not one.error for one in results] == [True] * self.size
 

@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from tercet.core.raft.types import SnapshotMeta
-from tercet.net.node.node import Node
+from tercet.net.node.loop import RaftLoop
 from tercet.sim.faults.catalog import Fault
 
 from tests.support.plugins.seeds import Scan
@@ -20,14 +20,14 @@ def test_replaced_state_is_freed_without_garbage_collection(
 ) -> None:
     """The cycle collector is disabled in simulation, and skips the frozen startup state in production."""
     kept: list[bool] = []
-    original = Node._install
+    original = RaftLoop._install
 
-    async def install(self: Node, meta: SnapshotMeta) -> None:
-        before = weakref.ref(self.machine.auth)
+    async def install(self: RaftLoop, meta: SnapshotMeta) -> None:
+        before = weakref.ref(self._node.machine.auth)
         await original(self, meta)
         kept.append(before() is not None)
 
-    monkeypatch.setattr(Node, "_install", install)
+    monkeypatch.setattr(RaftLoop, "_install", install)
     fault = Fault(100, "black-hole", 2900, ("n2",))
     short = {"snapshot_count": 10, "snapshot_catchup_entries": 3}
     for seed in scan(range(1, 11)):

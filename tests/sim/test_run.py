@@ -19,7 +19,7 @@ from tercet.jepsen_like.campaign import plan as plans
 from tercet.jepsen_like.campaign.choices import block_start
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
-from tercet.net.node.node import Node
+from tercet.net.node.loop import RaftLoop
 from tercet.sim.commands import parse_seeds
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import Setup, run_simulation
@@ -90,14 +90,14 @@ def test_recorded_trace_verifies() -> None:
 
 @pytest.mark.costly
 def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    original: Callable[..., Any] = Node._iterate
+    original: Callable[..., Any] = RaftLoop._iterate
 
     def turn(self: Any) -> None:
-        if self.applied_index > 50 and self.is_leader:
+        if self._node.applied_index > 50 and self._node.is_leader:
             raise ZeroDivisionError("planted")
         original(self)
 
-    monkeypatch.setattr(Node, "_iterate", turn)
+    monkeypatch.setattr(RaftLoop, "_iterate", turn)
     result, _ = load.run(5, schedule=())
     assert result.violations[0].cause() == ("crash", "uncaught ZeroDivisionError")
     assert result.violations[0].host.startswith("n") and result.violations[0].seconds

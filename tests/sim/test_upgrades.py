@@ -148,9 +148,9 @@ def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch:
         node = upgrade.cluster.nodes["n1"]
         before = node.commit_index
         results: list[ApplyResult | RpcError] = []
-        node.propose(Command.DOWNGRADE, b"", results.append)
+        node.requests.propose(Command.DOWNGRADE, b"", results.append)
         with pytest.raises(RpcError, match=f"requires apply version {NEW}") as raised:
-            await node.propose_and_wait(Command.DOWNGRADE, b"")
+            await node.requests.propose_and_wait(Command.DOWNGRADE, b"")
         assert results == [raised.value] and node.commit_index == before
 
     upgrade.run(body)

@@ -70,21 +70,24 @@ net/node/apply.py:
   Applier._charge_puts: A member always has an observer.
 net/node/cooperative.py:
   restarting: A snapshot must be installed between two steps of one long read, which is rare.
+net/node/inbox.py:
+  Inbox.deliver: The inbox is larger than what can be in flight to one member.
+net/node/loop.py:
+  RaftLoop.run: The simulator records every step.
+  RaftLoop._step: The simulator records every step.
+  RaftLoop._loop: Only the failpoints of real members return a delay. The simulator stalls the host instead.
+  RaftLoop._stall: Only the failpoints of real members return a delay. The simulator stalls the host instead.
+  RaftLoop._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
 net/node/node.py:
-  Node.propose: All members have one apply version.
-  Node._register: No membership change has a grpc-timeout.
-  Node.read_index: A member stops serving before its node stops.
-  Node.confirm_leadership: A member stops serving before its node stops.
-  Node._rejection: A request above --max-request-bytes costs too much CPU time on the simulated network.
-  Node.propose_change: A membership change must reach a member that is busy or far behind, which is rare.
   Node.match_index: The leader or the learner must change during a promotion, which is rare.
-  Node.deliver: The inbox is larger than what can be in flight to one member.
-  Node.run: The simulator records every step.
-  Node._step: The simulator records every step.
-  Node._loop: Only the failpoints of real members return a delay. The simulator stalls the host instead.
-  Node._stall: Only the failpoints of real members return a delay. The simulator stalls the host instead.
-  Node._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
-  Node.propose_internal: A background task must propose while its member shuts down, which is rare.
+net/node/requests.py:
+  Requests.propose: All members have one apply version.
+  Requests._register: No membership change has a grpc-timeout.
+  Requests.read_index: A member stops serving before its node stops.
+  Requests.confirm_leadership: A member stops serving before its node stops.
+  Requests._rejection: A request above --max-request-bytes costs too much CPU time on the simulated network.
+  Requests.propose_change: A membership change must reach a member that is busy or far behind, which is rare.
+  Requests.propose_internal: A background task must propose while its member shuts down, which is rare.
 net/node/peer_calls.py:
   PeerCalls.serve: All members run one build, so they know the same calls.
 net/node/persist.py:

@@ -84,7 +84,7 @@ class Lifecycle:
             members_index=node.applied_index,
             revision=node.machine.store.revision,
             is_running=True,
-            has_leader=node.guard.has_leader(),
+            has_leader=node.has_leader,
             has_removed_sender=self._is_removal_final(sender),
         )
 
@@ -117,7 +117,7 @@ class Lifecycle:
                 continue
             # Raft's connections do not report a removal if this member knows none of the present members.
             if node.has_removed_sender:
-                self._peers.on_removed()
+                self._node.removal.confirm()
                 return
             # This member has started while it was cut off, so it has missed an update of its address.
             decision = lifecycle.decide_restart(own, {url: node}, checks_address=self._checks_address)
@@ -141,7 +141,7 @@ class Lifecycle:
             updated = msgspec.structs.replace(stored, peer_urls=(url,))
             payload = conditional_change(MemberCommand.UPDATE, updated, node.machine.members.digest())
             try:
-                await node.propose_and_wait(MemberCommand.UPDATE, payload)
+                await node.requests.propose_and_wait(MemberCommand.UPDATE, payload)
             except RpcError as error:
                 await self._inquirer.wait(Wait(error.message))
 
@@ -165,7 +165,7 @@ class Lifecycle:
             # With repeated transfers, two leaving members would pass the leadership back and forth. Each new
             # term invalidates the snapshot that a third voter must install before either of them may leave.
             has_tried_transfer = False
-            while not node.removed.is_set():
+            while not node.removal.noticed.is_set():
                 if node.is_leader and len(node.machine.members.voters()) > 1 and not has_tried_transfer:
                     has_tried_transfer = True
                     with suppress(RpcError):  # without the transfer, the failover is only slower
@@ -181,7 +181,7 @@ class Lifecycle:
 
         with clock.timeout(LEAVE_TIMEOUTS * self._config.request_timeout) as scope:
             async with in_background(request_removal):
-                while not node.removal_confirmed.is_set():
+                while not node.removal.confirmed.is_set():
                     if node.is_leader and len(node.machine.members.voters()) == 1:
                         if node.machine.members.removed:  # one that has just left needs the confirmation
                             await clock.sleep(2 * self._config.peer_timeout)
@@ -196,7 +196,7 @@ class Lifecycle:
         reason = self._config.complete_advice(reason)
         if not node.leader_id:
             reason += f"; {LOST_QUORUM_ADVICE}"
-        if open_requests or node.removed.is_set():
+        if open_requests or node.removal.noticed.is_set():
             raise OutcomeUnknown(f"{name} may not have left, so keep its data and start it again: {reason}")
         raise Rejected(f"{name} is still a member: {reason}")
 
@@ -263,4 +263,4 @@ class Lifecycle:
             return
         self._membership_as_leader()  # the new leader may reach a member that a deposed one could not
         payload = conditional_change(decision.command, decision.member, digest)
-        await wait_applied(partial(self._node.propose_change, decision.command, payload))
+        await wait_applied(partial(self._node.requests.propose_change, decision.command, payload))

@@ -108,7 +108,7 @@ class Authenticator:
     async def authenticate(self, call: Credentials) -> Identity:
         """Like ``identify``, but first wait for a read index if ``token_is_ahead``."""
         if self.token_is_ahead(call):
-            await wait_for(self._node.read_index)
+            await wait_for(self._node.requests.read_index)
         return self.identify(call)
 
     def identify(self, call: Credentials) -> Identity:

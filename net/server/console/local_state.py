@@ -68,7 +68,7 @@ async def confirm_state(clock: Clock, node: Node) -> bool:
         return False
     is_confirmed = False
     with clock.timeout(report_timeout(node)), suppress(RpcError):
-        await wait_for(node.read_index)
+        await wait_for(node.requests.read_index)
         is_confirmed = True
     return is_confirmed
 

@@ -110,7 +110,9 @@ class AuditLog:
             command = self._without_refreshed_keys(command)
         user = user or shortened(command.user)
         line = self._new_line(user, address, result.revision, result_of("", result.error))
-        line.replayed = result.sequence < self._node.first_sequence  # proposed before the last restart
+        line.replayed = (
+            result.sequence < self._node.requests.first_sequence
+        )  # proposed before the last restart
         # The size is an estimate: until they are encoded, the lines keep both the command and its result.
         held_bytes = 2 * len(entry.data)
         lines = _entry_lines(line, command, result)

@@ -44,6 +44,7 @@ from .handlers import (
     V2Handlers,
     plain_error,
 )
+from .health import NO_NOTICES, Notices
 from .parser import Head, ProtocolError
 from .protocol import BUFFER_BYTES, Headers, HttpProtocol, InlineHandler, InlineRouter, encode_headers
 from .websocket import WebSocket, accepting_headers, is_websocket_upgrade, with_token
@@ -60,6 +61,7 @@ def make_http1_handler(
     gate: StartupGate | None = None,
     durations: CallDurations | None = None,
     health_monitor: HealthMonitor | None = None,
+    notices: Notices = NO_NOTICES,
 ) -> Http1Handler:
     """Return the handler for HTTP/1.1 connections.
 
@@ -73,7 +75,7 @@ def make_http1_handler(
         durations: Records the gateway's calls, unless it is None.
         health_monitor: Supplies that report and the metrics of the cluster's health. None omits them.
     """
-    handlers = Handlers(node, config, methods, v2, gate, durations, health_monitor)
+    handlers = Handlers(node, config, methods, v2, gate, durations, health_monitor, notices)
     return make_router_handler(handlers, inline=v2, gate=gate)
 
 
@@ -82,9 +84,12 @@ def make_metrics_handler(
     config: MemberConfig,
     gate: StartupGate | None = None,
     health_monitor: HealthMonitor | None = None,
+    notices: Notices = NO_NOTICES,
 ) -> Http1Handler:
     """Like ``make_http1_handler``, for a listener that serves only metrics and health checks."""
-    return make_router_handler(MetricsHandler(node, config, None, gate=gate, health_monitor=health_monitor))
+    return make_router_handler(
+        MetricsHandler(node, config, None, gate=gate, health_monitor=health_monitor, notices=notices)
+    )
 
 
 def make_router_handler(

@@ -28,7 +28,7 @@ from ..gateway.json_codec import dumps
 from ..grpc.durations import CallDurations
 from ..health_monitor import HealthMonitor
 from .debug import InvalidLogLevel, set_log_level, variables
-from .health import CHECKS, HealthChecks, health_body
+from .health import CHECKS, NO_NOTICES, HealthChecks, Notices, health_body
 from .protocol import Headers, InlineRouter
 
 #: Streams a body by calling the given function with each chunk.
@@ -154,13 +154,14 @@ class Handlers:
         gate: StartupGate | None = None,
         durations: CallDurations | None = None,
         health_monitor: HealthMonitor | None = None,
+        notices: Notices = NO_NOTICES,
     ) -> None:
         """Create the handlers. ``connection.make_http1_handler`` describes the arguments."""
         self._health_monitor = health_monitor
         self._node = node
         self._v2 = v2
         self.config = config
-        self._health = HealthChecks(node, gate)
+        self._health = HealthChecks(node, gate, notices)
         # A member's services have a console and a recorder; other implementations of ``Methods`` do not.
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = None

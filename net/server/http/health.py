@@ -10,9 +10,9 @@ and they still serve keys, so it must neither restart them nor remove them from 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
 from tercet.net.common.safeguards import Safeguard
@@ -33,10 +33,25 @@ CHECKS: Final = {
 }
 
 
+class Notices(NamedTuple):
+    """What a health check reports about components other than the node. The default reports nothing."""
+
+    #: Why ``--force-new-cluster`` had no effect at this start; "" if it had, or was not set.
+    ignored_force_reason: str = ""
+    #: Returns the state machines that no voter can serve, with the causes that the leader has last reported.
+    unavailable_machines: Callable[[], dict[str, str]] = dict
+    #: Returns the state machines whose state the classes of this member cannot read, with the causes.
+    unreadable_machines: Callable[[], dict[str, str]] = dict
+
+
+NO_NOTICES: Final = Notices()
+
+
 class HealthChecks:
     """The health checks of one member. Each returns "" on success, or the reason for the failure."""
 
-    def __init__(self, node: Node, gate: StartupGate | None) -> None:
+    def __init__(self, node: Node, gate: StartupGate | None, notices: Notices = NO_NOTICES) -> None:
+        self._notices = notices
         self._node = node
         self._gate = gate
 
@@ -62,14 +77,14 @@ class HealthChecks:
             return f"RANGE ERROR:{reason}"
         if "MACHINES" in excluded:
             return ""
-        return _describe("STATE MACHINE UNAVAILABLE", self._node.unavailable_machines)
+        return _describe("STATE MACHINE UNAVAILABLE", self._notices.unavailable_machines())
 
     def warning(self) -> str:
         """Describe the state machines that this member cannot read; "" if there is none.
 
         That is no failure while another voter serves them, as at the end of every deployment of a version.
         """
-        return _describe("STATE MACHINE UNREADABLE", self._node.unreadable_machines())
+        return _describe("STATE MACHINE UNREADABLE", self._notices.unreadable_machines())
 
     async def run(self, world: World, endpoint: str, name: str) -> str:
         """Run the check ``name`` of ``endpoint``, a key of ``CHECKS``. A closed gate fails only readyz."""
@@ -101,13 +116,13 @@ class HealthChecks:
         """
         try:
             async with in_background(partial(self._time_out_without_leader, world)):
-                await wait_for(self._node.read_index)
+                await wait_for(self._node.requests.read_index)
         except RpcError as error:
             return self._with_ignored_flag(error.message)
         return ""
 
     def _with_ignored_flag(self, reason: str) -> str:
-        if self._node.ignored_force_reason and not self._node.leader_id:
+        if self._notices.ignored_force_reason and not self._node.leader_id:
             return f"{reason}; --force-new-cluster was ignored, see the member's log"
         return reason
 

@@ -126,7 +126,6 @@ class Rollout:
         ] = {}  # by state machine: why an announced class cannot read it
         self._logged_reasons: dict[str, str] = {}  # by state machine: the last ``why_unreadable``
         self._waker = Waker()
-        self._node.unreadable_machines = self._unreadable_machines
         parts.peer_calls.register(_METHOD, self._announce)
 
     def reset(self) -> None:
@@ -178,7 +177,12 @@ class Rollout:
             return ""
         return why_unreadable(candidate, machine, active, contents_of(groups, machine, active))
 
-    def _unreadable_machines(self) -> dict[str, str]:
+    def unavailable_machines(self) -> dict[str, str]:
+        """Return the state machines that no voter can serve, with the causes that the leader has reported."""
+        return {name: cause for name, cause in self._outages.items() if cause}
+
+    def unreadable_machines(self) -> dict[str, str]:
+        """Return the state machines whose state the classes of this member cannot read, with the causes."""
         reasons = {name: self.why_unreadable(name) for name in self._definitions}
         return {name: self._public_reason(reason) for name, reason in reasons.items() if reason}
 
@@ -273,7 +277,6 @@ class Rollout:
         for name in {**self._definitions, **self._outages, **outages}:
             self._world.probe.gauge("tercet_machine_unavailable", float(name in outages), machine=name)
         self._outages = outages
-        self._node.unavailable_machines = {name: cause for name, cause in outages.items() if cause}
         for name in self._definitions:
             self._report_readability(name)
 

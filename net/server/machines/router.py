@@ -255,7 +255,7 @@ class Router:
         """Hold results until this member has applied ``index``. Raises ``RpcUnknown``."""
         self._unapplied_bytes += result_bytes
         try:
-            await wait_for(partial(self._node.when_applied, index))
+            await wait_for(partial(self._node.requests.when_applied, index))
         finally:
             self._unapplied_bytes -= result_bytes
 

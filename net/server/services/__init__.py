@@ -151,6 +151,7 @@ class Services:
         self._machines = MachineService(
             world, parts, config, self._responses, self._authenticator, self.quota, self.write_queue
         )
+        self.rollout = self._machines.rollout
         machine_names = [definition.name for definition in config.machines]
         self._machine_events = MachineEventService(world.clock, node, machine_names)
         self._table_keys = TableKeyService(world, node)

@@ -159,7 +159,7 @@ class AuthService:
     async def _propose_login(self, payload: bytes, caller: Caller) -> Reply:
         """Replicate a login, also from a learner. That accepts no other proposal, but its readers log in."""
         if self._node.is_learner:
-            return Reply.of(await self._node.propose_and_wait(AUTHENTICATE, payload))
+            return Reply.of(await self._node.requests.propose_and_wait(AUTHENTICATE, payload))
         return await caller.propose(AUTHENTICATE, payload)
 
     async def _verify_password(self, request: rpc.AuthenticateRequest, caller: Caller) -> int:

@@ -52,7 +52,7 @@ class Caller(Permission):
 
     async def read_index(self) -> None:
         """Wait until the member has applied every entry that was committed before this call."""
-        await wait_for(partial(self._node.read_index, deadline=self.call.deadline))
+        await wait_for(partial(self._node.requests.read_index, deadline=self.call.deadline))
         self.recheck()
 
     async def read(self, begin: Callable[[Machine], Steps[Reply]]) -> Reply:
@@ -75,7 +75,7 @@ class Caller(Permission):
         """Replicate a command that only this member authorizes. After a timeout, the outcome is unknown."""
         self.recheck()
         propose = partial(
-            self._node.propose,
+            self._node.requests.propose,
             kind,
             payload,
             deadline=self.call.deadline,
@@ -94,7 +94,11 @@ class Caller(Permission):
         """Like ``propose``, for a membership change."""
         self.recheck()
         propose = partial(
-            self._node.propose_change, command, payload, deadline=self.call.deadline, origin=self.call
+            self._node.requests.propose_change,
+            command,
+            payload,
+            deadline=self.call.deadline,
+            origin=self.call,
         )
         return Reply.of(await wait_applied(propose))
 

@@ -124,7 +124,7 @@ class ClusterService:
         node = self._node
 
         async def cancel_when_reported() -> None:
-            await node.removal_confirmed.wait()
+            await node.removal.confirmed.wait()
             proposing.cancel()
 
         # The other voters may commit the removal before this member has acknowledged the entry. The leader
@@ -143,8 +143,8 @@ class ClusterService:
         """
         node = self._node
         with self._clock.timeout(node.limits.request_timeout):
-            if node.removed.is_set():
-                await node.removal_confirmed.wait()
+            if node.removal.noticed.is_set():
+                await node.removal.confirmed.wait()
             else:
                 await self._committer.wait_saved(node.members_index)
             return
@@ -200,7 +200,7 @@ class ClusterService:
             1 + _count_started(other_voters), 1 + len(other_voters)
         ):
             raise rpc_errors.NOT_ENOUGH_STARTED.fresh()
-        applied = await wait_applied(partial(node.propose_change, MemberCommand.PROMOTE, payload))
+        applied = await wait_applied(partial(node.requests.propose_change, MemberCommand.PROMOTE, payload))
         return applied.body
 
     def _is_far_behind(self, member_id: int) -> bool:

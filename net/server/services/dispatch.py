@@ -221,7 +221,9 @@ class Dispatcher:
                     handler(call)
                 elif authenticator.token_is_ahead(call):
                     # This member has yet to apply the entry that issued the token, so it catches up first.
-                    node.read_index(partial(responses.resume, call, authorize_and_handle, ()), call.deadline)
+                    node.requests.read_index(
+                        partial(responses.resume, call, authorize_and_handle, ()), call.deadline
+                    )
                 else:
                     authorize_and_handle(call)
             except Exception as error:

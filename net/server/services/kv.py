@@ -112,7 +112,7 @@ class KvService:
         elif self._node.is_learner:
             raise self._authenticator.behavior.learner_error.fresh()
         else:
-            self._node.read_index(
+            self._node.requests.read_index(
                 partial(self._resume_or_fail, call, self._read_range, (request,)), call.deadline
             )
 
@@ -221,7 +221,7 @@ class KvService:
 
     def _after_read_index(self, call: UnaryCall, read: Callable[[UnaryCall], None]) -> None:
         """Call ``read`` once the local state is current, or fail the call."""
-        self._node.read_index(partial(self._resume_or_fail, call, read, ()), call.deadline)
+        self._node.requests.read_index(partial(self._resume_or_fail, call, read, ()), call.deadline)
 
     def _write(self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int) -> None:
         """Propose a write now, or queue it while the backlog is too large (``write_queue``).
@@ -251,7 +251,7 @@ class KvService:
             # decide only after ReadIndex.
             arguments = (kind, quota_bytes, kept_values, deadline)
             retry = partial(self._resume_or_fail, call, self._propose_if_disarmed, arguments)
-            self._node.read_index(retry, deadline)
+            self._node.requests.read_index(retry, deadline)
             return
         done = partial(self._respond_to_write, call)
         if quota_bytes and self._quota.reject_if_full(quota_bytes, done):
@@ -262,7 +262,7 @@ class KvService:
         if kept_values:  # the values that these puts copy count toward the backlog until they are applied
             release = self._write_queue.reserve(kept_values)
             done = partial(self._release_and_finish, release, call)
-        self._node.propose(kind, payload, done, deadline, call.client, call)
+        self._node.requests.propose(kind, payload, done, deadline, call.client, call)
 
     def _propose_if_disarmed(
         self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int, deadline: float | None

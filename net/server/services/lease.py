@@ -86,7 +86,7 @@ class LeaseService:
             request.ID = self._unused_id()
         done = partial(self._on_granted, call)
         payload = request.SerializeToString()
-        self._node.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
+        self._node.requests.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
 
     def _unused_id(self) -> int:
         """Return a random ID that no applied lease has."""

@@ -43,7 +43,7 @@ class MachineExportService:
     @server_stream("/tercetpb.Machines/Export", access=Access.ADMIN)
     async def export(self, request: rpc.ExportRequest, caller: StreamCaller) -> None:
         """Stream a linearizable snapshot of the rows, as fast as the client reads it."""
-        await wait_for(partial(self._node.read_index, deadline=None))
+        await wait_for(partial(self._node.requests.read_index, deadline=None))
         caller.recheck()
         account = account_of(caller.call)
         if not self._exports.admits(account, EXPORTS_MAX):

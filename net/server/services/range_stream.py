@@ -66,7 +66,7 @@ class RangeStreamService:
         if not request.serializable:
             if self._node.is_learner:
                 raise self._node.limits.learner_error.fresh()
-            await wait_for(self._node.read_index)
+            await wait_for(self._node.requests.read_index)
         end = end_to_check(request.key, request.range_end)
         await caller.require(partial(check_keys, key=request.key, range_end=end, kind=READ))
         reserved_bytes = _SLICES * PAGE_BYTES

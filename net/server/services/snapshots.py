@@ -92,7 +92,7 @@ async def _confirm_revision(node: Node) -> int:
     Raises:
         RpcError: No quorum has confirmed that within the request timeout.
     """
-    await wait_for(node.read_index)
+    await wait_for(node.requests.read_index)
     return node.machine.revision
 
 

@@ -166,7 +166,7 @@ class WriteQueue:
 
     def _backlog(self) -> int:
         """Return the estimated bytes of the writes that are proposed or applied, but not yet saved."""
-        return self._node.pending_bytes + self._reserved_bytes + self._committer.unsaved_bytes()
+        return self._node.requests.pending_bytes + self._reserved_bytes + self._committer.unsaved_bytes()
 
     def _on_commit(self) -> None:
         """Give the waiting writes and entries their share of a backend commit, and hurry the next one."""
@@ -184,7 +184,7 @@ class WriteQueue:
         unsaved writes of other members could keep the backlog full, and starve the waiting writes.
         """
         if self._guaranteed_bytes > 0:
-            return self._node.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
+            return self._node.requests.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
         return self._backlog() < BACKLOG_BYTES
 
     def _propose_step(self) -> bool:

@@ -181,7 +181,7 @@ def _parse_basic_auth(header: str) -> tuple[str, str] | None:
 
 
 async def write(node: Node, request: Write, origin: object = None) -> tuple[Event, int]:
-    """Replicate a write. ``origin`` is as in ``Node.propose``.
+    """Replicate a write. ``origin`` is as in ``Requests.propose``.
 
     Returns:
         Its event (meaningless for a ``secret`` write), and the store's index immediately after it.
@@ -197,5 +197,5 @@ async def write(node: Node, request: Write, origin: object = None) -> tuple[Even
         error = outcome if isinstance(outcome, RpcError) else outcome.error
         result.set(error or (store.last_event, store.index))
 
-    node.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish, origin=origin)
+    node.requests.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish, origin=origin)
     return await result.wait()

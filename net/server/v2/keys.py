@@ -136,7 +136,7 @@ class KeysHandler:
     async def _read(self, read: Read, is_allowed: Callable[[], bool], account: Account) -> Response:
         """Build the response to a read, once the member has memory for it."""
         if read.quorum:
-            await wait_for(self._node.read_index)
+            await wait_for(self._node.requests.read_index)
         if account.is_closed:  # a pipelined request of an evicted client; nothing would cancel its wait
             raise ConnectionError("the client is not reading")
         with await account.reserve(self._memory_for(read)):
@@ -231,7 +231,7 @@ class KeysHandler:
             elif self._memory_for(read) > SMALL_BYTES or self._is_large(read):
                 return False
             elif read.quorum:
-                self._node.read_index(on_read_index)
+                self._node.requests.read_index(on_read_index)
             else:
                 done(self._read_local(read))
             self.received["GET"] += 1
@@ -378,7 +378,7 @@ class KeysHandler:
     ) -> None:  # fmt: skip
         """Propose a write when it is its turn, unless it exceeds the quota.
 
-        Deletions and refreshes need no space. ``origin`` is as in ``Node.propose``.
+        Deletions and refreshes need no space. ``origin`` is as in ``Requests.propose``.
         """
         payload = _encode(write)
         needs_space = write.method != "DELETE" and not write.refresh
@@ -389,7 +389,7 @@ class KeysHandler:
             elif needs_space and not self._quota.admit_v2(len(payload)):
                 done(NO_SPACE)
             else:
-                self._node.propose(_WRITE, payload, done, deadline, origin=origin)
+                self._node.requests.propose(_WRITE, payload, done, deadline, origin=origin)
 
         def fail(call: CallbackCall) -> None:
             assert call.error is not None

@@ -9,10 +9,10 @@ from tercet.core.command import HEADER
 from tercet.core.raft.types import Entry, EntryKind, ReadState
 from tercet.core.rpc_errors import STOPPED, RpcError
 from tercet.net.node.backlog import Backlog
-from tercet.net.node.node import Node
 from tercet.net.node.pending import PendingProposals
 from tercet.net.node.proposal_queue import ProposalQueue
 from tercet.net.node.read_index import ReadIndexQueue
+from tercet.net.node.requests import Requests
 from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
@@ -150,16 +150,17 @@ def _in_flight(pending: PendingProposals) -> str:
     return f"{len(pending)} proposals, counted as {pending.total_bytes:,} bytes"
 
 
-@_PROPOSALS.describes(Node, "propose", "propose_internal")
+@_PROPOSALS.describes(Requests, "propose", "propose_internal")
 def _proposal(
-    log: DecisionLog, node: Node, kind: int, payload: bytes, *_: object, **options: object
+    log: DecisionLog, requests: Requests, kind: int, payload: bytes, *_: object, **options: object
 ) -> Description:
     """Remember the data of an accepted proposal for later lines, or describe its rejection."""
-    sequence = node._pending._last_sequence + 1
+    node = requests._node
+    sequence = requests.pending._last_sequence + 1
     yield
     data = HEADER.pack(kind, node.member_id, sequence) + payload
     # Only an accepted proposal takes a sequence number.
-    if node._pending._last_sequence >= sequence:
+    if requests.pending._last_sequence >= sequence:
         log.memory["proposal", sequence] = data
         return
     text, objects = _describe_commands(log, [data])
@@ -167,9 +168,9 @@ def _proposal(
         "rejects {} ({} bytes) at applied index {} of commit index {}; in flight: {}",
         text,
         len(payload),
-        node.applied_index,
-        node.commit_index,
-        _in_flight(node._pending),
+        node.applier.applied_index,
+        node.state.commit_index,
+        _in_flight(requests.pending),
         about=objects,
     )
 

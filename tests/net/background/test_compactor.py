@@ -21,6 +21,8 @@ HOUR = 3600.0
 class Member:
     """A fake member whose revision grows by 1 per second. Records its compactions."""
 
+    requests = property(lambda self: self)
+
     def __init__(self, world: World) -> None:
         self.world = world
         self.machine = Machine()

@@ -26,6 +26,8 @@ from tests.support.simulated_host import run_in_world
 class Member:
     """A fake member that calls its peers directly."""
 
+    requests = property(lambda self: self)
+
     def __init__(self, member_id: int, all_members: dict[int, Member]) -> None:
         self.member_id = member_id
         self.machine = Machine()

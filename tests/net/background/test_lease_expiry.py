@@ -43,6 +43,7 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
         on_soft_state=[], register=lambda *_: None, read_index=lambda done: done(None),
         propose=lambda *proposal: proposed.append(proposal),
     )  # fmt: skip
+    node.requests = node
     world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0]))
     expirer = LeaseExpirer(world, node, node, election_timeout=1.0)
     now[0] = 2.5
@@ -73,6 +74,8 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
 
 class Leader:
     """A leader with lease 7 of 3 s. The test decides when its reads and proposals complete."""
+
+    requests = property(lambda self: self)
 
     term = leader_id = 1
     is_leader = True
@@ -340,7 +343,7 @@ def test_former_leader_does_not_forward_its_checkpoint() -> None:
         leader = cluster.nodes[await leader_of(sim, cluster)]
         successor = next(node for node in cluster.nodes.values() if node is not leader)
         leader.transfer_leadership(successor.member_id)
-        leader.propose(Command.LEASE_CHECKPOINT, request.SerializeToString(), outcomes.append)
+        leader.requests.propose(Command.LEASE_CHECKPOINT, request.SerializeToString(), outcomes.append)
         await sim.sleep(0.5)
         assert successor.is_leader
         assert [lease.remaining for lease in successor.machine.lessor] == [0]

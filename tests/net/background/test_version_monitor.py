@@ -11,7 +11,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsResponse
 from tercet.net.background.version_monitor import VersionMonitor
-from tercet.net.node.node import Limits
+from tercet.net.node.limits import Limits
 from tercet.net.world import World
 
 from tests.support.simulated_host import run_in_world
@@ -19,6 +19,8 @@ from tests.support.simulated_host import run_in_world
 
 class Member:
     """The leader of 3 members. The others report the given versions; None means no response."""
+
+    requests = property(lambda self: self)
 
     def __init__(self, others: tuple[str | None, str | None]) -> None:
         self.member_id = 1

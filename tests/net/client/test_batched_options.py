@@ -15,7 +15,7 @@ from tercet.core.machine_rows import decode_writes
 from tercet.core.wire.proto import auth_pb2, rpc_pb2
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL_MANY
-from tercet.net.node.node import Node
+from tercet.net.node.requests import Requests
 from tercet.net.server.machines.leader import Leader
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.evaluator import ENTRY_BYTES
@@ -134,9 +134,9 @@ def test_invalid_key_fails_only_its_call_and_the_others_keep_their_keys(key_byte
 def test_lock_lost_between_evaluation_and_apply_fails_no_other_call_of_its_batch(
     entry_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    propose = Node.propose_internal
+    propose = Requests.propose_internal
 
-    def delete_lock_first(node: Node, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
+    def delete_lock_first(node: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
         fences = decode_writes(payload).fences if kind == Command.MACHINE_WRITES else []
         for fence in fences:
             if fence.key == b"lost":
@@ -156,7 +156,7 @@ def test_lock_lost_between_evaluation_and_apply_fails_no_other_call_of_its_batch
         assert sorted(results) == list(range(1, 16))
 
     monkeypatch.setattr("tercet.net.statemachine.evaluator.batch.ENTRY_BYTES", entry_bytes)
-    monkeypatch.setattr(Node, "propose_internal", delete_lock_first)
+    monkeypatch.setattr(Requests, "propose_internal", delete_lock_first)
     with_cluster(test, members=3, options=OPTIONS)
 
 

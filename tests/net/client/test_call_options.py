@@ -17,7 +17,7 @@ from tercet.core.wire.proto.machines_pb2 import CallRequest
 from tercet.net.client.rpc.batcher import CALL, CALL_MANY
 from tercet.net.client.state_machines import SUBSCRIPTION
 from tercet.net.node.apply import Applier
-from tercet.net.node.node import Node
+from tercet.net.node.requests import Requests
 from tercet.net.server.machines import leader, router
 from tercet.net.statemachine import transaction
 from tercet.net.statemachine.definition import definition_of
@@ -130,9 +130,9 @@ def test_restarted_caller_gets_the_result_of_its_key_from_a_release_without_the_
 def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    propose = Node.propose_internal
+    propose = Requests.propose_internal
 
-    def delete_lock_first(node: Node, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
+    def delete_lock_first(node: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
         for fence in decode_writes(payload).fences if kind == Command.MACHINE_WRITES else ():
             delete = rpc_pb2.DeleteRangeRequest(key=fence.key).SerializeToString()
             propose(node, Command.DELETE_RANGE, delete, lambda _: None)
@@ -149,7 +149,7 @@ def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(
                     await db.call(Till.add, 100, held=held)
             assert await db.call(Till.read) == 11
 
-    monkeypatch.setattr(Node, "propose_internal", delete_lock_first)
+    monkeypatch.setattr(Requests, "propose_internal", delete_lock_first)
     with_cluster(test, members=3, options=OPTIONS)
 
 
@@ -392,7 +392,7 @@ def test_new_lock_is_accepted_by_a_leader_that_applies_slowly(monkeypatch: pytes
         follower = next(name for name in nodes if name != world.leader)
         async with tercet.connect(f"http://{follower}:2379", timeout=20) as db:
             await db.call(Clicks.add)
-            slow, until = nodes[world.leader]._applier, trio.current_time() + 3
+            slow, until = nodes[world.leader].applier, trio.current_time() + 3
             is_due = property(lambda one: has_work(one) and (one is not slow or trio.current_time() > until))
             monkeypatch.setattr(Applier, "has_work", is_due)
             request = CallRequest(

@@ -85,7 +85,7 @@ def test_incarnation_needs_no_entry_of_its_own_and_outlasts_restarts() -> None:
 
 def test_no_write_precedes_the_incarnation(monkeypatch: pytest.MonkeyPatch) -> None:
     async def write_first(world: World, config: MemberConfig, node: Node, receiver: object) -> None:
-        await node.propose_and_wait(Command.ALARM, b"")
+        await node.requests.propose_and_wait(Command.ALARM, b"")
         assert node.machine.incarnation.id
         await publish(world, config, node, receiver)
 

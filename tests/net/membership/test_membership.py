@@ -179,7 +179,7 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
         victim, last = (leader, follower) if removed_role == "leader" else (follower, leader)
 
         async def cut_power() -> None:
-            await cluster.nodes[victim].removed.wait()
+            await cluster.nodes[victim].removal.noticed.wait()
             await sim.sleep(delay)
             sim.crash(last)
 
@@ -221,7 +221,7 @@ def test_removal_stays_unconfirmed_while_only_a_learner_has_saved_it() -> None:
         victim = next(name for name in cluster.names if name != last)
 
         async def cut_power() -> None:
-            await cluster.nodes[victim].removed.wait()
+            await cluster.nodes[victim].removal.noticed.wait()
             await sim.sleep(0.02)  # the learner applies the removal too
             sim.crash(last)
 

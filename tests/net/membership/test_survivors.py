@@ -157,7 +157,7 @@ def test_recovery_removes_a_member_whose_earlier_removal_was_rejected() -> None:
         node = cluster.nodes[leader]
         other = next(member for member in node.members() if member.name != leader)
         removal = conditional_change(MemberCommand.REMOVE, other, b"an outdated digest")
-        node.propose_change(MemberCommand.REMOVE, removal, lambda _: None)
+        node.requests.propose_change(MemberCommand.REMOVE, removal, lambda _: None)
         await sim.sleep(0.5)
         await recover(sim, cluster, leader)
         await reboot(sim, leader)

@@ -154,7 +154,7 @@ def test_follower_stops_applying_puts_that_copy_a_value() -> None:
         copy = rpc.PutRequest(key=b"key0", ignore_value=True).SerializeToString()
         async with stalled_backend(sim, cluster, slow):
             for _ in range(20):  # in one AppendEntries
-                cluster.nodes[leader].propose(Command.PUT, copy, lambda _: None)
+                cluster.nodes[leader].requests.propose(Command.PUT, copy, lambda _: None)
             await sim.sleep(1)
             assert cluster.nodes[slow].machine.counters.unsaved_kept_bytes == LIMIT
         await sim.sleep(12)

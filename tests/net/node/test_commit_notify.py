@@ -70,7 +70,7 @@ def test_notification_queued_during_a_tick_is_sent_promptly() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.sent.messages.clear()
-        bench.node._outgoing.append(notice(2))
+        bench.loop._outgoing.append(notice(2))
         while not (beats := bench.sent.take(HeartbeatRequest)):  # sent by a tick
             await bench.settle()
         await bench.settle()
@@ -86,7 +86,7 @@ def test_immediate_next_write_carries_the_commit_index() -> None:
             bench.put(b"b")
 
         await bench.lead()
-        bench.node.propose(Command.PUT, put(b"a"), again)
+        bench.node.requests.propose(Command.PUT, put(b"a"), again)
         await bench.settle()
         bench.sent.messages.clear()
         bench.acknowledge(2)

@@ -14,7 +14,8 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.core.raft.types import HeartbeatReply
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.client.rpc import RpcClient
-from tercet.net.node.node import Limits, Node
+from tercet.net.common.wakeup import Waker
+from tercet.net.node.inbox import Inbox
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -109,7 +110,7 @@ def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
                     assert 4000 < uncommitted() <= 5000
             await puts.check(range(4, 5), 20)
             assert uncommitted() == 0
-            assert cluster.nodes[leader].failed_proposals == 16
+            assert cluster.nodes[leader].requests.failed_proposals == 16
             assert cluster.leader() == leader
             await client.put(b"k", VALUE)
 
@@ -227,15 +228,10 @@ def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
 def test_full_inbox_drops_only_the_excess_messages() -> None:
     """A lagging follower gets batches larger than the inbox; dropping them whole would stall catch-up."""
     dropped: list[int] = []
-    node = object.__new__(Node)
-    node.limits = Limits(max_request_bytes=1, request_timeout=1.0, peer_timeout=1.0, inbox_messages=3)
-    node._inbox = []
-    node._waker = SimpleNamespace(task=None)  # type: ignore[assignment]
-    node._world = SimpleNamespace(  # type: ignore[assignment]
-        probe=SimpleNamespace(count=lambda name, number: dropped.append(number))
-    )
+    probe = SimpleNamespace(count=lambda name, number: dropped.append(number))
+    inbox = Inbox(SimpleNamespace(probe=probe, new_waker=Waker), messages_max=3)  # type: ignore[arg-type]
     messages = tuple(HeartbeatReply(sender=number, to=1, term=1, context=0) for number in range(5))
-    node.deliver(messages)
-    node.deliver(messages[3:])
-    assert node._inbox == list(messages[:3])
+    inbox.deliver(messages)
+    inbox.deliver(messages[3:])
+    assert inbox.messages == list(messages[:3])
     assert dropped == [2, 2]

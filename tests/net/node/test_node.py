@@ -57,14 +57,14 @@ def test_error_stops_node_even_if_callback_proposed_again() -> None:
     async def main(world: World) -> None:
         bench = Bench(world)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(bench.node.run)
+            nursery.start_soon(bench.loop.run)
             await bench.settle()
 
             def fail() -> None:
                 raise Corruption("the machine cannot go on")
 
             bench.node.on_applied.append(fail)
-            bench.node.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
+            bench.node.requests.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
             await bench.settle()
             nursery.cancel_scope.cancel()
 
@@ -78,9 +78,9 @@ def test_internal_proposal_is_not_limited_like_a_client_request() -> None:
 
     async def test(bench: Bench) -> None:
         outcomes: list[Any] = []
-        bench.node.propose_internal(Command.PUT, put(b"a", bytes(1000)), outcomes.append)
+        bench.node.requests.propose_internal(Command.PUT, put(b"a", bytes(1000)), outcomes.append)
         await bench.settle()
-        assert [one.revision for one in outcomes] == [2] and bench.node._pending.total_bytes == 0
+        assert [one.revision for one in outcomes] == [2] and bench.node.requests.pending.total_bytes == 0
 
     on_bench(test)
 
@@ -97,7 +97,7 @@ def test_proposal_and_read_time_out_without_leader() -> None:
     async def test(bench: Bench) -> None:
         reads: list[RpcError | None] = []
         bench.put(b"a")
-        bench.node.read_index(reads.append)
+        bench.node.requests.read_index(reads.append)
         await bench.world.clock.sleep(TIMEOUT - 0.2)
         assert (bench.outcomes, reads) == ([], [])
         await bench.world.clock.sleep(0.4)
@@ -126,7 +126,7 @@ def test_forwarding_is_retried_once_leader_is_reachable() -> None:
         await bench.settle()
         bench.sent.cut = True
         bench.put(b"a")
-        bench.node.read_index(lambda error: None)
+        bench.node.requests.read_index(lambda error: None)
         await bench.world.clock.sleep(0.5)
         bench.sent.cut = False
         await bench.world.clock.sleep(0.25)
@@ -140,7 +140,7 @@ def test_forwarding_is_retried_once_leader_is_reachable() -> None:
 def test_earlier_client_deadline_is_honored() -> None:
     async def test(bench: Bench) -> None:
         deadline = bench.world.clock.monotonic() + 1.0
-        bench.node.propose(Command.PUT, put(b"a"), bench.outcomes.append, deadline)
+        bench.node.requests.propose(Command.PUT, put(b"a"), bench.outcomes.append, deadline)
         await bench.world.clock.sleep(1.2)
         assert bench.outcomes == [rpc_errors.NOT_PROPOSED]
 
@@ -160,7 +160,9 @@ def test_proposal_lost_with_connection_reports_connection_lost(
         await bench.settle()
         began = bench.world.clock.monotonic()
         bench.put(b"a")
-        bench.sent.since = {2: None if redialled is None else began + redialled, 3: None}
+        bench.node.links.connected_at.clear()
+        if redialled is not None:
+            bench.node.links.connected_at[2] = began + redialled
         while not bench.outcomes:
             bench.receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0))
             await bench.world.clock.sleep(0.5)
@@ -178,10 +180,11 @@ def test_leader_without_connected_quorum_reports_connection_lost(
 ) -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
-        bench.sent.since = dict.fromkeys(lost, None)
+        for member_id in lost:
+            del bench.node.links.connected_at[member_id]
         bench.put(b"a")
         while not bench.outcomes:
-            bench.sent.slow_transfer_at = bench.world.clock.monotonic()  # so that it keeps leading
+            bench.node.links.slow_transfer_at = bench.world.clock.monotonic()  # so that it keeps leading
             for heartbeat in bench.sent.take(HeartbeatRequest):
                 bench.receive(HeartbeatReply(sender=heartbeat.to, to=1, term=heartbeat.term))
             await bench.world.clock.sleep(0.1)
@@ -199,8 +202,8 @@ def test_proposal_lost_with_leader_reports_leader_failure() -> None:
         bench.receive(HeartbeatRequest(sender=3, to=1, term=2, leader_commit=0))
         await bench.world.clock.sleep(TIMEOUT)
         assert bench.outcomes == [rpc_errors.TIMEOUT_LEADER_FAIL]
-        assert (bench.node.leader_changes, bench.node.failed_proposals) == (2, 1)
-        assert bench.node.pending_proposals == 0
+        assert (bench.node.leader_changes, bench.node.requests.failed_proposals) == (2, 1)
+        assert bench.node.requests.pending_proposals == 0
 
     on_bench(test, members=3)
 
@@ -211,7 +214,7 @@ def test_reads_in_one_iteration_share_a_read_index_round() -> None:
         bench.sent.messages.clear()
         served: list[RpcError | None] = []
         for _ in range(100):
-            bench.node.read_index(served.append)
+            bench.node.requests.read_index(served.append)
         await bench.settle()
         contexts = {m.context for m in bench.sent.take(HeartbeatRequest) if m.to == 2 and m.context}
         assert len(contexts) == 1 and served == []
@@ -225,7 +228,7 @@ def test_reads_in_one_iteration_share_a_read_index_round() -> None:
 def test_unconfirmed_read_index_is_retried_with_new_context() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
-        bench.node.read_index(lambda error: None)
+        bench.node.requests.read_index(lambda error: None)
         await bench.world.clock.sleep(1.3)
         contexts = [event.context for event in bench.steps.events if isinstance(event, ReadIndex)]
         assert len(contexts) >= 2 and len(set(contexts)) == len(contexts)
@@ -267,12 +270,12 @@ def test_subscribers_are_notified_per_batch_until_unsubscribed() -> None:
 def test_peer_messages_beyond_inbox_limit_are_dropped() -> None:
     async def main(world: World) -> None:
         bench = Bench(world, 3)
-        bench.node.limits.inbox_messages = 10
+        bench.node.inbox._messages_max = 10
         heartbeat = HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0)
         for _ in range(20):
             bench.receive(heartbeat)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(bench.node.run)
+            nursery.start_soon(bench.loop.run)
             await bench.settle()
             assert len(bench.sent.take(HeartbeatReply)) == 10
             nursery.cancel_scope.cancel()
@@ -309,7 +312,7 @@ def test_propose_and_wait_raises_apply_error() -> None:
     async def test(bench: Bench) -> None:
         with pytest.raises(RpcError) as error:
             revoke = rpc.LeaseRevokeRequest(ID=5).SerializeToString()
-            await bench.node.propose_and_wait(Command.LEASE_REVOKE, revoke)
+            await bench.node.requests.propose_and_wait(Command.LEASE_REVOKE, revoke)
         assert error.value == rpc_errors.LEASE_NOT_FOUND
 
     on_bench(test)
@@ -318,7 +321,7 @@ def test_propose_and_wait_raises_apply_error() -> None:
 def test_proposals_forwarded_during_transfer_reach_new_leader() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
-        bench.node.post_event(TransferLeader(2))
+        bench.node.inbox.post(TransferLeader(2))
         await bench.settle()
         theirs = encode_command(Command.PUT, 3, 77, put(b"theirs"))
         bench.put(b"ours")
@@ -337,13 +340,13 @@ def test_membership_change_rejected_by_state_machine_skips_raft() -> None:
     async def test(bench: Bench) -> None:
         outcomes: list[ApplyResult | RpcError] = []
         unknown = rpc.MemberRemoveRequest(ID=9).SerializeToString()
-        bench.node.propose_change(MemberCommand.REMOVE, unknown, outcomes.append)
+        bench.node.requests.propose_change(MemberCommand.REMOVE, unknown, outcomes.append)
         await bench.settle()
         [outcome] = outcomes
         assert isinstance(outcome, ApplyResult) and outcome.error == rpc_errors.MEMBER_NOT_FOUND
         assert bench.node.state.configuration.voters == (1,)
         added = rpc.Member(ID=7, peerURLs=["http://n7:2380"], isLearner=True).SerializeToString()
-        bench.node.propose_change(MemberCommand.ADD, added, outcomes.append)
+        bench.node.requests.propose_change(MemberCommand.ADD, added, outcomes.append)
         await bench.settle()
         assert bench.node.state.configuration.learners == (7,)
 
@@ -358,7 +361,7 @@ def test_learner_rejects_client_proposals_but_publishes_attributes() -> None:
         bench.put(b"b")
         assert bench.outcomes[1:] == [rpc_errors.NOT_SUPPORTED_FOR_LEARNER]
         attributes = internal.MemberAttributes(member_id=1, name="n1").SerializeToString()
-        await bench.node.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes)
+        await bench.node.requests.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes)
         assert [member.name for member in bench.node.members()] == ["n1"]
 
     on_bench(test)

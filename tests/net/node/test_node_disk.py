@@ -102,7 +102,7 @@ def test_disk_failure_stops_node_and_fails_pending_proposals() -> None:
         bench = Bench(world)
         outcomes.append(bench.outcomes)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(bench.node.run)
+            nursery.start_soon(bench.loop.run)
             await bench.settle()
             bench.storage.failure = OSError(5, "Input/output error")
             bench.put(b"a")

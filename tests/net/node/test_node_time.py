@@ -48,11 +48,11 @@ def test_leader_lease_expires_after_pause_before_next_read(promise_ms: int) -> N
     async def test(bench: Bench) -> None:
         await lead_with_a_lease(bench, promise_ms)
         reads: list[RpcError | None] = []
-        bench.node.read_index(reads.append)
+        bench.node.requests.read_index(reads.append)
         await bench.settle()
         assert reads == [None], "a lease read needs no round trip"
         bench.clock.ahead += 60.0
-        bench.node.read_index(reads.append)
+        bench.node.requests.read_index(reads.append)
         await bench.settle()
         assert None not in reads[1:]
 
@@ -78,9 +78,9 @@ def test_leader_lease_expires_during_slow_loop_iterations(stall: float, times: i
 
         bench.steps.step = stall_on_tick  # type: ignore[method-assign]
         while left:
-            bench.node.read_index(lambda _: None)
+            bench.node.requests.read_index(lambda _: None)
             await bench.world.clock.sleep(0.01)
-        bench.node.read_index(reads.append)
+        bench.node.requests.read_index(reads.append)
         await bench.settle()
         assert None not in reads
 

@@ -25,12 +25,13 @@ def test_step_that_breaks_an_invariant_raises(
     change: dict[str, int], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test(world: World) -> None:
-        node = Bench(world, members=3).node
-        node._state = replace(node.state, current_term=2, voted_for=2, commit_index=3, applied_index=2)
+        bench = Bench(world, members=3)
+        node = bench.node
+        node.state = replace(node.state, current_term=2, voted_for=2, commit_index=3, applied_index=2)
         monkeypatch.setattr(
             raft, "step", lambda state, _: Transition(replace(state, **change), raft.NO_EFFECTS)
         )
         with pytest.raises(AssertionError, match=message):
-            node._step(Tick())
+            bench.loop._step(Tick())
 
     run_in_world(test)

@@ -9,6 +9,8 @@ from tercet.net.connections.channel import Identity
 from tercet.net.peers.transport import Peers
 from tercet.sim.world.world import SimWorld
 
+from tests.support.net.idle_node import NoServer, idle_node
+
 
 def test_peer_that_closes_after_the_handshake_is_redialed_with_backoff() -> None:
     """This happens with a member that rejects the messages or is in a crash loop."""
@@ -27,7 +29,12 @@ def test_peer_that_closes_after_the_handshake_is_redialed_with_backoff() -> None
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(accept_and_close)
-            nursery.start_soon(Peers(sim.world_for("a"), Identity(7, 1), {2: ("http://b:2380",)}).run)
+            nursery.start_soon(
+                Peers(
+                    sim.world_for("a"), idle_node(sim.world_for("a"), Identity(7, 1)), {2: ("http://b:2380",)}
+                ).run,
+                NoServer(),
+            )
             await sim.sleep(20)
             nursery.cancel_scope.cancel()
 

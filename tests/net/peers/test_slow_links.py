@@ -19,7 +19,7 @@ PUTS = 60
 
 
 def peer_of(cluster: Cluster, name: str, other: str) -> Peer:
-    peers = cluster.nodes[name]._outbox
+    peers = cluster.members[name].peers
     assert isinstance(peers, Peers)
     return peers.peers[cluster.states[other].config.node_id]
 

@@ -31,7 +31,7 @@ def test_reads_and_renewals_complete_if_each_round_outlasts_its_retry(members: i
                 lease = await client.lease_grant(60)
                 await client.get(b"key")
                 assert await client.lease_keep_alive_once(lease.id) == 60
-        assert cluster.nodes[follower].slow_reads > 0, "a round must have been retried"
+        assert cluster.nodes[follower].requests.reads.overdue_rounds > 0, "a round must have been retried"
 
     in_cluster(test, members=members)
 

@@ -48,7 +48,7 @@ def test_follower_with_a_slow_disk_reports_the_new_term_and_its_leader_after_the
         old_term = cluster.nodes[slow].term
         successor_id = cluster.nodes[successor].member_id
         simulation.nemesis.begin(Fault(0, "slow-disk", targets=(slow,), amount=_FSYNC_SECONDS * 1000))
-        cluster.nodes[leader].post_event(TransferLeader(successor_id))
+        cluster.nodes[leader].inbox.post(TransferLeader(successor_id))
         await simulation.sim.sleep(0.5)
         assert (cluster.nodes[slow].term, cluster.nodes[slow].leader_id) == (old_term + 1, successor_id)
         outputs = await _reported(simulation, slow)

@@ -138,7 +138,12 @@ def on_member(
             await client.get(b"k")
             await test(
                 Member(
-                    world, endpoint, memory, client, lambda: node.pending_bytes, cluster.parts[name].committer
+                    world,
+                    endpoint,
+                    memory,
+                    client,
+                    lambda: node.requests.pending_bytes,
+                    cluster.parts[name].committer,
                 )
             )
         await world.clock.sleep(0.1)

@@ -298,8 +298,10 @@ def test_member_with_an_unreadable_class_serves_the_rest_and_reports_the_cause()
 
         async def health(name: str) -> tuple[str, str]:
             node = cluster.nodes[name]
-            checks = HealthChecks(node, None)
-            return await checks.health(node._world, serializable=False, exclude=[]), checks.warning()
+            checks = HealthChecks(node, None, cluster.members[name].notices)
+            return await checks.health(
+                cluster.sim.world_for(name), serializable=False, exclude=[]
+            ), checks.warning()
 
         async with setting.connect(timeout=20) as db:
             await db.call("shop.pay")
@@ -341,7 +343,9 @@ def test_state_that_is_only_in_the_log_at_a_restart_is_reported_with_its_cause()
             await db.call("shop.pay")
         await world.deploy(shop(Payment))
         await trio.sleep(3)
-        assert "has the new event Payment" in world._cluster.nodes["n1"].unavailable_machines["shop"]
+        assert (
+            "has the new event Payment" in world._cluster.members["n1"].notices.unavailable_machines()["shop"]
+        )
         async with tercet.connect() as db:
             with pytest.raises(tercet.Rejected, match="shop is unavailable"):
                 await db.call("shop.pay")

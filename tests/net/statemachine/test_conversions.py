@@ -393,8 +393,11 @@ def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
             await trio.sleep(3)
             await world.deploy(machine)
             await trio.sleep(15)
-            for node in world._cluster.nodes.values():
-                checks, own = HealthChecks(node, None), node._world
+            for name, member in world._cluster.members.items():
+                checks, own = (
+                    HealthChecks(member.node, None, member.notices),
+                    world._cluster.sim.world_for(name),
+                )
                 assert await checks.health(own, serializable=False, exclude=[]) == expected
                 assert await checks.health(own, serializable=False, exclude=["MACHINES"]) == ""
                 for endpoint, names in CHECKS.items():

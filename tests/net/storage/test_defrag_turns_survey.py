@@ -22,6 +22,8 @@ from tests.support.net.fitness import FakeFitness
 class Member:
     """The node, the peer calls and the schedule of a member that is due. Member 1 leads."""
 
+    requests = property(lambda self: self)
+
     limits = SimpleNamespace(request_timeout=4)
     commit_index = applied_index = 300
 

@@ -24,6 +24,8 @@ from tests.support.simulated_host import run_in_world
 class Member:
     """A fake member with a configurable database size."""
 
+    requests = property(lambda self: self)
+
     def __init__(self) -> None:
         self.member_id = 7
         self.machine = Machine()

@@ -23,6 +23,8 @@ ME, HEALTHY, DISCONNECTED, UNFIT = range(1, 5)
 class Member:
     """A node and its machine, with a full backend. Its proposals take effect, but time out."""
 
+    requests = property(lambda self: self)
+
     member_id = ME
 
     def __init__(self, *, is_leader: bool, may_compact: bool = True) -> None:

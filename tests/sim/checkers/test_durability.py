@@ -16,6 +16,7 @@ from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
 from tercet.jepsen_like.mutations import resolve_mutation
+from tercet.net.node.loop import RaftLoop
 from tercet.net.node.node import Node
 from tercet.net.node.persist import Persister, WalBatch
 from tercet.net.storage.committer import Committer
@@ -65,17 +66,17 @@ def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
         done: Callable[[], None],
     ) -> bool:
         if entries and self in loops:
-            loops[self].post_event(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
+            loops[self].inbox.post(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
         return original(self, waker, hard_state, entries, done)
 
-    def init(self: Node, world: World, **parts: Any) -> None:
-        loops[parts["storage"]] = self
-        original_init(self, world, **parts)
+    def init(self: RaftLoop, world: World, node: Node, **parts: Any) -> None:
+        loops[parts["storage"]] = node
+        original_init(self, world, node, **parts)
 
     loops: dict[Storage, Node] = {}
-    original, original_init = Storage.start_append, Node.__init__
+    original, original_init = Storage.start_append, RaftLoop.__init__
     monkeypatch.setattr(Storage, "start_append", start_append)
-    monkeypatch.setattr(Node, "__init__", init)
+    monkeypatch.setattr(RaftLoop, "__init__", init)
 
 
 def _send_before_persist(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,12 +165,12 @@ def test_planted_durability_bug_is_detected(
 
 
 def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    def on_durable(self: Node, batch: WalBatch) -> None:  # runs in the task that waited for the disk
+    def on_durable(self: RaftLoop, batch: WalBatch) -> None:  # runs in the task that waited for the disk
         original(self, batch)
         self._iterate()
 
-    original = Node._on_durable
-    monkeypatch.setattr(Node, "_on_durable", on_durable)
+    original = RaftLoop._on_durable
+    monkeypatch.setattr(RaftLoop, "_on_durable", on_durable)
     result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
     assert "n1 stepped its Raft core from a second task" in str(result.violations)
 

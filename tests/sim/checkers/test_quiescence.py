@@ -61,7 +61,8 @@ NOT_PENDING_WORK = {
     "Channel": "_pending _pending_bytes _sending",
     "ConnectionLimiter": "_by_host active",
     "LogRetention": "_tracked",
-    "Node": "_proposal_bytes_max _stopped",
+    "Node": "has_stopped",
+    "Requests": "_proposal_bytes_max",
     "Peer": "_attempt openings reverse_connections reverse_dials unknown was_listening",
     "_Total": "size",
 }  # fmt: skip
@@ -139,7 +140,7 @@ def test_follower_that_stays_in_probe_is_reported() -> None:
         leader, follower, _ = roles(simulation)
         follower_id = simulation.cluster.nodes[follower].member_id
         simulation.sim.pause(follower)
-        simulation.cluster.nodes[leader].post_event(Unreachable(follower_id))
+        simulation.cluster.nodes[leader].inbox.post(Unreachable(follower_id))
         await simulation.sim.sleep(0.1)
         expected = f"followers catch up on {leader}: the state of {follower_id} is PROBE"
         assert await leftovers(simulation, 0.4) == expected

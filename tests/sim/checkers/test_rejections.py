@@ -16,7 +16,7 @@ from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.state_machines import call_machine
-from tercet.net.node.node import Node
+from tercet.net.node.requests import Requests
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import ClientContext, Setup, run_simulation
@@ -113,7 +113,7 @@ class _WriteToIsolatedLeader:
 def test_definite_error_for_an_appended_proposal_is_detected_although_it_never_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Node, "_timeout_error", lambda *_, began: rpc_errors.NOT_PROPOSED)
+    monkeypatch.setattr(Requests, "_timeout_error", lambda *_, began: rpc_errors.NOT_PROPOSED)
     result = run_simulation(Setup(
         1, _WriteToIsolatedLeader(), seconds=3.0, clients=1, knobs={"limits.request_timeout": 1},
         schedule=(Fault(0, "move-leader", 0, ("n1",)), Fault(1000, "black-hole", 3000, ("n1",))),

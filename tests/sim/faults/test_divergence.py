@@ -75,7 +75,7 @@ class Members:
 
     async def propose(self, kind: Command, request: Any) -> None:
         data = msgspec.msgpack.encode(request) if isinstance(request, Write) else request.SerializeToString()
-        await self.nodes[self.leader].propose_and_wait(kind, data)
+        await self.nodes[self.leader].requests.propose_and_wait(kind, data)
 
     async def write(self) -> None:
         await self.call()

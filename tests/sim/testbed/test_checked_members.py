@@ -15,7 +15,8 @@ import trio
 import tercet
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.net.client.rpc import RpcClient
-from tercet.net.node.node import Node
+from tercet.net.node.loop import RaftLoop
+from tercet.net.node.requests import Requests
 from tercet.sim.testbed.world import SimulatedWorld
 
 BUG_IN_TERCET = "This is a bug in Tercet, not in your test"
@@ -86,7 +87,7 @@ def test_false_rejection_is_found_with_each_of_our_clients(put: Any, monkeypatch
 
 def test_exit_of_a_member_is_a_bug_in_tercet(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: SimulatedWorld) -> None:
-        monkeypatch.setattr(Node, "_iterate", lambda node: {}["planted"])
+        monkeypatch.setattr(RaftLoop, "_iterate", lambda node: {}["planted"])
         await trio.sleep(1)
 
     with pytest.raises(tercet.PropertyViolation, match="uncaught KeyError on n1") as caught:
@@ -99,7 +100,7 @@ def test_exit_of_a_member_is_a_bug_in_tercet(monkeypatch: pytest.MonkeyPatch) ->
 def test_exception_in_a_request_handler_is_a_bug_in_tercet(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: SimulatedWorld) -> None:
         await trio.sleep(1)
-        monkeypatch.setattr(Node, "propose", lambda *args, **named: {}["planted"])
+        monkeypatch.setattr(Requests, "propose", lambda *args, **named: {}["planted"])
         with suppress(tercet.TercetError):
             await put_on_trio()
 

@@ -22,8 +22,9 @@ from tercet.core.raft.types import (
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.warning_limiter import WarningLimiter
-from tercet.net.node.incarnation_guard import IncarnationGuard
-from tercet.net.node.node import Limits, Node
+from tercet.net.node.limits import Limits
+from tercet.net.node.loop import RaftLoop
+from tercet.net.node.node import Node
 from tercet.net.world import Clock, IoWaker, World
 
 from tests.support.simulated_host import run_in_world
@@ -82,9 +83,7 @@ class FakeOutbox:
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
-        self.slow_transfer_at = float("-inf")
         self.cut = False  # if set, sends fail and the node is notified
-        self.since: dict[int, float | None] = {}  # connection time by member; default: always
 
     def send(self, messages: list[Message]) -> list[Message]:
         if self.cut:
@@ -94,9 +93,6 @@ class FakeOutbox:
 
     async def call(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
         return b"called %d %s" % (member_id, method.encode())
-
-    def connected_since(self, member_id: int) -> float | None:
-        return self.since.get(member_id, float("-inf"))
 
     def take(self, kind: type) -> list[Any]:
         found = [message for message in self.messages if isinstance(message, kind)]
@@ -153,22 +149,22 @@ class Bench:
         config = raft.Config(node_id=1, voters=ids, election_ticks=10, read_only_lease=bool(lease))
         self.node = Node(
             world,
-            member_id=1,
             cluster_id=9,
             state=raft.restart(config, HardState(), ()),
             machine=Machine(),
-            storage=self.storage,
-            outbox=self.sent,
-            snapshots=cast("Any", None),  # no test sends or receives one
-            flush=lambda: None,
             limits=Limits(max_request_bytes=max_request_bytes, request_timeout=TIMEOUT, peer_timeout=1.0),
-            guard=IncarnationGuard(world, Claim(Incarnation(id=1), is_committed=True), peer_timeout=1.0),
+            claim=Claim(Incarnation(id=1), is_committed=True),
             start_count=3,
+        )
+        self.node.links.connected_at = dict.fromkeys(ids[1:], float("-inf"))
+        snapshots = cast("Any", None)  # no test sends or receives one
+        self.loop = RaftLoop(
+            world, self.node, storage=self.storage, outbox=self.sent, snapshots=snapshots, flush=lambda: None
         )
         self.outcomes: list[ApplyResult | RpcError] = []
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
-        self.node.propose(Command.PUT, put(key, value), self.outcomes.append)
+        self.node.requests.propose(Command.PUT, put(key, value), self.outcomes.append)
 
     async def settle(self) -> None:
         """Run all tasks that are ready."""
@@ -186,7 +182,7 @@ class Bench:
         await self.settle()
 
     def receive(self, *messages: Message) -> None:
-        self.node.deliver(messages)
+        self.node.inbox.deliver(messages)
 
     def acknowledge(self, index: int) -> None:
         self.receive(AppendReply(sender=2, to=1, term=self.node.term, success=True, match_index=index))
@@ -202,7 +198,7 @@ def on_bench(test: Callable[[Bench], Awaitable[None]], members: int = 1, **optio
     async def main(world: World) -> None:
         bench = Bench(world, members, **options)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(bench.node.run)
+            nursery.start_soon(bench.loop.run)
             await bench.settle()
             await test(bench)
             nursery.cancel_scope.cancel()

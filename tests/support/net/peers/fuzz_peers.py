@@ -10,7 +10,6 @@ import sys
 
 import trio
 
-from tercet.core.incarnation import NO_CLAIM
 from tercet.core.raft.types import AppendRequest, Entry, HeartbeatRequest, Message
 from tercet.core.wire.peer import (
     FORMAT_VERSION,
@@ -25,10 +24,11 @@ from tercet.core.wire.peer import (
     encode,
 )
 from tercet.net.connections.channel import Identity
-from tercet.net.node.incarnation_guard import IncarnationGuard
 from tercet.net.peers.server import PeerServer
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, ReceiveLoop, World
+
+from tests.support.net.idle_node import idle_node
 
 __all__ = ["admit_member_1", "fuzz"]
 
@@ -128,11 +128,10 @@ async def _serve(world: World, seed: int, count: int) -> int:
 
     server = PeerServer(
         world,
-        Identity(CLUSTER, 2),
+        idle_node(world, Identity(CLUSTER, 2)),
         admit=admit_member_1,
         deliver=deliver,
         call_handler=_echo,
-        guard=IncarnationGuard(world, NO_CLAIM, peer_timeout=1.0),
     )
     rng = random.Random(seed)
     for number in range(count):

@@ -10,18 +10,18 @@ import trio.lowlevel
 import trio.testing
 
 from tercet.core import rpc_errors
-from tercet.core.incarnation import NO_CLAIM
 from tercet.core.raft.types import Message
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.channel import Identity
 from tercet.net.connections.dial import Dialer
-from tercet.net.node.incarnation_guard import IncarnationGuard, Unverified
+from tercet.net.node.incarnation_guard import Unverified
 from tercet.net.peers.server import PeerServer
 from tercet.net.peers.transport import Peers
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection
 
 from .fuzz_peers import admit_member_1
+from tests.support.net.idle_node import idle_node
 
 CLUSTER = 0xC1
 
@@ -39,10 +39,9 @@ class Harness:
         self.connections: list[Connection] = []
         self.server = PeerServer(
             self.world,
-            Identity(CLUSTER, 2),
+            idle_node(self.world, Identity(CLUSTER, 2)),
             admit=admit_member_1,
             deliver=self.deliver,
-            guard=IncarnationGuard(self.world, NO_CLAIM, peer_timeout=1.0),
             call_handler=self.handle_call,
             http_handler=self.serve_http,
         )
@@ -86,7 +85,7 @@ class Harness:
         return await Dialer(self.world).dial(f"http://{self.address}")
 
     def peers(self, identity: Identity) -> Peers:
-        return Peers(self.world, identity, {2: (f"http://{self.address}",)})
+        return Peers(self.world, idle_node(self.world, identity), {2: (f"http://{self.address}",)})
 
 
 @asynccontextmanager

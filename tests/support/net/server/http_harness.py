@@ -56,6 +56,8 @@ class Row:
 class Node:
     """The part of ``net.node.node.Node`` that the HTTP handlers use."""
 
+    requests = property(lambda self: self)
+
     member_id: int = 0xABC
     cluster_id: int = 0xDEF
     incarnation = Incarnation()
@@ -68,11 +70,7 @@ class Node:
     pending_proposals: int = 0
     failed_proposals: int = 0
     leader_changes: int = 1
-    slow_reads: int = 0
-    failed_reads: int = 0
-    ignored_force_reason: str = ""
-    unavailable_machines: dict[str, str] = field(default_factory=dict)
-    unreadable_machines: Any = dict
+    reads = SimpleNamespace(overdue_rounds=0, timed_out_reads=0)
     committer: Any = field(default_factory=lambda: SimpleNamespace(backend=SimpleNamespace(readers=int)))
     machine: Machine = field(default_factory=Machine)
     limits: Any = field(default_factory=lambda: SimpleNamespace(peer_timeout=1.0))

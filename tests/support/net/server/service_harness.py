@@ -39,6 +39,8 @@ __all__ = ["FakeCall", "FakeCommitter", "FakeMember", "FakeStream", "FakeValueBa
 class FakeMember:
     """A leader that applies proposals immediately. Use ``change_leader`` to start another term."""
 
+    requests = property(lambda self: self)
+
     def __init__(self) -> None:
         self.member_id, self.cluster_id = 101, 202
         self.machine = Machine()

@@ -46,6 +46,7 @@ class FakeNode:
         self.machine = machine
         self.storage = storage
         self.events: list[Event] = []
+        self.inbox = SimpleNamespace(post=lambda event: self.events.append(event))
         self.on_applied: list[Callable[[], None]] = []
         self.persisted = machine.applied_index
         self.members_index = 0
@@ -60,9 +61,6 @@ class FakeNode:
             persisted_index=self.persisted, applied_index=self.machine.applied_index,
             configuration=configuration_of((0xA1,)), log=log, leadership=self.leadership, installing=None,
         )  # fmt: skip
-
-    def post_event(self, event: Event) -> None:
-        self.events.append(event)
 
     def set_disk_room(self, room_bytes: float, cleanup_room_bytes: float, reserve_room_bytes: float) -> None:
         pass
