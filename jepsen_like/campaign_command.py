@@ -16,10 +16,10 @@ import msgspec
 from tercet.net.cli.ctl.credentials import Credentials, GivenFlags, credential_options, read_credentials
 from tercet.net.common.command_hints import command
 from tercet.net.real.cgroup import available_workers
-from tercet.sim.commands import list_faults_callback, parse_seeds
+from tercet.sim.common.output_files import OutputFile
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.knobs import ALL_KNOBS
-from tercet.sim.output_files import OutputFile
+from tercet.sim.faults.options import list_faults_callback, parse_seeds
 
 from .campaign.choices import block_start
 from .campaign.constraints import parse_constraints

@@ -7,12 +7,13 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
 
     applications
     search
-    model  testbed  run  commands
-    schedules  shrink  simulation  story
-    checkers  host_os  trace_recorder  traffic
+    model  testbed  run
+    shrink  simulation  story
+    checkers  host_os
     faults
-    cluster  timeline  protocols
+    recording
+    cluster  protocols
     world
-    engine  violation  ddmin  output_files  process_pool  progress_bar
-    objects  extensions
+    engine
+    common
 """

@@ -36,6 +36,8 @@ from .checkers.defragmentation import DefragmentationChecker
 from .checkers.quiescence import QuiescenceChecker
 from .checkers.raft_probes import ProbeStep
 from .cluster import Cluster, SimMember, StepListener
+from .common.objects import Component, ObjectId
+from .common.violation import Checker, Violation
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
 from .engine.seeds import SchedulerHook
@@ -48,10 +50,8 @@ from .faults.knobs import Knobs, member_options, override_knobs
 from .faults.mixed_settings import generate_settings
 from .faults.operator import LOGIN, Task
 from .faults.runbooks import follow_runbook
-from .objects import Component, ObjectId
+from .recording.timeline import ElectionEvent, TimelineEvent
 from .simulation import Simulation
-from .timeline import ElectionEvent, TimelineEvent
-from .violation import Checker, Violation
 from .world.host import CURRENT_PROCESS, LogLine, ProcessDied
 from .world.user_code import RunawayCall
 from .world.world import Program, SimWorld
@@ -261,7 +261,7 @@ class Result(msgspec.Struct, kw_only=True):
     operations: int
     events: int
     faults_fired: dict[str, int]
-    points: dict[str, int]  # hit counts of the coverage marks (see ``sim.checkers.coverage_marks``)
+    points: dict[str, int]  # hit counts of the coverage marks (see ``sim.recording.coverage_marks``)
     violations: list[Violation]  # earliest first
     began: int = 0  # when the clients and the faults started, in virtual ns
     recovered: int | None = None  # when every member served again after healing, in ns; None: not observed

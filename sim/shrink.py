@@ -14,9 +14,9 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from .ddmin import ddmin
+from .common.ddmin import ddmin
 from .faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
-from .timeline import FaultEvent, TimelineEvent
+from .recording.timeline import FaultEvent, TimelineEvent
 
 
 class HasSchedule(Protocol):

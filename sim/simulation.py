@@ -20,20 +20,20 @@ from msgspec.structs import replace
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role, SnapshotInstalled
 
-from .checkers.coverage_marks import Marks
 from .checkers.membership import MembershipChecker
 from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener
+from .common.objects import Component, ObjectId, component_of_module
+from .common.violation import Checker, Violation
 from .engine.seeds import SchedulerHook, stream
 from .faults.catalog import KINDS, Fault, Trait
 from .faults.fault_atlas import SimFaultAtlas
 from .faults.nemesis import OperatorInjector
 from .faults.operator import Operator
 from .faults.sim_nemesis import SimNemesis
-from .objects import Component, ObjectId, component_of_module
-from .timeline import ElectionEvent, FaultEvent, RestartEvent, SnapshotEvent, Timeline
-from .trace_recorder import Recording
-from .violation import Checker, Violation
+from .recording.coverage_marks import Marks
+from .recording.timeline import ElectionEvent, FaultEvent, RestartEvent, SnapshotEvent, Timeline
+from .recording.trace_recorder import Recording
 from .world.checkpoints import delayed_checkpoints
 from .world.clock import EPOCH_NS
 from .world.journal import Model

@@ -16,11 +16,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
+from tercet.sim.common.violation import Checker
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import LEADER, Fault, Trait, has_trait
 from tercet.sim.faults.knobs import KNOBS
 from tercet.sim.faults.triggers import OTHER, SELF
-from tercet.sim.violation import Checker
 
 from .plan import Plan, RunResult, without_impossible_faults
 from .scenarios import SCENARIOS, Scenario, knobs_for_faults

@@ -134,7 +134,7 @@ _TRANSFER: Final = (_Action("move-leader", OTHER),)
 _LEARNER: Final = (_Action("grow", "", 1500, 1),)
 _COMPACT: Final = (_Action("compact", duration=350, amount=3),)
 
-#: By coverage mark (``sim.checkers.coverage_marks``).
+#: By coverage mark (``sim.recording.coverage_marks``).
 EVENTS: Final[Mapping[str, _Event]] = {
     "entry appended": _Event(_IN_FLIGHT, counts=10, weight=3),
     "machine writes appended": _Event(_IN_FLIGHT, counts=6, weight=5, workloads=("machine", "upgrades")),

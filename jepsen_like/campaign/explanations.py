@@ -7,7 +7,7 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
-from tercet.sim.violation import Violation
+from tercet.sim.common.violation import Violation
 
 from ..workloads.registry import WORKLOADS, features_of
 

@@ -1,4 +1,4 @@
-# Explanations of violations (`sim.violation.Violation`). They assume no knowledge of the checkers.
+# Explanations of violations (`sim.common.violation.Violation`). They assume no knowledge of the checkers.
 
 # A headline, and the guarantee that was checked. `etcd` also stands for the other models of linearizability.
 # The name of the property follows the headline. Feature workloads have `Workload.checks` and `Workload.explanation`.

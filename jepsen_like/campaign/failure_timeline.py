@@ -14,12 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.core.trace import Note, read_trace, write_trace
+from tercet.sim.common.objects import ObjectId
+from tercet.sim.common.violation import Violation
 from tercet.sim.faults.client_faults import client_names
-from tercet.sim.objects import ObjectId
-from tercet.sim.run import Result
-from tercet.sim.story.selection import tell_story
-from tercet.sim.story.text import Labels, format_story
-from tercet.sim.timeline import (
+from tercet.sim.recording.timeline import (
     CallEvent,
     ErrorEvent,
     NoteEvent,
@@ -27,7 +25,9 @@ from tercet.sim.timeline import (
     ViolationEvent,
     shorten,
 )
-from tercet.sim.violation import Violation
+from tercet.sim.run import Result
+from tercet.sim.story.selection import tell_story
+from tercet.sim.story.text import Labels, format_story
 
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation, Txn, Watch, WatchBatch

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from tercet.core.raft.state import RaftState, state_digest
 from tercet.core.trace import Note, Record, Step, read_trace, write_trace
 from tercet.sim.checkers.raft_probes import ProbeStep
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.run import Result
-from tercet.sim.violation import Checker, Violation
 
 _PROBE = "the real run ends here; {0} gets invented events from now on"
 _PROBE_WITH_SETTINGS = "the real run ends here; {0} gets other settings and invented events from now on"

@@ -17,6 +17,7 @@ import msgspec
 from tercet.core.suggest import unknown_name_message
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.sim.cluster import member_names
+from tercet.sim.common.violation import Violation
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import (
     KINDS,
@@ -30,10 +31,9 @@ from tercet.sim.faults.client_faults import client_names, hits_members
 from tercet.sim.faults.knobs import ADMISSION_KNOBS
 from tercet.sim.faults.mixed_settings import generate_layout
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
+from tercet.sim.faults.schedules import fault_problem, format_fault, read_faults, require_valid_schedule
+from tercet.sim.recording.timeline import TimelineEvent
 from tercet.sim.run import Result, Setup, run_simulation
-from tercet.sim.schedules import fault_problem, format_fault, read_faults, require_valid_schedule
-from tercet.sim.timeline import TimelineEvent
-from tercet.sim.violation import Violation
 
 from ..checkers.applied_order import with_applied_changes
 from ..checkers.dispatch import check_history
@@ -187,7 +187,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     cpu_seconds: float
     check_seconds: float
     faults_fired: dict[str, int]
-    points: dict[str, int] = {}  # hit count for each of ``sim.checkers.coverage_marks.COVERAGE_MARKS``
+    points: dict[str, int] = {}  # hit count for each of ``sim.recording.coverage_marks.COVERAGE_MARKS``
     operations: int
     unknown_operations: int
     features: tuple[str, ...] = ()  # the feature workloads that have completed an iteration

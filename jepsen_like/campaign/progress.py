@@ -12,9 +12,9 @@ import click
 import msgspec
 
 from tercet.net.common.command_hints import command
-from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
+from tercet.sim.common.progress_bar import ProgressBar
 from tercet.sim.faults.nemesis import PROXY_FAULT
-from tercet.sim.progress_bar import ProgressBar
+from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
 from .concrete import RUNS_MAX
 from .dedupe import group_by_cause

@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from tercet.sim.common.violation import Violation
+from tercet.sim.recording.timeline import CallEvent, FaultEvent, NoteEvent, TimelineEvent
 from tercet.sim.story.selection import Story, tell_story
 from tercet.sim.story.text import Clock, Labels, format_story
-from tercet.sim.timeline import CallEvent, FaultEvent, NoteEvent, TimelineEvent
-from tercet.sim.violation import Violation
 
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation

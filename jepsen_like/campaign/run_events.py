@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tercet.sim.objects import ObjectId, ObjectKind
-from tercet.sim.timeline import (
+from tercet.sim.common.objects import ObjectId, ObjectKind
+from tercet.sim.recording.timeline import (
     CallEvent,
     ElectionEvent,
     RequestEvent,

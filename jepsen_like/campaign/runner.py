@@ -19,8 +19,8 @@ from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.shrink import ObservedFaults
-from tercet.sim.violation import Checker, Violation
 
 from .concrete import find_concrete
 from .dask_pool import DaskPool
@@ -72,7 +72,7 @@ class Summary(msgspec.Struct, kw_only=True):
     cpu_seconds: float = 0.0
     faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
     features: dict[str, int] = msgspec.field(default_factory=dict)  # runs with a complete iteration
-    #: (runs, total hits) for each coverage mark that was hit (``sim.checkers.coverage_marks``).
+    #: (runs, total hits) for each coverage mark that was hit (``sim.recording.coverage_marks``).
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
 

@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
-from tercet.sim.ddmin import ddmin
+from tercet.sim.common.ddmin import ddmin
 from tercet.sim.faults.catalog import KINDS, Fault, Trait
 from tercet.sim.faults.client_faults import hits_members
 from tercet.sim.shrink import (

@@ -6,7 +6,7 @@ CAMPAIGN/seed-N/plan.json        every input of the run
                 verdict.json     the checker's verdict with the failing core
                 history.cbor     the clients' requests and responses (for ``tercet check``)
                 schedule.json    the faults, one per line
-                timeline.jsonl   the violations, and then all events (``sim.timeline``)
+                timeline.jsonl   the violations, and then all events (``sim.recording.timeline``)
                 logs.jsonl       the members' logs, timed from the start of the run
                 run.trace        every step of every member
                 hypothetical.trace  for a hypothetical failure: the real steps, and then the invented ones
@@ -28,7 +28,7 @@ import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.nemesis import PROXY_FAULT
-from tercet.sim.timeline import TimelineEvent
+from tercet.sim.recording.timeline import TimelineEvent
 from tercet.sim.world.host import LogLine
 
 from ..checkers.verdict import Verdict

@@ -22,7 +22,7 @@ import msgspec
 
 from tercet import core
 from tercet.net.common import portable
-from tercet.sim.violation import Checker, Violation
+from tercet.sim.common.violation import Checker, Violation
 
 from .plan import Plan, RunResult, run_plan
 from .store import run_files

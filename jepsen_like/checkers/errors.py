@@ -13,7 +13,7 @@ from itertools import accumulate
 from typing import Final
 
 from tercet.core import rpc_errors
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from ..history.etcd_model import LEASE_ENDINGS, request_of
 from ..history.format import History, Operation, Response, Txn

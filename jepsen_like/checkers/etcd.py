@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..history.etcd_model import LEASE_ENDINGS
 from ..history.format import History, Operation, Response, Watch

@@ -5,7 +5,7 @@ A hash covers the range from a compaction revision to a revision, so hashes of t
 
 from __future__ import annotations
 
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from ..history.format import History, Operation
 from .verdict import Verdict

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..history.etcd_ranges import in_range
 from ..history.format import Header, History, Operation, Watch, WatchBatch, WatchEvent

@@ -19,8 +19,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from tercet.sim.ddmin import ddmin
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.ddmin import ddmin
+from tercet.sim.common.objects import ObjectId
 
 from ..history.format import Operation
 from .models import Counter, Model

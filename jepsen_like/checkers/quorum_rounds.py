@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final
 
-from tercet.sim.objects import Component, ObjectId
-from tercet.sim.violation import Checker, Violation
+from tercet.sim.common.objects import Component, ObjectId
+from tercet.sim.common.violation import Checker, Violation
 
 from ..history.format import History, Operation
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from ..history.format import History, Operation, Response, Watch
 from .verdict import Verdict

@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..history.format import Operation, Watch
 
@@ -68,12 +68,12 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     the violation, with only the events that do so. ``checked`` is the length of the longest prefix known to
     be valid, out of ``total`` operations. ``time`` is when the violation became visible; 0 means when the
     last operation of the core ended. ``objects``, ``expected`` and ``seen`` are those of
-    ``sim.violation.Violation``. They need not repeat ``watch``, or the keys and leases in ``core``.
+    ``sim.common.violation.Violation``. They need not repeat ``watch``, or the keys and leases in ``core``.
     """
 
     verdict: Status
     checker: str
-    property: str = ""  # the violated property, as in ``sim.violation.Violation``
+    property: str = ""  # the violated property, as in ``sim.common.violation.Violation``
     reason: str = ""
     key: str | None = None  # the partition that failed
     process: int | None = None  # the one that ``reason`` blames; None for the last one in ``core``

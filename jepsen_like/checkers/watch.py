@@ -27,8 +27,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from tercet.sim.ddmin import ddmin
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.ddmin import ddmin
+from tercet.sim.common.objects import ObjectId
 
 from ..history.etcd_model import execute
 from ..history.etcd_ranges import KeyState, Store, format_state, in_range, state_of

@@ -31,8 +31,8 @@ from tercet.net.common.address import read_url
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.real.world import real_world
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.run import Result
-from tercet.sim.violation import Checker, Violation
 
 from ..campaign.constraints import Constraints
 from ..campaign.plan import Clients, Plan, Record, RunResult, check_run, workload_for

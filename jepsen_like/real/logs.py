@@ -7,7 +7,7 @@ from datetime import datetime
 
 import msgspec
 
-from tercet.sim.timeline import ElectionEvent, RestartEvent, TimelineEvent
+from tercet.sim.recording.timeline import ElectionEvent, RestartEvent, TimelineEvent
 from tercet.sim.world.host import LogLine
 
 _STANDARD_FIELDS = ("level", "ts", "msg", "caller", "logger")

@@ -20,11 +20,11 @@ import trio
 
 from tercet.net.common import portable
 from tercet.sim.cluster import member_names
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.faults.catalog import KINDS, Fault, Trait, parse_kinds
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
-from tercet.sim.violation import Checker, Violation
 
 from ..campaign.constraints import Constraints
 from ..campaign.member_flags import entries_retained, flags_of_fields, format_flags, generate_flags

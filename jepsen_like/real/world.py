@@ -19,9 +19,9 @@ from tercet.core.errors import TercetError
 from tercet.net.client.rpc import RpcClient
 from tercet.net.real.world import real_world
 from tercet.net.world import World
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.engine.seeds import stream
-from tercet.sim.timeline import PanicEvent
-from tercet.sim.violation import Checker, Violation
+from tercet.sim.recording.timeline import PanicEvent
 
 from ..campaign.member_flags import flags_of_fields
 from .disk import ProcessDisk

@@ -32,9 +32,9 @@ from tercet.core.errors import Rejected
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine, has_used_time
 from tercet.net.statemachine.declare import Method
+from tercet.sim.common.violation import NothingToCheck, PropertyViolation
+from tercet.sim.recording.timeline import CallEvent
 from tercet.sim.testbed.client_calls import format_call, format_value, report_call
-from tercet.sim.timeline import CallEvent
-from tercet.sim.violation import NothingToCheck, PropertyViolation
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..checkers.choices import choose, explore

@@ -16,9 +16,9 @@ from hypothesis import currently_in_test_context, note
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tercet.sim.common.violation import PropertyViolation
 from tercet.sim.engine.seeds import stream
 from tercet.sim.search.hypothesis_calls import adapt_running_test, draw_integer, is_generated, is_reported
-from tercet.sim.violation import PropertyViolation
 
 from ..campaign.constraints import parse_constraints
 from ..campaign.plan import Plan, RunResult, run_plan, timeline_of

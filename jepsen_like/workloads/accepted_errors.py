@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final
 from tercet.core import rpc_errors as errors
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
+from tercet.sim.common.objects import Component, ObjectId
+from tercet.sim.common.violation import Violation
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.objects import Component, ObjectId
-from tercet.sim.timeline import FaultEvent
-from tercet.sim.violation import Violation
+from tercet.sim.recording.timeline import FaultEvent
 
 if TYPE_CHECKING:
     from tercet.sim.run import Result

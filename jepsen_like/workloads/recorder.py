@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
-from tercet.sim.violation import Discrepancy
+from tercet.sim.common.violation import Discrepancy
 
 from ..history.format import Header, History, Operation, Response, Result, Watch, WatchBatch
 from .pacing import Pacing

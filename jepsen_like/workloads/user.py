@@ -26,7 +26,7 @@ from tercet.net.client.client import Client
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
-from tercet.sim.schedules import require_valid_schedule
+from tercet.sim.faults.schedules import require_valid_schedule
 
 from ..history.format import Header, History, Operation
 from .recorder import Recorder

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from tercet.core.suggest import unknown_name_message
-from tercet.sim.progress_bar import ProgressBar
+from tercet.sim.common.progress_bar import ProgressBar
 
 from .explain import write_failure
 from .grader import MEMORY_MIB, SECONDS, Grade, Rules, grade_all, write_grades

@@ -13,7 +13,7 @@ from tercet.reports.i18n import LANGUAGES
 from tercet.reports.player.export import core_option, export_page
 from tercet.reports.player.page import Play
 from tercet.reports.player.server import PlayerServer, serve
-from tercet.sim.output_files import OutputFile
+from tercet.sim.common.output_files import OutputFile
 
 from .causes import check_causes
 from .lesson import Lesson, course, in_language, load_lesson

@@ -15,7 +15,7 @@ import click
 from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
 from tercet.jepsen_like.file_hints import file_hint
-from tercet.sim.output_files import OutputFile
+from tercet.sim.common.output_files import OutputFile
 
 from ..trace.cbor import load_trace, pack_trace
 from ..trace.svg import render_still

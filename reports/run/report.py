@@ -34,9 +34,9 @@ from tercet.jepsen_like.campaign.trust import trust_options
 from tercet.jepsen_like.history.format import History
 from tercet.net.telemetry.latencies import Latencies
 from tercet.net.telemetry.latency_plot import latency_plot
+from tercet.sim.recording.timeline import PanicEvent, ViolationEvent
 from tercet.sim.story.selection import Story, StoryLine, tell_story
 from tercet.sim.story.text import Labels
-from tercet.sim.timeline import PanicEvent, ViolationEvent
 
 from ..player.page import play_of, render_page
 from .chart import NO_STEP, Bar, Row, Window, draw_chart

@@ -13,13 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.search.failure_report import events_of, format_fault_count, format_source
-from tercet.sim.search.runs import SimulationResult
-from tercet.sim.story.findings import findings_of
-from tercet.sim.story.selection import Story, StoryLine, tell_story
-from tercet.sim.story.subjects import is_about_programs
-from tercet.sim.story.text import Labels, line_text
-from tercet.sim.timeline import (
+from tercet.sim.recording.timeline import (
     CallEvent,
     CrashEvent,
     FaultEvent,
@@ -28,6 +22,12 @@ from tercet.sim.timeline import (
     TestEndEvent,
     TimelineEvent,
 )
+from tercet.sim.search.failure_report import events_of, format_fault_count, format_source
+from tercet.sim.search.runs import SimulationResult
+from tercet.sim.story.findings import findings_of
+from tercet.sim.story.selection import Story, StoryLine, tell_story
+from tercet.sim.story.subjects import is_about_programs
+from tercet.sim.story.text import Labels, line_text
 
 from .chart import Bar, Row, Window, draw_chart, shortened
 from .report import fill_template

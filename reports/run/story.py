@@ -12,7 +12,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from html import escape
 from typing import Final
 
-from tercet.sim.objects import ObjectId, ObjectKind
+from tercet.sim.common.objects import ObjectId, ObjectKind
+from tercet.sim.recording.timeline import (
+    DecisionEvent,
+    Importance,
+    LogEvent,
+    StepEvent,
+    TimelineEvent,
+    ViolationEvent,
+)
 from tercet.sim.story.selection import Story, StoryLine, tell_story
 from tercet.sim.story.text import (
     SECONDS,
@@ -24,7 +32,6 @@ from tercet.sim.story.text import (
     legend_of,
     line_text,
 )
-from tercet.sim.timeline import DecisionEvent, Importance, LogEvent, StepEvent, TimelineEvent, ViolationEvent
 
 from .chart import shortened
 

@@ -15,10 +15,9 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Role
 from tercet.core.trace import Trace
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.story.selection import StoryLine
-from tercet.sim.story.text import Labels, line_text
-from tercet.sim.timeline import (
+from tercet.sim.recording.timeline import (
     CallEvent,
     CrashEvent,
     FaultEvent,
@@ -26,7 +25,8 @@ from tercet.sim.timeline import (
     TimelineEvent,
     ViolationEvent,
 )
-from tercet.sim.violation import Checker, Violation
+from tercet.sim.story.selection import StoryLine
+from tercet.sim.story.text import Labels, line_text
 
 from ..trace.view import NO_NODE, STATE_CHANGE, View
 from .chart import NO_STEP, Bar, Row, shortened

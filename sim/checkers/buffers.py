@@ -16,8 +16,8 @@ from tercet.net.node import backlog
 from tercet.net.storage import committer
 
 from ..cluster import Cluster
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 
 
 class _Buffer(NamedTuple):

@@ -10,7 +10,7 @@ from tercet.core.lease.lessor import Lease
 from tercet.net.member import RunningMember
 from tercet.net.server.services.watcher import Watcher
 
-from ..objects import ObjectId, component_of_module
+from ..common.objects import ObjectId, component_of_module
 from ..world.host import CURRENT_PROCESS
 
 

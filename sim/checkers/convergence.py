@@ -14,8 +14,8 @@ from tercet.net.server.parts import MemberParts
 from tercet.net.telemetry.metrics import Sample
 
 from ..cluster import Cluster
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.probe import SimProbe
 from .restart import RECOVERY_ERRORS, chunk_difference, recovered_copy
 from .state_diff import describe_rows, find_difference

@@ -11,8 +11,8 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Tick
 
 from ..cluster import Cluster
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 
 
 class DefragmentationChecker:

@@ -39,8 +39,8 @@ from tercet.net.node.node import Node
 from tercet.net.node.pending import PendingProposals
 from tercet.net.node.read_index import Done
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 

@@ -25,8 +25,8 @@ from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, Rea
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
 
 from ..cluster import SimMember
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.world import SimWorld
 from .durable_state import DurableMember
 

@@ -28,8 +28,8 @@ from tercet.net.statemachine.requests import Response
 from tercet.net.statemachine.schema import stored_schemas
 from tercet.net.statemachine.sessions import DROPPED, Sessions
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.world import SimWorld
 from .replay import REFERENCE, Replay
 from .state_diff import find_difference

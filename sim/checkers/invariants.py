@@ -42,8 +42,8 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.types import ReadIndex
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Violation
 
 _LEADER = int(Role.LEADER)
 _PROBE_READ = ReadIndex(0)

@@ -16,8 +16,8 @@ from unittest.mock import patch
 from tercet.net.client.rpc.lease import TRUSTED_FRACTION, KeepAlive, LeaseCalls
 from tercet.net.client.rpc.values import LeaseGrant
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 

@@ -18,8 +18,8 @@ from tercet.core.lease.lessor import Lease
 from tercet.core.raft.state import RaftState
 from tercet.net.background.lease_expiry import LeaseExpirer
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 
 _SCAN_SECONDS: Final = 0.05
 _ROUNDING_SECONDS: Final = 1e-6

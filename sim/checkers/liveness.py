@@ -34,8 +34,8 @@ from tercet.core.raft.types import (
     VoteRequest,
 )
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from .raft_progress import is_quorum
 
 _FROM_LEADER: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest, TimeoutNow)

@@ -12,8 +12,8 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role
 
 from ..cluster import Cluster, SimMember
-from ..objects import Component, ObjectId
-from ..violation import Checker, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Violation
 
 
 class MembershipChecker:

@@ -26,7 +26,7 @@ from tercet.core.raft.types import Tick
 from tercet.net.common.work import Wait, WorkReport
 from tercet.net.member import RunningMember
 
-from ..violation import Checker, Discrepancy, Violation
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
 from .components import TaskMethod, is_running, object_id, tasks_of

@@ -23,8 +23,8 @@ from tercet.net.common.work import WorkReport
 from tercet.net.member import RunningMember
 
 from ..cluster import Cluster
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.connection import Endpoint
 from .components import TaskMethod, is_running, object_id, tasks_of
 

@@ -27,9 +27,9 @@ from tercet.core.raft.snapshot import snapshot_meta
 from tercet.core.raft.state import Config, RaftState
 from tercet.core.raft.types import Change, ChangeKind, Effects, Entry, Event, Receive, Role
 
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..engine.seeds import stream
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
 from .invariants import RuleViolation
 from .raft_rules import check_step
 from .raft_steps import RecordedStep, component_of_rule, describe_wrong_step, entries_of_step

@@ -15,8 +15,8 @@ from tercet.core.raft import types as raft
 from tercet.core.raft.state import RaftState
 from tercet.core.trace import Raised
 
-from ..objects import Component, ObjectId
-from ..timeline import Importance, StepEvent
+from ..common.objects import Component, ObjectId
+from ..recording.timeline import Importance, StepEvent
 
 _ROLES: Final = ("follower", "pre-candidate", "candidate", "leader")
 #: Of a longer span of entries, only this many at each end become objects.

@@ -23,8 +23,8 @@ from tercet.net.client.rpc.batcher import CALL
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import rpc_error
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 from .evaluation import EvaluationChecker

@@ -16,8 +16,8 @@ from tercet.core.machine import Machine
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, Entry
 
-from ..objects import ObjectId
-from ..violation import Discrepancy, Violation
+from ..common.objects import ObjectId
+from ..common.violation import Discrepancy, Violation
 from .state_diff import find_difference
 from .state_dump import dump
 

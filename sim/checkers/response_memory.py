@@ -18,8 +18,8 @@ from tercet.net.member import RunningMember
 from tercet.net.server.mux import ClientServer
 from tercet.net.server.services import watcher
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 
 _INTERVAL_SECONDS: Final = 0.1  # between two measurements
 _WATCH: Final = "/etcdserverpb.Watch/Watch"

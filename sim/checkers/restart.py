@@ -29,10 +29,10 @@ from tercet.net.storage.committer import Committer
 from tercet.net.storage.data_format import check_directory
 
 from ..cluster import SimMember
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..engine.seeds import stream
 from ..faults.wal_corruption import DAMAGE
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
 from ..world.disk import Commit, SimDisk
 from ..world.host import Process
 from ..world.inode import Inode

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, ReadIndex, Receive
 
-from ..violation import Violation
+from ..common.violation import Violation
 from ..world.host import Process
 from ..world.world import SimWorld
 from .invariants import Invariants, RuleViolation

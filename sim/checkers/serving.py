@@ -7,8 +7,8 @@ from collections.abc import Callable
 from tercet.core.raft.state import RaftState
 from tercet.net.server.parts import MemberParts
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 
 
 class ServingChecker:

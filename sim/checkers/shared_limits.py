@@ -25,8 +25,8 @@ from tercet.net.server.services.watch import _Stream
 from tercet.net.server.services.watcher import Watcher
 from tercet.net.world import Clock
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.host import CURRENT_PROCESS
 from ..world.world import SimWorld
 from .components import watch_of

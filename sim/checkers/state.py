@@ -27,8 +27,8 @@ from tercet.net.server.services import Services
 from tercet.net.server.services.key_waiters import KeyWaiter
 from tercet.net.server.services.watcher import Watcher
 
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..world.world import SimWorld
 from .components import watch_of
 from .replay import REFERENCE, Replay, Reporter

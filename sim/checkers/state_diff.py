@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from tercet.core.mvcc.record import Record
 from tercet.core.wire.proto import kv_pb2
 
-from ..objects import Component, ObjectId, key_text
-from ..violation import Discrepancy
+from ..common.objects import Component, ObjectId, key_text
+from ..common.violation import Discrepancy
 
 #: The keys that lead to a part of a result of ``state_dump.dump``. That of an attribute begins with ".".
 _Path: TypeAlias = tuple[Any, ...]

@@ -26,8 +26,8 @@ from tercet.net.server.services import Services
 from tercet.net.world import World
 
 from ..cluster import Cluster, SimMember, StepListener
+from ..common.violation import Violation
 from ..faults.divergence import FalseAlarmChecker
-from ..violation import Violation
 from ..world.host import Process
 from .driver_rules import DriverChecker
 from .durability import DurabilityChecker, MessageTap

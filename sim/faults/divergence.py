@@ -22,9 +22,9 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.node import Node
 
 from ..cluster import Cluster
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Violation
 from ..engine.seeds import stream
-from ..objects import Component, ObjectId
-from ..violation import Checker, Violation
 
 _DRILL_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.25

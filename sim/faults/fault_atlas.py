@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from tercet.core.errors import Corruption
 
 from ..cluster import Cluster
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Discrepancy, Violation
 from ..engine.seeds import stream
-from ..objects import Component, ObjectId
-from ..violation import Checker, Discrepancy, Violation
 from ..world.world import SimWorld
 from .hosts import Hosts
 from .wal_corruption import CORRUPTIONS

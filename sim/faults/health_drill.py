@@ -30,9 +30,9 @@ from tercet.net.common.cluster_health import Health, State
 from tercet.net.world import World
 
 from ..cluster import Cluster
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Violation
 from ..engine.seeds import stream
-from ..objects import Component, ObjectId
-from ..violation import Checker, Violation
 from .catalog import Fault
 from .nemesis import Nemesis
 

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 
 from tercet.core.errors import Corruption
 
-from ..timeline import FaultEvent, Timeline
+from ..recording.timeline import FaultEvent, Timeline
 from ..world.host import DISK_FAILURES, Process
 from ..world.overrides import Overrides
 from .catalog import KINDS, LEADER, Fault, Schedule, Trait, failpoint_of

@@ -36,9 +36,9 @@ from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 
 from ..cluster import Cluster
+from ..common.objects import Component, ObjectId
+from ..common.violation import Checker, Violation
 from ..engine.seeds import stream
-from ..objects import Component, ObjectId
-from ..violation import Checker, Violation
 from .kind import Fault
 from .nemesis import Nemesis
 from .operator import LOGIN, call_unary, with_login

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from ..cluster import Cluster
-from ..timeline import FaultEvent, Timeline
+from ..recording.timeline import FaultEvent, Timeline
 from ..world.host import CURRENT_PROCESS, Process
 from ..world.link import MessageFault
 from ..world.world import SimWorld

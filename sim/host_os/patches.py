@@ -23,9 +23,9 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from ..common.extensions import load_extension
 from ..engine.escape_guard import harness, is_guarded_thread
 from ..engine.origins import part_of_importlib
-from ..extensions import load_extension
 from . import trio_api
 from .fs import file_objects
 from .io import descriptors

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from ..output_files import OutputFile
+from ..common.output_files import OutputFile
 
 _COMMON = "Common options"
 _RANDOM = "Random schedules (the default)"

@@ -6,7 +6,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Final
 
-from ..extensions import load_extension
+from ..common.extensions import load_extension
 from . import grpc, http
 from .exchange import Exchange, Protocol
 

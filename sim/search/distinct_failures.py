@@ -14,8 +14,8 @@ import msgspec
 from tercet.net.common.exception_groups import only_leaf
 
 from ..engine.origins import ORIGINS, TESTED
+from ..recording.timeline import SourceLine
 from ..testbed.own_code import is_own
-from ..timeline import SourceLine
 from .runs import SimulationResult
 
 _FAILURES_MAX: Final = 10  # shrinking each can take a minute

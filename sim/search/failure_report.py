@@ -13,13 +13,9 @@ from textwrap import wrap
 
 from tercet.net.common.exception_groups import only_leaf
 
-from ..objects import ObjectId
+from ..common.objects import ObjectId
 from ..protocols.exchange import abbreviate
-from ..story.findings import findings_of
-from ..story.selection import Story, tell_story
-from ..story.text import Labels, format_story
-from ..testbed.program_objects import values_in
-from ..timeline import (
+from ..recording.timeline import (
     CallEvent,
     CommandEvent,
     ExitEvent,
@@ -32,6 +28,10 @@ from ..timeline import (
     TimelineEvent,
     shorten,
 )
+from ..story.findings import findings_of
+from ..story.selection import Story, tell_story
+from ..story.text import Labels, format_story
+from ..testbed.program_objects import values_in
 from .distinct_failures import DistinctFailure, raising_line
 from .plan import TestPlan
 from .runs import SimulationResult

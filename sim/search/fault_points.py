@@ -21,9 +21,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault
+from ..recording.timeline import CrashEvent
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, SentRequest
-from ..timeline import CrashEvent
 from .plan import TestPlan
 from .runs import SimulationResult
 from .stages import is_power_cut

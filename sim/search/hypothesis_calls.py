@@ -21,7 +21,7 @@ from hypothesis.internal.conjecture.data import ConjectureData
 from hypothesis.internal.conjecture.engine import ConjectureRunner
 from hypothesis.reporting import with_reporter
 
-from ..violation import NothingToCheck
+from ..common.violation import NothingToCheck
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """The plan of a simulated test (its seed and faults), and a compact text form for the command line.
 
 ``7`` is a seed without faults. ``7,pause@120+400:c1,kill@0+400:a~send3:a`` adds faults in the text form of
-``sim.schedules``. ``7,pct`` schedules tasks by priority (probabilistic concurrency testing, PCT).
+``sim.faults.schedules``. ``7,pct`` schedules tasks by priority (probabilistic concurrency testing, PCT).
 
 ``preempt:a/2=50~jobs.py:31:acquire*3`` delays the second thread of a for 50 µs, when it acquires a lock in
 that line for the third time. ``stall-thread:`` and ``stall-process:`` have the same form.
@@ -26,8 +26,8 @@ import msgspec
 from tercet.core.suggest import unknown_name_message
 
 from ..faults.catalog import Fault, Schedule, kinds_aimed_as
+from ..faults.schedules import format_fault, read_fault
 from ..host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
-from ..schedules import format_fault, read_fault
 
 #: What a power cut may lose: as much as on ext4 or XFS, or everything that POSIX allows.
 FileSystem: TypeAlias = Literal["common", "posix"]

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from ..faults.catalog import KINDS
+from ..recording.timeline import SourceLine
 from ..testbed.sent_requests import Effect, RequestKey
-from ..timeline import SourceLine
 from .fault_points import Attempt, FaultPoint
 from .request_faults import REQUEST_FAULTS, group_equal_requests
 

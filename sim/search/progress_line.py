@@ -1,7 +1,7 @@
 """Show the progress of a search: as one redrawn line on a terminal, or as plain lines at growing intervals.
 
 No thread draws it, because a thread would make a fixture's ``fork`` unsafe. The test's own thread does, while
-it waits for the thread of a run or for the fork server. For that reason, ``sim.progress_bar`` does not fit.
+it waits for the thread of a run or for the fork server. Thus ``sim.common.progress_bar`` does not fit.
 """
 
 from __future__ import annotations

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from tercet.net.common.task_events import Reason
 
 from ..faults.catalog import KINDS, Fault
+from ..recording.timeline import ElectionEvent, SpreadEvent
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
-from ..timeline import ElectionEvent, SpreadEvent
 from .fault_lengths import FaultLengths
 from .fault_points import Attempt, FaultPoint, Priority
 from .runs import SimulationResult

@@ -21,10 +21,10 @@ from tercet.net.statemachine.base import StateMachine
 from ..faults.catalog import Fault
 from ..host_os.isolation.watchdog import ProgramHung, RunStopped
 from ..host_os.preemption import Preemption, Preemptor
+from ..recording.timeline import FaultEvent, NoteEvent, SpreadEvent, TimelineEvent
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import SentRequests
 from ..testbed.world import SimulatedWorld, WorldControl
-from ..timeline import FaultEvent, NoteEvent, SpreadEvent, TimelineEvent
 from .hypothesis_calls import is_rejection, observe_hypothesis_calls
 from .plan import TestPlan
 

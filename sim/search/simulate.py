@@ -33,12 +33,12 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import machine_classes
 
+from ..common.extensions import load_extension
 from ..engine.origins import is_internal
-from ..extensions import load_extension
 from ..faults.catalog import LEADER, Environment, parse_kinds
+from ..faults.schedules import require_valid_schedule
 from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
-from ..schedules import require_valid_schedule
 from ..story.selection import tell_story
 from ..testbed.world import PROGRAM_KINDS
 from .budget import Shard, TimeIsUp

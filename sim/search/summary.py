@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ..faults.catalog import KINDS
-from ..timeline import FaultEvent
+from ..recording.timeline import FaultEvent
 from .plan import format_plan_fault
 from .point_coverage import PointCoverage
 from .runs import SimulationResult

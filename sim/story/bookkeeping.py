@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from ..objects import ObjectId, ObjectKind
+from ..common.objects import ObjectId, ObjectKind
 from ..protocols.grpc import SPREAD_PREFIX
-from ..timeline import CallEvent, EntryEvent, RequestEvent, SpreadEvent, TimelineEvent
+from ..recording.timeline import CallEvent, EntryEvent, RequestEvent, SpreadEvent, TimelineEvent
 
 _NAMED_KINDS: Final = (ObjectKind.KEY, ObjectKind.WATCH, ObjectKind.MACHINE)
 _STORED_KINDS: Final = (*_NAMED_KINDS, ObjectKind.LEASE)

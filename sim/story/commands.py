@@ -24,9 +24,9 @@ from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer, short_k
 from tercet.net.statemachine.preview import complete_json, preview
 from tercet.net.statemachine.transaction import Outcome, Transaction
 
-from ..objects import ObjectId, is_user_data
+from ..common.objects import ObjectId, is_user_data
 from ..protocols.exchange import abbreviate
-from ..timeline import CommandEvent
+from ..recording.timeline import CommandEvent
 from .messages import describe_arguments, describe_json, join_first
 from .wrapping import running_host, wrapped
 

@@ -20,7 +20,7 @@ from tercet.core.v2.values import Expiry, Write
 from tercet.core.wire.proto import internal_pb2, rpc_pb2
 from tercet.core.wire.services import METHODS
 
-from ..objects import Component, ObjectId, is_user_data
+from ..common.objects import Component, ObjectId, is_user_data
 from .commands import describe_stored
 from .messages import MessageReader, describe_key, describe_value, join_first
 

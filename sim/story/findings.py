@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
-from ..objects import ObjectId
-from ..timeline import (
+from ..common.objects import ObjectId
+from ..recording.timeline import (
     CallEvent,
     CrashEvent,
     ExitEvent,

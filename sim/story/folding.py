@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Hashable, Sequence
 from typing import Final, TypeAlias
 
-from ..timeline import (
+from ..recording.timeline import (
     CallEvent,
     CommandEvent,
     DecisionEvent,

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from ..objects import ObjectId
+from ..common.objects import ObjectId
 from ..protocols.exchange import abbreviate
 
 _KEY_CHARS: Final = 60

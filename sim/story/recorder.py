@@ -25,9 +25,9 @@ from tercet.net.server.diagnostics import recorder as diagnostics
 
 from ..checkers.raft_steps import RecordedStep, describe_step
 from ..cluster import Cluster, port_of
-from ..objects import Component, ObjectId, component_of_module
-from ..timeline import EntryEvent, EntryStage, FaultEvent, Importance, LogEvent, TimelineEvent
-from ..traffic import Author, Moment, Traffic
+from ..common.objects import Component, ObjectId, component_of_module
+from ..recording.timeline import EntryEvent, EntryStage, FaultEvent, Importance, LogEvent, TimelineEvent
+from ..recording.traffic import Author, Moment, Traffic
 from ..world.connection import Endpoint
 from ..world.probe import SimProbe
 from .commands import Commands

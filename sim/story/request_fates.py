@@ -12,8 +12,8 @@ from typing import Final
 from ..protocols import Exchange, Protocol
 from ..protocols.decoders import decode
 from ..protocols.exchange import abbreviate
-from ..timeline import FaultEvent, PreemptionEvent, RequestEvent
-from ..traffic import Author, Moment, RecordedConnection, RecordedEnd, Traffic
+from ..recording.timeline import FaultEvent, PreemptionEvent, RequestEvent
+from ..recording.traffic import Author, Moment, RecordedConnection, RecordedEnd, Traffic
 from ..world.connection import Ending
 
 LATE_SECONDS: Final = 0.1  # a longer delay of a request or a response is mentioned

@@ -19,11 +19,11 @@ from tercet.core.wire.services import METHODS, Method
 from tercet.net.server.gateway.gateway import PREFIXES, ROUTES
 from tercet.net.server.gateway.json_codec import documents, from_json
 
-from ..objects import Component, ObjectId, ObjectKind, key_text
+from ..common.objects import Component, ObjectId, ObjectKind, key_text
 from ..protocols import Exchange, Protocol, grpc, http
 from ..protocols.exchange import abbreviate, describe_bytes
-from ..timeline import SLOW_REQUEST_SECONDS, FaultEvent, LockState, LockUse, RequestEvent
-from ..traffic import RecordedConnection, Traffic
+from ..recording.timeline import SLOW_REQUEST_SECONDS, FaultEvent, LockState, LockUse, RequestEvent
+from ..recording.traffic import RecordedConnection, Traffic
 from .bookkeeping import has_only_internal_keys
 from .messages import MessageReader
 from .request_fates import Request, add_hit_requests, event_of, first_ending, trace_exchange

@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from ..objects import ObjectId, ObjectKind
-from ..timeline import (
+from ..common.objects import ObjectId, ObjectKind
+from ..recording.timeline import (
     CallEvent,
     CommandEvent,
     CrashEvent,

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final, NamedTuple
 
+from ..common.objects import Component, ObjectId, ObjectKind
 from ..faults.nemesis import PROXY_FAULT
-from ..objects import Component, ObjectId, ObjectKind
-from ..timeline import (
+from ..recording.timeline import (
     CallEvent,
     CommandEvent,
     DecisionEvent,

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from ..objects import ObjectId, ObjectKind
+from ..common.objects import ObjectId, ObjectKind
 from ..protocols.exchange import abbreviate
-from ..timeline import (
+from ..recording.timeline import (
     CallEvent,
     CommandEvent,
     ExitEvent,

@@ -26,18 +26,17 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
+from ..common.objects import ObjectId
 from ..engine.escape_guard import is_importing
 from ..engine.origins import ORIGINS, TESTED, tested_frame
 from ..host_os.fs.paths import NodeDescription
 from ..host_os.host_thread import HostThread
 from ..host_os.kernel import Kernel
 from ..host_os.process.thread_locks import current_locks
-from ..objects import ObjectId
 from ..protocols.exchange import Exchange, Protocol, abbreviate
 from ..protocols.patterns import without_ids
 from ..protocols.sql import OUTCOME_CHARS, ROWS_MAX, describe_rows, describe_sqlite_statement
-from ..story.request_fates import Request
-from ..timeline import (
+from ..recording.timeline import (
     FaultEvent,
     LockState,
     LockUse,
@@ -47,7 +46,8 @@ from ..timeline import (
     Timeline,
     TimelineEvent,
 )
-from ..traffic import Author, Moment, RecordedConnection, RecordedEnding, Traffic
+from ..recording.traffic import Author, Moment, RecordedConnection, RecordedEnding, Traffic
+from ..story.request_fates import Request
 from ..world.connection import Ending
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..world.network import ConnectionAttempt

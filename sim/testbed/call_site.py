@@ -7,7 +7,7 @@ from types import FrameType
 from typing import Final
 
 from ..engine.origins import LAUNCHER_FUNCTIONS, is_library
-from ..timeline import SourceLine
+from ..recording.timeline import SourceLine
 from .own_code import is_own, own_frame, source_line
 
 _CALLERS_MAX: Final = 4

@@ -25,9 +25,9 @@ from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.common.task_events import SPREAD_TASK
 from tercet.net.statemachine.declare import Method
 
-from ..objects import ObjectId, key_text
+from ..common.objects import ObjectId, key_text
+from ..recording.timeline import CallEvent, LockState, LockUse, SourceLine, current_timeline
 from ..story.wrapping import wrapped
-from ..timeline import CallEvent, LockState, LockUse, SourceLine, current_timeline
 from ..world.host import CURRENT_PROCESS, ProcessDied
 from .own_code import own_frame, source_line
 

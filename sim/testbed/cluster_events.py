@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ..objects import ObjectKind
+from ..common.objects import ObjectKind
+from ..recording.timeline import CallEvent, CommandEvent, FaultEvent, RequestEvent, TimelineEvent
 from ..story.recorder import ClusterRecorder
-from ..timeline import CallEvent, CommandEvent, FaultEvent, RequestEvent, TimelineEvent
 from .call_log import CallLog
 from .program_objects import values_in
 

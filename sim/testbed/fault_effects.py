@@ -7,7 +7,7 @@ from typing import Final
 
 from ..cluster import Cluster
 from ..faults.catalog import KINDS, Fault, Trait
-from ..timeline import ElectionEvent
+from ..recording.timeline import ElectionEvent
 from .nemesis import TestbedNemesis
 
 NEEDS_STANDALONE: Final = (

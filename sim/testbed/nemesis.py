@@ -20,7 +20,7 @@ from ..faults.sim_nemesis import SimNemesis
 from ..host_os.fs.host_disk import HostDisk
 from ..host_os.kernel import Kernel, current_process
 from ..protocols.grpc import describe_call
-from ..timeline import NoteEvent, SourceLine, Timeline
+from ..recording.timeline import NoteEvent, SourceLine, Timeline
 from ..world.host import CURRENT_PROCESS, Process
 from .call_site import call_site, call_stack, describe_call_site
 from .own_code import responsible_line

@@ -21,7 +21,7 @@ from urllib.parse import unquote
 from ..engine.escape_guard import harness
 from ..engine.origins import INSTALL_DIRECTORIES, ORIGINS, TESTED, TRIO_LOOP_MODULE
 from ..host_os.kernel import Kernel
-from ..timeline import SourceLine
+from ..recording.timeline import SourceLine
 
 #: These run a finalizer or a signal handler. The code that they interrupt has not requested its calls.
 _INTERRUPTIONS: Final = (".__del__", "finalize.__call__", "_OwnedCallback.__call__", ".run_signal_handlers")

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from ..protocols import Protocol
+from ..recording.traffic import RecordedConnection
 from ..story.request_fates import Request, Transaction, describe_ending
-from ..traffic import RecordedConnection
 from ..world.connection import Ending
 
 _WAIT_SECONDS: Final = 1.0  # a younger request is merely in flight

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from ..objects import ObjectId
+from ..common.objects import ObjectId
 from ..protocols import Protocol
 from ..protocols.exchange import shorten_uuids
+from ..recording.timeline import LockState, LockUse
 from ..story.request_fates import Request
-from ..timeline import LockState, LockUse
 
 _VALUES_MAX: Final = 6  # of one request
 #: A name before a parenthesis is a function, except after INTO.

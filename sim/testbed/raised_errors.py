@@ -15,7 +15,7 @@ from tercet.net.common.exception_groups import only_leaf
 
 from ..engine.origins import ORIGINS, TESTED
 from ..protocols.exchange import abbreviate
-from ..timeline import RaisedError, SourceLine
+from ..recording.timeline import RaisedError, SourceLine
 from .client_calls import ADDRESS
 from .own_code import is_own
 

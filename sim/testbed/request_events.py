@@ -13,8 +13,10 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from ..objects import ObjectId
+from ..common.objects import ObjectId
 from ..protocols import Protocol
+from ..recording.timeline import FaultEvent, LockState, RequestEvent
+from ..recording.traffic import Moment, RecordedConnection, Traffic
 from ..story.request_fates import (
     LATE_SECONDS,
     SAME_TIME_SECONDS,
@@ -25,8 +27,6 @@ from ..story.request_fates import (
     event_of,
     trace_requests,
 )
-from ..timeline import FaultEvent, LockState, RequestEvent
-from ..traffic import Moment, RecordedConnection, Traffic
 from .pending_waits import explain_waits
 from .program_objects import is_incidental, lock_use_of, objects_of
 

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 from ..protocols import Exchange, Protocol
 from ..protocols.exchange import abbreviate
 from ..protocols.grpc import describe_call
+from ..recording.traffic import RecordedConnection, Traffic
 from ..story.request_fates import Request, Transaction, trace_requests
-from ..traffic import RecordedConnection, Traffic
 from .local_calls import LocalCall
 from .nemesis import HostIo, Sender
 

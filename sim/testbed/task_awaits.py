@@ -12,8 +12,8 @@ import trio
 
 from tercet.net.common.task_events import SPREAD_TASK
 
+from ..recording.timeline import SourceLine
 from ..story.wrapping import wrapped
-from ..timeline import SourceLine
 from .own_code import is_own, source_line
 
 

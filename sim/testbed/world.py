@@ -33,12 +33,15 @@ from tercet.net.statemachine.schema import stored_schemas
 from tercet.net.statemachine.transaction import Transaction
 
 from ..cluster import SimMember, port_of
+from ..common.extensions import load_extension
+from ..common.objects import ObjectId
+from ..common.violation import PropertyViolation
 from ..engine.engine import SECOND, seconds_to_ns
 from ..engine.escape_guard import Escape, escapes_first, harness, is_guarded_thread
 from ..engine.origins import is_user_code
 from ..engine.seeds import stream
-from ..extensions import load_extension
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
+from ..faults.schedules import require_valid_schedule, target_problem
 from ..host_os import patches
 from ..host_os.fs.file_system import FileSystem, SavedFiles
 from ..host_os.fs.host_disk import HostDisk
@@ -48,11 +51,7 @@ from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import ignored_errors, signals
 from ..host_os.scheduler_hook import HostScheduler, Priorities
 from ..host_os.start_time import WALL_START_NS
-from ..objects import ObjectId
-from ..schedules import require_valid_schedule, target_problem
-from ..simulation import Simulation
-from ..story.wrapping import wrapped
-from ..timeline import (
+from ..recording.timeline import (
     ErrorEvent,
     ExitEvent,
     LostWriteEvent,
@@ -61,8 +60,9 @@ from ..timeline import (
     SpreadEvent,
     TimelineEvent,
 )
-from ..traffic import Moment, Traffic
-from ..violation import PropertyViolation
+from ..recording.traffic import Moment, Traffic
+from ..simulation import Simulation
+from ..story.wrapping import wrapped
 from ..world.connection import Endpoint
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 from ..world.journal import MODELS, Model

@@ -70,9 +70,10 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.declare import command, convert, field, query
     from tercet.net.statemachine.errors import IdempotencyKeyReused, StateMachineError
     from tercet.net.statemachine.table import Table, TableItems, TableKeys, TableValues
+    from tercet.sim.common.extensions import ServerError
+    from tercet.sim.common.violation import PropertyViolation
     from tercet.sim.engine.engine import Livelock, SimulationStuck
     from tercet.sim.engine.escape_guard import Escape
-    from tercet.sim.extensions import ServerError
     from tercet.sim.faults.kind import Fault
     from tercet.sim.host_os.isolation.watchdog import ProgramHung
     from tercet.sim.host_os.process.thread_locks import Deadlock
@@ -82,7 +83,6 @@ if TYPE_CHECKING:
     from tercet.sim.testbed.fault_handle import FaultHandle
     from tercet.sim.testbed.host import CommandProgram, Program, ProgramExited, SimulatedHost
     from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
-    from tercet.sim.violation import PropertyViolation
     from tercet.sim.world.user_code import RunawayCall
 
 __all__ = [
@@ -243,7 +243,7 @@ _EXPORTS = {
     "net.statemachine.table": ("Table", "TableItems", "TableKeys", "TableValues"),
     "sim.engine.engine": ("Livelock", "SimulationStuck"),
     "sim.engine.escape_guard": ("Escape",),
-    "sim.extensions": ("ServerError",),
+    "sim.common.extensions": ("ServerError",),
     "sim.faults.kind": ("Fault",),
     "sim.host_os.isolation.watchdog": ("ProgramHung",),
     "sim.host_os.process.thread_locks": ("Deadlock",),
@@ -253,7 +253,7 @@ _EXPORTS = {
     "sim.testbed.fault_handle": ("FaultHandle",),
     "sim.testbed.host": ("CommandProgram", "Program", "ProgramExited", "SimulatedHost"),
     "sim.testbed.world": ("SimTimeout", "SimulatedWorld"),
-    "sim.violation": ("PropertyViolation",),
+    "sim.common.violation": ("PropertyViolation",),
     "sim.world.user_code": ("RunawayCall",),
 }
 _MODULES = {name: module for module, names in _EXPORTS.items() for name in names}

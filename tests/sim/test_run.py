@@ -20,8 +20,8 @@ from tercet.jepsen_like.campaign.choices import block_start
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.node.loop import RaftLoop
-from tercet.sim.commands import parse_seeds
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.options import parse_seeds
 from tercet.sim.run import Setup, run_simulation
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld

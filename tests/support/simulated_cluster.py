@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, TypeAlias
 
 from tercet.sim.cluster import Cluster
+from tercet.sim.common.violation import PropertyViolation
 from tercet.sim.simulation import Simulation
-from tercet.sim.violation import PropertyViolation
 from tercet.sim.world.world import SimWorld
 
 __all__ = ["Expected", "in_cluster", "run_checked"]

@@ -168,7 +168,7 @@ def _run_seeds(seed_range: str, cpu_seconds: float | None) -> bool:
     """Run the default campaign's plans in this process, and return whether one has failed."""
     # The measurement must begin first, because workloads define their state machines when they are imported.
     from tercet.jepsen_like.campaign.plan import run_plan
-    from tercet.sim.commands import parse_seeds
+    from tercet.sim.faults.options import parse_seeds
 
     from .default_campaign import default_plans, run_within
 

@@ -16,8 +16,8 @@ from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.net.client.rpc import Compacted, RpcClient
+from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import Component, ObjectId
 
 from ..workload import feature_workload
 from .base import Anomaly, FeatureClient

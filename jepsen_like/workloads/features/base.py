@@ -33,9 +33,9 @@ from tercet.jepsen_like.history.format import Operation, Value
 from tercet.net.client.client import Client
 from tercet.net.common.request_memory import HOLD_SECONDS
 from tercet.sim.cluster import Cluster
+from tercet.sim.common.objects import Component, ObjectId, ObjectKind
+from tercet.sim.common.violation import Discrepancy
 from tercet.sim.faults.operator import LOGIN, with_login
-from tercet.sim.objects import Component, ObjectId, ObjectKind
-from tercet.sim.violation import Discrepancy
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..accepted_errors import ErrorCause, cause_of, is_inconclusive
@@ -81,7 +81,7 @@ class Anomaly(Exception):
         calls: The invocation times of the calls that show it (``FeatureClient.last_call``). May be empty.
         discrepancy: Its text, its objects, and what was expected and seen.
         seen_at: When the check failed, on the history's clock. None outside of the workload's tasks.
-        violates: The name of the property (``sim.violation.Violation``); "" for ``Workload.checks``.
+        violates: The name of the property (``sim.common.violation.Violation``); "" for ``Workload.checks``.
     """
 
     def __init__(

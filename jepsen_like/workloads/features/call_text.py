@@ -16,7 +16,7 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcRejected
 from tercet.net.client.client import Client
 from tercet.net.client.rpc import RpcClient
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.testbed.client_calls import format_call, format_value
 
 _ITEMS_MAX: Final = 4

@@ -19,8 +19,8 @@ from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.client.observe import is_transient
 from tercet.net.client.rpc import Compacted, KeepaliveParams, RpcClient
+from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import Component, ObjectId
 
 from ..clients.faulty_proxy import FaultyProxy, open_proxy
 from .base import Anomaly, FeatureClient, Indeterminate, OpenClient

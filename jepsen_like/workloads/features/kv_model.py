@@ -9,7 +9,7 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.net.client.rpc import Compacted, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult, KeyValue
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from .base import Indeterminate
 from .mismatch import ModelEvent, model_event_of

@@ -25,8 +25,8 @@ from tercet.net.client.rpc import Compacted, Delete, Get, Put, RpcClient, WatchC
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.values import GetResult, KeyValue, read_get
+from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import Component, ObjectId
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate, retry_if_unknown

@@ -14,7 +14,7 @@ import msgspec
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from .base import FeatureClient
 

@@ -18,7 +18,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import Compare, Delete, Event, Get, Put
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import PutResult
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate

@@ -18,8 +18,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.values import Member
+from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import Component, ObjectId
 
 from ..clients.gateway import via_gateway
 from ..workload import feature_workload

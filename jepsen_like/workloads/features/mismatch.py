@@ -10,8 +10,8 @@ import msgspec
 
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc.values import Event, KeyValue
-from tercet.sim.objects import ObjectId, key_text
-from tercet.sim.violation import Discrepancy
+from tercet.sim.common.objects import ObjectId, key_text
+from tercet.sim.common.violation import Discrepancy
 
 _CHARACTERS_MAX: Final = 80  # of a value; a longer one is described by the part that differs
 #: The keys of feature workloads begin with one of these (``FeatureClient.name``), unlike their values.

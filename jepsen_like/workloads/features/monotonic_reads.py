@@ -13,8 +13,8 @@ from typing import Final
 
 from tercet.core.rpc_errors import RpcError
 from tercet.net.client.rpc import RpcClient
+from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import Component, ObjectId
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate

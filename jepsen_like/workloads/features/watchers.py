@@ -18,7 +18,7 @@ from tercet.net.client.rpc import Compacted, Compare, Delete, Event, Get, Put, W
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult, Operation
 from tercet.net.client.rpc.watch import Watch
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate, retry_if_unknown

@@ -24,7 +24,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple
 
-from tercet.sim.extensions import ServerError
+from tercet.sim.common.extensions import ServerError
 
 from ...engine.engine import SECOND
 from ...host_os.isolation.watchdog import ProgramHung

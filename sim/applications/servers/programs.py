@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tercet.core.suggest import unknown_name_message
-from tercet.sim.extensions import ServerError
+from tercet.sim.common.extensions import ServerError
 
 _POSTGRESQL_SETTINGS: Final = """
 listen_addresses = ''

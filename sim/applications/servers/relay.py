@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from tercet.sim.extensions import ServerError
+from tercet.sim.common.extensions import ServerError
 
 from ...engine.escape_guard import harness
 from ...engine.seeds import stream

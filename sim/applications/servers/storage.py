@@ -13,7 +13,7 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from tercet.sim.extensions import ServerError
+from tercet.sim.common.extensions import ServerError
 
 from .programs import ServerKind, find_compiler
 

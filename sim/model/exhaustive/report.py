@@ -12,7 +12,7 @@ import msgspec
 
 from tercet.core.raft import ChangeKind
 
-from ...progress_bar import ProgressBar
+from ...common.progress_bar import ProgressBar
 from . import search
 from .counterexample import Replayed, moves_of, replay_moves
 from .scope import BUDGETS, Move, Scope, describe_move

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 
-from ...process_pool import parallel_map
+from ...common.process_pool import parallel_map
 from .search import Exploration, explore
 
 _SEEDS_PER_BLOCK = 100

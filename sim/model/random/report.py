@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from ...progress_bar import ProgressBar
+from ...common.progress_bar import ProgressBar
 from .parallel import explore_in_processes
 from .schedule import Schedule, describe
 from .search import Exploration, SearchResult, replay

@@ -16,7 +16,7 @@ from itertools import combinations
 
 from msgspec.structs import replace
 
-from ...ddmin import ddmin
+from ...common.ddmin import ddmin
 from .schedule import (
     MESSAGE_FAULTS,
     Action,

@@ -12,7 +12,7 @@ from tercet.core.auth.values import READ, Identity
 from tercet.net.server.auth.jwt import JwtTokens
 from tercet.net.server.auth.tokens import SimpleProvider
 
-from ...objects import Component, ObjectId
+from ...common.objects import Component, ObjectId
 from .describers import Area, DecisionLog, Description, listed, notable_if, relative_time
 
 _AUTH: Final = Area(Component.AUTH)

@@ -17,8 +17,8 @@ from tercet.net.client.rpc.watch import Watch
 from tercet.net.client.state_machines import Subscription
 from tercet.net.client.transaction import Transaction
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from .describers import Area, DecisionLog, Description, listed, notable_if, relative_time
 
 _CLIENT: Final = Area(Component.CLIENT)

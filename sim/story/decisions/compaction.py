@@ -10,8 +10,8 @@ from tercet.core.mvcc.store import Store
 from tercet.net.background.compactor import Compactor, _Samples
 from tercet.net.server.services.watch_retention import WatchRetention
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from ..messages import describe_key
 from .describers import Area, DecisionLog, Description, listed, notable_if
 from .watches import watch_of

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from tercet.net.node.node import Node
 
 from ...cluster import Cluster
-from ...objects import Component, ObjectId
-from ...timeline import DecisionEvent, Importance, TimelineEvent
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import DecisionEvent, Importance, TimelineEvent
 from ...world.host import Process
 from ..messages import MessageReader, join_first
 

@@ -10,8 +10,8 @@ from tercet.core.lease.deadlines import Deadlines
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from .describers import Area, DecisionLog, Description, listed, notable_if, relative_time
 
 _LEASES: Final = Area(Component.LEASES)

@@ -8,8 +8,8 @@ from typing import Final
 from tercet.net.background.corruption_check import CorruptionCheck, _Comparison
 from tercet.net.server.health_monitor import HealthMonitor
 
-from ...objects import Component
-from ...timeline import Importance
+from ...common.objects import Component
+from ...recording.timeline import Importance
 from .describers import Area, DecisionLog, Description, listed, notable_if
 
 _ALARMS: Final = Area(Component.ALARMS)

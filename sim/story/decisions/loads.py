@@ -14,8 +14,8 @@ from tercet.core.raft.types import HardState
 from tercet.net.node.node import Node
 from tercet.net.storage.committer import Committer
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from ..messages import describe_key, describe_value
 from .describers import Area, DecisionLog, Description, listed
 

@@ -12,8 +12,8 @@ from tercet.net.node.peer_calls import PeerCalls
 from tercet.net.server.machines.router import decode_outcomes, decode_requests
 from tercet.net.statemachine.requests import Calls
 
-from ...objects import Component, ObjectId
-from ...timeline import RequestEvent
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import RequestEvent
 from .describers import Area, DecisionLog, Description, Outcome, listed
 
 _PEERS: Final = Area(Component.PEERS)

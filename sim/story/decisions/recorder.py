@@ -11,7 +11,7 @@ from typing import Any, Final
 from tercet.core.rpc_errors import RpcError
 
 from ...cluster import Cluster
-from ...timeline import ErrorEvent, TimelineEvent
+from ...recording.timeline import ErrorEvent, TimelineEvent
 from ...world.host import CURRENT_PROCESS
 from ..messages import MessageReader
 from ..wrapping import running_host, wrapped

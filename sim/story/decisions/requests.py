@@ -17,8 +17,8 @@ from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from ..entries import read_entry
 from .describers import Area, DecisionLog, Description, listed, notable_if
 from .peer_calls import objects_of_calls

@@ -11,8 +11,8 @@ from tercet.net.storage.committer import Committer
 from tercet.net.storage.quota import Quota
 from tercet.net.storage.wal import Storage
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from .describers import Area, DecisionLog, Description, notable_if
 
 _STORAGE: Final = Area(Component.STORAGE)

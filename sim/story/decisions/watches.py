@@ -11,8 +11,8 @@ from tercet.net.server.services.watch import _Stream
 from tercet.net.server.services.watch_hub import WatchHub
 from tercet.net.server.services.watcher import Watcher
 
-from ...objects import Component, ObjectId
-from ...timeline import Importance
+from ...common.objects import Component, ObjectId
+from ...recording.timeline import Importance
 from .describers import Area, DecisionLog, Description, listed, notable_if
 
 _WATCHES: Final = Area(Component.WATCHES)

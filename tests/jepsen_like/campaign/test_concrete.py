@@ -15,7 +15,7 @@ from tercet.jepsen_like.campaign.runner import shrink_run
 from tercet.jepsen_like.campaign.store import load_outcomes, load_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.sim.violation import Violation
+from tercet.sim.common.violation import Violation
 
 from tests.support.paths import DOCS
 from tests.support.plans import seeded_plan

@@ -12,8 +12,8 @@ from tercet.jepsen_like.campaign.known_issues import known_issue
 from tercet.jepsen_like.campaign.plan import Plan, RunResult
 from tercet.jepsen_like.campaign.progress import cause_lines, coverage_lines
 from tercet.jepsen_like.campaign.runner import Summary
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.violation import Checker, Violation
 
 
 def failed(seed: int, checker: str, name: str, faults: int = 1) -> RunResult:

@@ -18,9 +18,9 @@ from tercet.jepsen_like.campaign.trust import require_trusted
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.net.server.services.watcher import Watcher
-from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
 from tercet.sim.faults.triggers import OTHER, SELF
+from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
 from tests.tools.default_campaign import default_plans
 

@@ -26,9 +26,9 @@ from tercet.net.world import CURRENT_WORLD
 from tercet.reports.run.report import render_report
 from tercet.reports.trace.text import lines_of
 from tercet.sim.cluster import Cluster
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimulatedWorld
-from tercet.sim.violation import Checker, Violation
 
 #: Waiters ignore each other, so the first contention for a lock violates mutual exclusion.
 TWO_HOLDERS = Plan(

@@ -17,7 +17,7 @@ from tercet.jepsen_like.campaign.plan import Plan, Record, run_plan
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.node.proposal_queue import ProposalQueue
 from tercet.net.storage.quota import Quota
-from tercet.sim.schedules import read_faults
+from tercet.sim.faults.schedules import read_faults
 
 from tests.tools.default_campaign import default_plans
 

@@ -29,7 +29,7 @@ from tercet.net.node import node
 from tercet.reports.run.report import render_report
 from tercet.reports.trace.view import view_of
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.timeline import CallEvent
+from tercet.sim.recording.timeline import CallEvent
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from tests.support.plans import seeded_plan, with_seeded_knobs

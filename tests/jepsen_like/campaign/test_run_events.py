@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tercet.jepsen_like.campaign.run_events import join_events
-from tercet.sim.objects import ObjectId
-from tercet.sim.timeline import CallEvent, RequestEvent
+from tercet.sim.common.objects import ObjectId
+from tercet.sim.recording.timeline import CallEvent, RequestEvent
 
 CLIENT = ObjectId.client("c1")
 

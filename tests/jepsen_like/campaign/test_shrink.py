@@ -18,9 +18,9 @@ from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.recorder import MAIN, Activity
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_schedule, has_trait
 from tercet.sim.faults.knobs import generate_knobs
-from tercet.sim.schedules import read_faults
+from tercet.sim.faults.schedules import read_faults
+from tercet.sim.recording.timeline import FaultEvent
 from tercet.sim.shrink import ObservedFaults
-from tercet.sim.timeline import FaultEvent
 
 NODES = ("n1", "n2", "n3")
 SCHEDULES = st.integers(0, 10_000).map(lambda seed: generate_schedule(seed, NODES, 15.0))

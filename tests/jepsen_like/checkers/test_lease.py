@@ -14,7 +14,7 @@ from tercet.jepsen_like.history.format import (
     WatchBatch,
     WatchEvent,
 )
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 SECOND = 1_000_000_000
 LEASE = 77

@@ -20,7 +20,7 @@ from tercet.jepsen_like.history.format import (
     WatchBatch,
     WatchEvent,
 )
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 A2 = Kv("a", "1", 2, 2, 1)
 A3 = Kv("a", "2", 2, 3, 2)

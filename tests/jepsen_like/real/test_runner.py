@@ -34,10 +34,10 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.client.rpc import RpcClient
 from tercet.net.config.command_line import parse
 from tercet.reports.run.report import write_report
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.faults.catalog import KINDS, LEADER, Fault, generate_fault
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import CONFIGURATIONS
-from tercet.sim.violation import Checker, Violation
 
 from tests.support.plans import seeded_plan
 

@@ -11,7 +11,7 @@ import trio
 import tercet
 from tercet.net.client.recipes.spread.view import View
 from tercet.net.common.task_events import Reason, TaskEvent
-from tercet.sim.timeline import SpreadEvent
+from tercet.sim.recording.timeline import SpreadEvent
 
 from tests.support.net.client.spread import Tasks, open_nodes, until
 

@@ -17,9 +17,9 @@ from tercet.reports.player.what_if import Branch, WhatIfRequest, what_if
 from tercet.reports.trace.text import lines_of
 from tercet.reports.trace.view import view_of
 from tercet.sim.model.transcript.messages import MessageTracker
+from tercet.sim.recording.timeline import NoteEvent
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
-from tercet.sim.timeline import NoteEvent
 
 from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.browser import Browser, needs_browser

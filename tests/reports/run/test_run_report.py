@@ -24,9 +24,9 @@ from tercet.reports.run.logs import log_table
 from tercet.reports.run.report import render_report, write_report
 from tercet.reports.run.timeline import Steps, event_row
 from tercet.reports.trace.view import view_of
+from tercet.sim.common.violation import Violation
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.timeline import FaultEvent, PanicEvent, StepEvent
-from tercet.sim.violation import Violation
+from tercet.sim.recording.timeline import FaultEvent, PanicEvent, StepEvent
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.tiers import nightly

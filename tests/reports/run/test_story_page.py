@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 from tercet.reports.run.story import render_stories
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
+from tercet.sim.recording.timeline import FaultEvent, RequestEvent, TimelineEvent, ViolationEvent
 from tercet.sim.story.selection import tell_story
 from tercet.sim.story.text import Labels, format_story
-from tercet.sim.timeline import FaultEvent, RequestEvent, TimelineEvent, ViolationEvent
 
 from tests.support.reports.run.story_lines import page_lines, section_of, terminal_lines
 

@@ -23,9 +23,9 @@ from tercet.net.world import Backend
 from tercet.sim.checkers.restart import RestartChecker
 from tercet.sim.checkers.state_diff import find_difference
 from tercet.sim.checkers.state_dump import dump
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import LOGIN, call_unary
-from tercet.sim.objects import ObjectId
 from tercet.sim.run import ClientContext, Result, Setup, run_simulation
 
 from tests.support.sim import load

@@ -24,7 +24,7 @@ from tercet.sim.faults.catalog import (
 from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Job
 from tercet.sim.host_os.scheduler_hook import HostScheduler
-from tercet.sim.timeline import Timeline
+from tercet.sim.recording.timeline import Timeline
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.world import SimWorld
 

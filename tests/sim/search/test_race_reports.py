@@ -23,19 +23,19 @@ from msgspec.structs import replace
 
 import tercet
 from tercet.reports.run.simulated_test import render_test_page
-from tercet.sim.search import search
-from tercet.sim.search.budget import SearchBudget
-from tercet.sim.search.failure_report import format_failure, with_test_end
-from tercet.sim.search.plan import read_plan
-from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
-from tercet.sim.story.selection import tell_story
-from tercet.sim.timeline import (
+from tercet.sim.recording.timeline import (
     CrashEvent,
     FaultEvent,
     PreemptionEvent,
     ProgramCallEvent,
     TimelineEvent,
 )
+from tercet.sim.search import search
+from tercet.sim.search.budget import SearchBudget
+from tercet.sim.search.failure_report import format_failure, with_test_end
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
+from tercet.sim.story.selection import tell_story
 
 
 def run(*programs: Callable[[], object], plan: str = "0") -> SimulationResult:

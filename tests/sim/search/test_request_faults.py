@@ -18,13 +18,13 @@ import trio
 from hypothesis import Phase, settings
 
 import tercet
+from tercet.sim.recording.timeline import FaultEvent
 from tercet.sim.search.budget import SearchBudget
 from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
 from tercet.sim.search.summary import Summary
-from tercet.sim.timeline import FaultEvent
 
 from tests.support.sim.search.library import install
 from tests.support.user_pytest import run_pytest

@@ -16,12 +16,12 @@ import trio
 
 import tercet
 from tercet.reports.run.simulated_test import render_test_page
-from tercet.sim import traffic
+from tercet.sim.recording import traffic
+from tercet.sim.recording.timeline import FaultEvent, ProgramCallEvent, RequestEvent, TimelineEvent
 from tercet.sim.search.failure_report import format_failure, with_test_end
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.story.selection import tell_story
-from tercet.sim.timeline import FaultEvent, ProgramCallEvent, RequestEvent, TimelineEvent
 
 from tests.support.sim.search.http_programs import post, serve
 

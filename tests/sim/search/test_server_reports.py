@@ -15,11 +15,11 @@ import pytest
 import trio
 
 import tercet
+from tercet.sim.recording.timeline import RequestEvent
 from tercet.sim.search.failure_report import with_test_end
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.story.findings import findings_of, pending_waits
-from tercet.sim.timeline import RequestEvent
 
 pytestmark = pytest.mark.needs("psql", "redis-server", "cc")
 

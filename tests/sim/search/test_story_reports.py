@@ -22,15 +22,22 @@ import trio
 
 import tercet
 from tercet.net.common.task_events import TaskEvent
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.protocols.exchange import shorten_uuids
+from tercet.sim.recording.timeline import (
+    CallEvent,
+    CommandEvent,
+    FaultEvent,
+    SpreadEvent,
+    TestEndEvent,
+    ViolationEvent,
+)
 from tercet.sim.search.failure_report import format_explanation, format_failure, with_test_end
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.story.commands import describe_difference
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.testbed.program_objects import tables_in, values_in
-from tercet.sim.timeline import CallEvent, CommandEvent, FaultEvent, SpreadEvent, TestEndEvent, ViolationEvent
 
 from tests.support.sim.search.http_programs import post, serve
 

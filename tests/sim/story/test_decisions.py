@@ -21,14 +21,14 @@ from tercet.jepsen_like.campaign.plan import run_plan, timeline_of
 from tercet.net.client.rpc import open_client
 from tercet.net.node.read_index import ReadIndexQueue
 from tercet.sim.cluster import Cluster
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
+from tercet.sim.recording.timeline import DecisionEvent, ErrorEvent, Importance, RequestEvent
 from tercet.sim.simulation import Simulation
 from tercet.sim.story.decisions import recorder as recorder_module
 from tercet.sim.story.decisions.describers import Describer
 from tercet.sim.story.decisions.recorder import DESCRIBERS, DecisionRecorder
 from tercet.sim.story.messages import MessageReader
 from tercet.sim.story.selection import tell_story
-from tercet.sim.timeline import DecisionEvent, ErrorEvent, Importance, RequestEvent
 from tercet.sim.world.world import SimWorld
 
 from tests.support.plans import seeded_plan

@@ -15,12 +15,12 @@ from tercet.core.wire.proto.machines_pb2 import CallRequest, Session
 from tercet.net.client.rpc import open_client
 from tercet.sim.checkers import restart
 from tercet.sim.cluster import Cluster
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.objects import ObjectId
+from tercet.sim.recording.timeline import EntryEvent, EntryStage, RequestEvent, TimelineEvent
 from tercet.sim.simulation import Simulation
 from tercet.sim.story.messages import MessageReader
 from tercet.sim.story.recorder import ClusterRecorder
-from tercet.sim.timeline import EntryEvent, EntryStage, RequestEvent, TimelineEvent
 
 pytestmark = pytest.mark.costly
 

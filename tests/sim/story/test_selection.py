@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.sim import timeline
-from tercet.sim.objects import Component, ObjectId
-from tercet.sim.story.selection import LINES_MAX, tell_story
-from tercet.sim.story.text import Labels, format_story
-from tercet.sim.timeline import (
+from tercet.sim.common.objects import Component, ObjectId
+from tercet.sim.recording import timeline
+from tercet.sim.recording.timeline import (
     CommandEvent,
     DecisionEvent,
     EntryEvent,
@@ -18,6 +16,8 @@ from tercet.sim.timeline import (
     TimelineEvent,
     ViolationEvent,
 )
+from tercet.sim.story.selection import LINES_MAX, tell_story
+from tercet.sim.story.text import Labels, format_story
 
 KEY = ObjectId.key("a")
 LEASE = ObjectId.lease(7_587_884_612_345)

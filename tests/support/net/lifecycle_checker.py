@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from tercet.sim.checkers.membership import MembershipChecker
 from tercet.sim.cluster import Cluster, SimMember
-from tercet.sim.violation import Violation
+from tercet.sim.common.violation import Violation
 
 from tests.support.net.deployment import Deployment, Node
 

@@ -24,7 +24,7 @@ import trio
 
 from tercet.jepsen_like.real.processes import ProcessCluster
 from tercet.net.common import portable
-from tercet.sim.progress_bar import ProgressBar
+from tercet.sim.common.progress_bar import ProgressBar
 
 from .canaries import FLAGS, Canaries
 from .peer import PeerTarget

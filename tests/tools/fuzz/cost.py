@@ -27,7 +27,7 @@ import hypothesis
 
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.sim.progress_bar import ProgressBar
+from tercet.sim.common.progress_bar import ProgressBar
 
 from .cost_inputs import KEY_PREFIX, LEASE, PATTERNS, Pattern, grpc_session
 from tests.tools.bench.targets import Target, TargetFailed

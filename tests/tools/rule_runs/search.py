@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.core.raft import Message
-from tercet.sim.ddmin import ddmin
+from tercet.sim.common.ddmin import ddmin
 from tercet.sim.model.harm.run import Run, Scope, replay
 from tercet.sim.model.transcript.commands import Without
 

@@ -15,7 +15,7 @@ import msgspec
 
 from tercet.jepsen_like.campaign.progress import echo_json
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.sim.process_pool import parallel_map
+from tercet.sim.common.process_pool import parallel_map
 
 from ..default_campaign import default_plans, run_within
 from .commands import resolve_names

@@ -11,7 +11,7 @@ import click
 from tercet.jepsen_like.campaign.progress import echo_json
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.mutations.listing import list_mutations_if_requested
-from tercet.sim.process_pool import parallel_map
+from tercet.sim.common.process_pool import parallel_map
 
 from .model_search import search_model
 from .results import MutationResult, format_results

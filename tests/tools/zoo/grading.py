@@ -16,11 +16,11 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.jepsen_like.campaign.plan import Plan, run_plan, timeline_of
+from tercet.sim.common.objects import ObjectKind
 from tercet.sim.faults.catalog import Fault, Schedule
-from tercet.sim.objects import ObjectKind
+from tercet.sim.recording.timeline import CommandEvent, DecisionEvent, EntryEvent, RequestEvent, TimelineEvent
 from tercet.sim.story.selection import tell_story
 from tercet.sim.story.text import Labels, format_story
-from tercet.sim.timeline import CommandEvent, DecisionEvent, EntryEvent, RequestEvent, TimelineEvent
 
 from .simulator_search import hinted_plans
 from tests.support.plans import with_seeded_knobs

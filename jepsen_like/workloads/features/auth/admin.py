@@ -12,7 +12,7 @@ from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.workloads.clients.gateway import via_gateway
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient
 from ..kv_model import KvModel

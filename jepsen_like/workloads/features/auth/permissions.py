@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import Compare, Delete, Get, Put, RpcClient, WatchCancelled
 from tercet.net.client.rpc.values import Operation as Step
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate

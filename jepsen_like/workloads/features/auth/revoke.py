@@ -18,8 +18,8 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.lease import KEEP_ALIVE_PATH
 from tercet.net.client.rpc.watch import PATH as WATCH_PATH
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import ObjectId
 
 from ...accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..base import FeatureClient, Indeterminate

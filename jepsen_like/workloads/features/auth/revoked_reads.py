@@ -13,7 +13,7 @@ from typing import Final
 
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc import Get
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate

@@ -20,8 +20,8 @@ from tercet.core.wire.proto.rpc_pb2 import AuthStatusRequest
 from tercet.net.client.rpc import Compacted, RpcClient, WatchCancelled
 from tercet.net.client.rpc.retry import wants_token
 from tercet.sim.cluster import SIGNED_TOKENS
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN, call_unary
-from tercet.sim.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate

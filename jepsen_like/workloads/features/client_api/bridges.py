@@ -18,8 +18,8 @@ from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
 from tercet.net.client.rpc import open_client
 from tercet.net.common.tasks import in_background
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import ObjectId
 
 from ...clients.faulty_proxy import open_proxy
 from ...workload import feature_workload

@@ -19,7 +19,7 @@ from tercet.net.client.conflict import Conflict
 from tercet.net.client.rpc.values import Compare
 from tercet.net.client.txn_builder import Key, Prefix, TxnOp
 from tercet.net.client.values import Listing
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault
 from ...workload import feature_workload

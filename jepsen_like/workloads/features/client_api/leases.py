@@ -23,7 +23,7 @@ from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import KeyValue
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault
 from ...workload import feature_workload

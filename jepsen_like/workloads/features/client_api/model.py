@@ -14,7 +14,7 @@ from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.rpc import Delete, Put
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import KeyValue
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import BEFORE_REQUEST, CallFault
 from ..base import Indeterminate

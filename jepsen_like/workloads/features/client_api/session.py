@@ -19,8 +19,8 @@ from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.rpc import ConnectionLost, KeepaliveParams, NotProcessed, Unreachable, open_client
 from tercet.net.client.rpc.values import KeyValue
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import ObjectId
 
 from ...accepted_errors import is_inconclusive
 from ...clients.faulty_proxy import BEFORE_REQUEST, CallFault, FaultyProxy, open_proxy

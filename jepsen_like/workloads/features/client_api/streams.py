@@ -22,7 +22,7 @@ from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.values import Event
 from tercet.net.client.watch import next_revision_of
 from tercet.net.common.tasks import in_background
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...accepted_errors import is_inconclusive
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault

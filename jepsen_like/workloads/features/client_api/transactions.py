@@ -15,7 +15,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.transaction import Transaction
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import CallFault
 from ...workload import feature_workload

@@ -12,7 +12,7 @@ from tercet.jepsen_like.history.format import Operation
 from tercet.net.client.lease import LeaseLost, seconds_until_expiry
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import Delete, Put
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient
 

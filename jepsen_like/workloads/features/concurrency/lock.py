@@ -28,8 +28,8 @@ from tercet.net.client.recipes.election import LeaderHandle
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.transaction import Transaction
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import ObjectId
 
 from ...accepted_errors import ErrorCause, cause_of
 from ...workload import feature_workload

@@ -18,8 +18,8 @@ from tercet.net.client.client import Client
 from tercet.net.client.lease import LeaseLost
 from tercet.net.client.recipes.mutex import LockHandle, enqueue_contender
 from tercet.net.client.rpc import RpcClient
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import ObjectId
 
 from ..base import FeatureClient
 from .holders import revoke

@@ -21,8 +21,8 @@ from tercet.net.client.recipes.spread.table_view import bucket_of
 from tercet.net.client.recipes.spread.view import Placement, Spread, View
 from tercet.net.client.rpc import RpcClient
 from tercet.net.statemachine.definition import definition_of
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
-from tercet.sim.objects import ObjectId
 
 from ...clients.faulty_proxy import CallFault
 from ...workload import feature_workload

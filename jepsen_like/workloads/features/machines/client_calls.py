@@ -31,7 +31,7 @@ from tercet.net.client.rpc.errors import SessionExpired
 from tercet.net.common.tasks import in_background
 from tercet.net.statemachine import sessions
 from tercet.net.statemachine.definition import definition_of
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...accepted_errors import is_inconclusive
 from ...workload import feature_workload

@@ -16,7 +16,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import layout, subscriptions, transaction
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient, retry_if_unknown
 from .requests import (

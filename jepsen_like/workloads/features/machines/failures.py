@@ -25,9 +25,9 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.table import Table
+from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
 from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY, dial, grpc_without_window
-from tercet.sim.objects import ObjectId
 from tercet.sim.world.user_code import HARMS, simulate_harm
 
 from ...workload import feature_workload

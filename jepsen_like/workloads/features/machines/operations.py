@@ -22,7 +22,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import lifecycle
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
 from tercet.net.statemachine.schema import Schema
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient, Indeterminate, retry_if_unknown
 from .requests import (

@@ -20,7 +20,7 @@ from tercet.net.client.recipes.spread import runner
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query
 from tercet.net.statemachine.table import Table
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..base import Anomaly
 from ..client_group import SILENT_LOGGER, ClientGroup

@@ -28,7 +28,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.errors import IdempotencyKeyReused, typed_error_of
 from tercet.net.statemachine.table import Table
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..auth.model import AuthStatus
 from ..base import FeatureClient, Indeterminate, retry_if_unknown

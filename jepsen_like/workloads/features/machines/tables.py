@@ -19,7 +19,7 @@ from msgspec import json
 
 from tercet.core.rpc_errors import RpcError
 from tercet.net.statemachine.definition import definition_of
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import FeatureClient

@@ -11,7 +11,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import timers
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient, retry_if_unknown
 from .requests import (

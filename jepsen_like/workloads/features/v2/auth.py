@@ -16,7 +16,7 @@ import msgspec
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, host_of
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from ..base import FeatureClient, Indeterminate
 

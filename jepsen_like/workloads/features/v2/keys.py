@@ -13,7 +13,7 @@ import msgspec
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.sim.objects import Component, ObjectId
+from tercet.sim.common.objects import Component, ObjectId
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate

@@ -61,8 +61,8 @@ from tercet.net.statemachine.activation import Activation
 from tercet.net.statemachine.conversion import StampedCodec
 from tercet.net.statemachine.idempotency import IdempotencyKeys
 from tercet.net.statemachine.timers import TimerQueue
+from tercet.sim.common.objects import ObjectKind
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.objects import ObjectKind
 
 from tests.support.plans import faults_for, seeded_plan
 from tests.support.plugins.seeds import Scan

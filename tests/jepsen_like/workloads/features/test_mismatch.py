@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.jepsen_like.workloads.features.mismatch import ModelEvent, describe_mismatch, describe_wrong_event
 from tercet.net.client.rpc.values import KeyValue
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan

@@ -22,9 +22,9 @@ from tercet.sim.applications.commands import libraries
 from tercet.sim.applications.commands.command_line import parse_command
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.preemption import Preempt
+from tercet.sim.recording.timeline import NoteEvent
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
-from tercet.sim.timeline import NoteEvent
 
 from tests.support.sim.applications.commands.projects import run_side_by_side, write
 

@@ -15,7 +15,7 @@ import trio
 
 import tercet
 from tercet.sim.applications.servers import lockstep
-from tercet.sim.extensions import ServerError
+from tercet.sim.common.extensions import ServerError
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.search.fault_points import fault_points
 from tercet.sim.search.plan import TestPlan

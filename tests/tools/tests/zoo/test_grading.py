@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.sim.objects import ObjectId
+from tercet.sim.common.objects import ObjectId
 
 from tests.tools.zoo.grading import CASES, expected_events, is_shown, record_failure
 

@@ -1,6 +1,6 @@
 """The delta debugging loop that all shrinkers share."""
 
-from tercet.sim.ddmin import ddmin
+from tercet.sim.common.ddmin import ddmin
 
 
 def test_result_is_minimal_and_keeps_the_order() -> None:

@@ -21,9 +21,9 @@ from typing import Final
 
 from tercet.core.suggest import unknown_name_message
 
-from .checkers.coverage_marks import COVERAGE_MARKS
-from .faults.catalog import KINDS, LEADER, Fault, Schedule
-from .faults.triggers import IO_EVENTS, OTHER, SELF
+from ..recording.coverage_marks import COVERAGE_MARKS
+from .catalog import KINDS, LEADER, Fault, Schedule
+from .triggers import IO_EVENTS, OTHER, SELF
 
 #: The events that can trigger a fault, by their names in the text form.
 _EVENTS: Final = {event.replace(" ", "-"): event for event in (*IO_EVENTS, *COVERAGE_MARKS)}

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 import tercet
 from tercet.jepsen_like.campaign.plan import Plan, require_valid_plan
 from tercet.jepsen_like.campaign_command import campaign
-from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import Fault, Schedule
-from tercet.sim.schedules import format_fault, read_fault, read_faults
+from tercet.sim.faults.schedules import format_fault, read_fault, read_faults
+from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
 KILL = {"at": 100, "kind": "kill", "duration": 50, "targets": ["n1"]}
 MISTAKES = [

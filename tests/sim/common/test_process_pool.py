@@ -6,7 +6,7 @@ import sys
 
 PROGRAM = """
 import os, signal
-from tercet.sim.process_pool import parallel_map
+from tercet.sim.common.process_pool import parallel_map
 
 for _ in parallel_map(abs, range(100), jobs=2):
     os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,7 @@
-"""The only way in which the simulator reaches ``sim.applications``. README.md lists the interfaces."""
+"""The only way in which the simulator reaches ``sim.applications``.
+
+``sim/README.md`` lists the interfaces.
+"""
 
 from __future__ import annotations
 

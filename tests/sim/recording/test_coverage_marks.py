@@ -9,8 +9,8 @@ import pytest
 
 import tercet
 from tercet.net.common.failpoint_names import POINTS
-from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, parse_kinds
+from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
 from tests.support.plugins.seeds import Scan
 from tests.support.sim import load

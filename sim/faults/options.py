@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from .faults.catalog import KINDS, Trait
+from .catalog import KINDS, Trait
 
 
 def list_faults_callback(context: click.Context, _: click.Parameter, value: str) -> str:

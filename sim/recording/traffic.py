@@ -11,12 +11,12 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from .objects import ObjectId
-from .protocols import Protocol
-from .protocols.decoders import GREETING_BYTES, recognize
+from ..common.objects import ObjectId
+from ..protocols import Protocol
+from ..protocols.decoders import GREETING_BYTES, recognize
+from ..world.connection import Ending, Endpoint
+from ..world.host import Process
 from .timeline import SourceLine
-from .world.connection import Ending, Endpoint
-from .world.host import Process
 
 #: The memory for all connections. Beyond it, the recording of the oldest ones is discarded.
 _BYTES_MAX: Final = 64 << 20

@@ -9,7 +9,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects
 from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 
-from .cluster import Cluster, SimMember
+from ..cluster import Cluster, SimMember
 from .timeline import printable
 
 

@@ -17,9 +17,9 @@ import msgspec
 
 from tercet.net.common.task_events import TaskEvent
 
-from .engine.engine import Engine
-from .objects import Component, ObjectId
-from .world.host import CURRENT_PROCESS, Lifecycle
+from ..common.objects import Component, ObjectId
+from ..engine.engine import Engine
+from ..world.host import CURRENT_PROCESS, Lifecycle
 
 EventKind: TypeAlias = Literal["note", "call", "program", "member", "fault", "heal", "crash", "lost", "error"]
 E = TypeVar("E", bound="TimelineEvent")
