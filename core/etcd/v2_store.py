@@ -29,7 +29,7 @@ _KEYS: Final = "/1"
 _USERS: Final = "/2"
 
 
-class _Node(msgspec.Struct):
+class _EncodedNode(msgspec.Struct):
     """A node in etcd's encoding; a node without ``Children`` is a file."""
 
     Path: str
@@ -37,11 +37,11 @@ class _Node(msgspec.Struct):
     ModifiedIndex: int = 0
     ExpireTime: str = ""
     Value: str = ""
-    Children: dict[str, _Node] | None = None
+    Children: dict[str, _EncodedNode] | None = None
 
 
 class _Store(msgspec.Struct):
-    Root: _Node
+    Root: _EncodedNode
     CurrentIndex: int
 
 
@@ -71,14 +71,14 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
     return snapshot.metadata.index, store
 
 
-def _load_subtree(tree: Tree, top: _Node, prefix_length: int) -> None:
+def _load_subtree(tree: Tree, top: _EncodedNode, prefix_length: int) -> None:
     """Load the result of ``_subtree_nodes`` into ``tree``."""
     for node in _subtree_nodes(top, prefix_length):
         tree.load(node)
         tree.touched[node.key] = None  # no backend has the node yet
 
 
-def _subtree_nodes(top: _Node, prefix_length: int) -> Iterator[Node]:
+def _subtree_nodes(top: _EncodedNode, prefix_length: int) -> Iterator[Node]:
     """Yield the nodes of a subtree, with the first ``prefix_length`` characters of each path removed."""
     unvisited = [top]
     while unvisited:

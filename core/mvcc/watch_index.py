@@ -28,7 +28,7 @@ class WatchIndex(Generic[W]):
 
     def __init__(self) -> None:
         self._watchers: dict[_Interval, dict[W, None]] = {}
-        self._tree: _Node | None = None  # the intervals that are not single keys
+        self._tree: _Subtree | None = None  # the intervals that are not single keys
 
     def add(self, start: bytes, end: bytes | None, watcher: W) -> None:
         """Add a watcher for [start, end). A watcher may be added only once per range."""
@@ -72,21 +72,21 @@ def _interval(start: bytes, end: bytes | None) -> _Interval:
     return _KEY + start, upper
 
 
-class _Node(msgspec.Struct, frozen=True, gc=False):
+class _Subtree(msgspec.Struct, frozen=True, gc=False):
     """An immutable subtree. The heights of ``left`` and ``right`` differ by at most one."""
 
-    left: _Node | None
+    left: _Subtree | None
     interval: _Interval
-    right: _Node | None
+    right: _Subtree | None
     height: int
     max_end: bytes
 
 
-def _height(node: _Node | None) -> int:
+def _height(node: _Subtree | None) -> int:
     return node.height if node else 0
 
 
-def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
+def _node(left: _Subtree | None, interval: _Interval, right: _Subtree | None) -> _Subtree:
     """Build a node, and compute its height and greatest end from its children."""
     height = 0
     _, max_end = interval
@@ -96,10 +96,10 @@ def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node
                 height = child.height
             if child.max_end > max_end:
                 max_end = child.max_end
-    return _Node(left, interval, right, height + 1, max_end)
+    return _Subtree(left, interval, right, height + 1, max_end)
 
 
-def _balanced(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
+def _balanced(left: _Subtree | None, interval: _Interval, right: _Subtree | None) -> _Subtree:
     """Join subtrees whose heights differ by at most two, with a single or double rotation if needed."""
     # ``inner`` is the grandchild on the higher side that is nearer to the middle. If it is higher than its
     # sibling, it becomes the root (a double rotation). Otherwise its parent does (a single rotation).
@@ -120,7 +120,7 @@ def _balanced(left: _Node | None, interval: _Interval, right: _Node | None) -> _
     return _node(left, interval, right)
 
 
-def _insert(node: _Node | None, interval: _Interval) -> _Node:
+def _insert(node: _Subtree | None, interval: _Interval) -> _Subtree:
     """Return the tree with ``interval``, which must not be in it yet."""
     if node is None:
         return _node(None, interval, None)
@@ -129,7 +129,7 @@ def _insert(node: _Node | None, interval: _Interval) -> _Node:
     return _balanced(node.left, node.interval, _insert(node.right, interval))
 
 
-def _delete(node: _Node | None, interval: _Interval) -> _Node | None:
+def _delete(node: _Subtree | None, interval: _Interval) -> _Subtree | None:
     """Return the tree without ``interval``, which need not be in it."""
     if node is None:
         return None

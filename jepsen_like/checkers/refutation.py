@@ -33,7 +33,7 @@ _Key: TypeAlias = tuple[int, int]
 
 
 @dataclass(slots=True)
-class _Node:
+class _MergedOrders:
     """All orders that have the same key. The numbers of operations count their invocations."""
 
     linearized: int  # a bit for each successful operation that one of the orders has linearized
@@ -80,7 +80,7 @@ class _Refuter:
         self.operations = [operations[index] for index in self.indexes]
         # The bit in a key, by the number of a suspected operation.
         self.suspect_bits = {self.operations.index(suspect): 1 << bit for bit, suspect in enumerate(suspects)}
-        self.nodes: dict[_Key, _Node] = {(0, 0): _Node(linearized=0, guesses=0)}
+        self.nodes: dict[_Key, _MergedOrders] = {(0, 0): _MergedOrders(linearized=0, guesses=0)}
         self.invoked = 0  # how many operations have been invoked
         self.indeterminate_invoked = 0  # how many of them are indeterminate
         self.open: dict[int, None] = {}  # those that have not returned, ascending
@@ -121,7 +121,7 @@ class _Refuter:
             self.invoked += 1
         return self.invoked > before
 
-    def _try_new_operations(self, key: _Key, node: _Node) -> bool:
+    def _try_new_operations(self, key: _Key, node: _MergedOrders) -> bool:
         """Add the edges of the operations that the node has not tried.
 
         Returns:
@@ -171,7 +171,7 @@ class _Refuter:
                     waiting.append(target)
             yield False
 
-    def _merge(self, source: _Node, number: int, key: _Key) -> bool:
+    def _merge(self, source: _MergedOrders, number: int, key: _Key) -> bool:
         """Add the orders of ``source``, followed by an operation, to a node. Return whether it changes."""
         linearized = source.linearized
         guesses = source.guesses
@@ -183,7 +183,7 @@ class _Refuter:
             return False  # every order has used all indeterminate operations that were invoked so far
         node = self.nodes.get(key)
         if node is None:
-            self.nodes[key] = _Node(linearized, guesses)
+            self.nodes[key] = _MergedOrders(linearized, guesses)
             self.budget.states += 1
             return True
         linearized |= node.linearized

@@ -149,11 +149,11 @@ class View(msgspec.Struct, frozen=True):
         return name
 
 
-class _Node:
-    """The state of one node while the view is built."""
+class _MemberState:
+    """The state of one member while the view is built."""
 
     def __init__(self, index: int, node_id: int) -> None:
-        """Create a node that has not started. ``index`` is its position in ``View.nodes``."""
+        """Create a member that has not started. ``index`` is its position in ``View.nodes``."""
         self.index = index
         self.node_id = node_id
         self.state: RaftState | None = None  # None if the replay diverged
@@ -243,7 +243,7 @@ class _ViewBuilder:
         self.highest_commit_index = 0  # that any member of this cluster has had
         self.names = {node: trace.name_of(node) for node in trace.nodes}
         self.node_ids = sorted(self.names, key=lambda node: _natural_key(self.names[node]))
-        self.nodes = {node: _Node(offset, node) for offset, node in enumerate(self.node_ids)}
+        self.nodes = {node: _MemberState(offset, node) for offset, node in enumerate(self.node_ids)}
         self.steps: list[StepView] = []
         self.conditions = Conditions()
         self.messages = MessageTracker(trace.header)
@@ -504,7 +504,7 @@ class _ViewBuilder:
             mismatch=mismatch,
         )
 
-    def _change_at_start(self, node: _Node, entries: Sequence[Entry]) -> dict[str, Any]:
+    def _change_at_start(self, node: _MemberState, entries: Sequence[Entry]) -> dict[str, Any]:
         """Return the whole state of a node that has just started with this log, as ``StepView.change``."""
         facts = node.last_facts
         # Replace the whole displayed log: keep nothing after the base, and add all entries.
@@ -579,7 +579,7 @@ class _ViewBuilder:
         # The weight must not depend on these parts of the change, so they are added last.
         return replace(step, change=step.change | self._minor_changes(node))
 
-    def _facts_after(self, node: _Node, record: Step, *, is_apply_held: bool) -> dict[str, int]:
+    def _facts_after(self, node: _MemberState, record: Step, *, is_apply_held: bool) -> dict[str, int]:
         """Return a node's facts after a step that has just been replayed."""
         facts = node.facts(record.effects, record.event)
         if self.is_transcript:
@@ -589,7 +589,7 @@ class _ViewBuilder:
                 facts["applied"] = record.effects.committed[-1].index
         return facts
 
-    def _minor_changes(self, node: _Node) -> dict[str, Any]:
+    def _minor_changes(self, node: _MemberState) -> dict[str, Any]:
         """Record and return the changes of a node's timer and configuration, and whether it is newly up."""
         change: dict[str, Any] = {}
         if not node.up:  # the trace starts while the node is already running
@@ -638,7 +638,7 @@ class _ViewBuilder:
         weight = max(step.weight, STATE_CHANGE) if is_notable else step.weight
         return replace(step, weight=weight, title=title, details=tuple(details))
 
-    def _track_stalled_disk(self, node: _Node, state: RaftState, change: dict[str, Any]) -> None:
+    def _track_stalled_disk(self, node: _MemberState, state: RaftState, change: dict[str, Any]) -> None:
         """Update the first index that the node's disk lacks, while it is stalled and until it catches up."""
         is_disk_held = (node.node_id, "disk") in self.conditions.held
         if is_disk_held or node.first_unsynced_index:
@@ -679,14 +679,14 @@ class _ViewBuilder:
             )
         return title
 
-    def _add_unsynced(self, node: _Node, index: int, change: dict[str, Any]) -> None:
+    def _add_unsynced(self, node: _MemberState, index: int, change: dict[str, Any]) -> None:
         """Record the first index that the node's stalled disk lacks, or 0, if it changed."""
         if index != node.first_unsynced_index:
             node.first_unsynced_index = index
             change["unsynced"] = index
 
     def _explain_rejections(
-        self, node: _Node, record: Step, term: int
+        self, node: _MemberState, record: Step, term: int
     ) -> tuple[list[Phrase], list[tuple[Phrase, str]]]:
         """Return the details that give the values behind a step's rejections, and ``StepView.rejections``.
 
@@ -755,7 +755,7 @@ class _ViewBuilder:
             self.replayed_count += 1
         return ""
 
-    def _track_change(self, node: _Node, effects: Effects, facts: dict[str, int]) -> dict[str, Any]:
+    def _track_change(self, node: _MemberState, effects: Effects, facts: dict[str, int]) -> dict[str, Any]:
         """Return ``StepView.change`` for a step that leads to ``facts``, and update the node's last index."""
         change: dict[str, Any] = {
             name: value for name, value in facts.items() if value != node.last_facts[name]
@@ -776,7 +776,7 @@ class _ViewBuilder:
         """Return the position of a node's ID in ``View.nodes``, or ``NO_NODE`` for 0 and unknown IDs."""
         return self.nodes[node].index if node in self.nodes else NO_NODE
 
-    def _add_clock(self, node: _Node, change: dict[str, Any]) -> None:
+    def _add_clock(self, node: _MemberState, change: dict[str, Any]) -> None:
         """Record the election timer as (elapsed ticks, election timeout) if it changed."""
         state = node.state
         if state is not None:
@@ -786,7 +786,7 @@ class _ViewBuilder:
                 node.clock = clock
                 change["clock"] = clock
 
-    def _add_configuration(self, node: _Node, change: dict[str, Any]) -> None:
+    def _add_configuration(self, node: _MemberState, change: dict[str, Any]) -> None:
         """Record the voters and learners that the node knows, and its unapplied changes, for the menus."""
         if node.state is None:
             return

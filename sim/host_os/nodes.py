@@ -29,7 +29,7 @@ class Attributes(NamedTuple):
     extended: tuple[tuple[str, bytes], ...] = ()
 
 
-class Node:
+class FileNode:
     """An inode. Its timestamps are wall times in ns. ``parent`` and ``name`` give its most recent name."""
 
     def __init__(self, number: int, device: int, attributes: Attributes, now: int) -> None:
@@ -86,7 +86,7 @@ class Node:
             with harness(), open(self.real_path, "rb") as file:
                 self.set_initial_contents(file.read())
 
-    def durable_copy(self, copies: dict[Node, Node]) -> Node:
+    def durable_copy(self, copies: dict[FileNode, FileNode]) -> FileNode:
         """Return a copy of this node as programs see it now, of which a power cut could lose nothing.
 
         Args:
@@ -109,25 +109,25 @@ class Node:
             copy.set_initial_contents(self.contents.read(0, self.contents.size))
         return copy
 
-    def is_within(self, other: Node) -> bool:
+    def is_within(self, other: FileNode) -> bool:
         """Return whether this node is ``other`` or lies below it."""
-        node: Node | None = self
+        node: FileNode | None = self
         while node is not None and node is not other:
             node = node.parent
         return node is other
 
 
-class Directory(Node):
+class Directory(FileNode):
     """A directory. ``entries`` is what programs see, and ``durable_entries`` what every power cut leaves."""
 
     def __init__(self, number: int, device: int, attributes: Attributes, now: int) -> None:
         super().__init__(number, device, attributes, now)
-        self.entries: dict[str, Node] = {}  # by name, oldest first; real entries appear on first lookup
-        self.durable_entries: dict[str, Node] = {}  # those that have reached the disk
+        self.entries: dict[str, FileNode] = {}  # by name, oldest first; real entries appear on first lookup
+        self.durable_entries: dict[str, FileNode] = {}  # those that have reached the disk
         # For these names, only ``entries`` counts, and the real directory is no longer consulted.
         self._overridden_real_names: set[str] = set()
 
-    def get(self, name: str) -> Node | None:
+    def get(self, name: str) -> FileNode | None:
         """Return the node of the entry ``name``, or None if there is none.
 
         If this directory shows a real one, the first lookup of a real entry creates a node for it.
@@ -152,7 +152,7 @@ class Directory(Node):
             # Sorting keeps the run independent of the order in which the real file system lists names.
             return sorted(real_names | set(self.entries))
 
-    def add_preexisting(self, name: str, node: Node) -> None:
+    def add_preexisting(self, name: str, node: FileNode) -> None:
         """Add an entry as if it had existed before the run, so that a power cut does not remove it.
 
         It hides a real entry with the same name.
@@ -167,7 +167,7 @@ class Directory(Node):
         if not node.links:
             node.links = 2 if isinstance(node, Directory) else 1  # a directory also has the entry "."
 
-    def durable_copy(self, copies: dict[Node, Node]) -> Directory:
+    def durable_copy(self, copies: dict[FileNode, FileNode]) -> Directory:
         """Return a copy of this directory and of all its entries, of which a power cut could lose nothing.
 
         Args:
@@ -181,7 +181,7 @@ class Directory(Node):
         copy._overridden_real_names |= self._overridden_real_names
         return copy
 
-    def walk(self) -> Iterator[tuple[str, Directory, str, Node]]:
+    def walk(self) -> Iterator[tuple[str, Directory, str, FileNode]]:
         """Yield each entry below this directory, before any entries that it contains.
 
         Each item has the entry's path from this directory, the directory that contains it, its name there,
@@ -196,11 +196,11 @@ class Directory(Node):
                     stack.append((f"{prefix}/{name}", node))
 
 
-def _node_from_real_file(path: str) -> Node | None:
+def _node_from_real_file(path: str) -> FileNode | None:
     """Return a new node with the metadata of a real file, or None if that cannot be read."""
     with harness(), suppress(OSError):  # ``harness`` allows access to the real file system
         status = os.lstat(path)
-        node_class = Directory if stat.S_ISDIR(status.st_mode) else Node
+        node_class = Directory if stat.S_ISDIR(status.st_mode) else FileNode
         attributes = Attributes(status.st_mode, status.st_uid, status.st_gid)
         node = node_class(status.st_ino, status.st_dev, attributes, now=0)
         node.accessed = status.st_atime_ns

@@ -16,12 +16,12 @@ from tercet.sim.model.disk import Disk, Survival
 from tercet.sim.model.random.choices import RandomChoices, generate_settings
 from tercet.sim.model.random.schedule import Action, ActionKind, CrashOutcome, mask_of
 from tercet.sim.model.random.search import run_world
-from tercet.sim.model.random.world import Node, World
+from tercet.sim.model.random.world import ModelMember, World
 
 SEEDS = range(300)
 
 
-def claim_of(node: Node) -> Claim:
+def claim_of(node: ModelMember) -> Claim:
     return rule.claim_of(replace(node.state, applied_index=0), NO_INCARNATION)
 
 
@@ -41,7 +41,7 @@ class GuardedWorld(World):
         self._sent |= {id(message): (message, claim) for message in messages}
         super()._send(node_id, messages)
 
-    def step(self, node: Node, event: Event) -> None:
+    def step(self, node: ModelMember, event: Event) -> None:
         foreigner = None
         if isinstance(event, Receive):
             own = claim_of(node)
@@ -61,7 +61,7 @@ class GuardedWorld(World):
         if node.state.leader_id == foreigner != before.leader_id:
             raise RuleViolation("follows", f"node {node.node_id} follows a log without its incarnation")
 
-    def _run_effects(self, node: Node, effects: Effects) -> None:
+    def _run_effects(self, node: ModelMember, effects: Effects) -> None:
         for entry in effects.entries:
             if entry.data:
                 own_id = claim_of(node).incarnation.id

@@ -10,11 +10,11 @@ import stat
 
 from ...host_os.fs.file_system import FileSystem
 from ...host_os.kernel import current_process, machine_of
-from ...host_os.nodes import Directory, Node
+from ...host_os.nodes import Directory, FileNode
 from ...world.host import ProcessDied
 
 
-def _node_of_host(path: str) -> Node | None:
+def _node_of_host(path: str) -> FileNode | None:
     """Return the node at an absolute, normalized path, unless it is missing or only shows a real file."""
     try:
         file_system = machine_of(current_process()).disk.mounted
@@ -22,7 +22,7 @@ def _node_of_host(path: str) -> Node | None:
         return None
     if not isinstance(file_system, FileSystem):  # the host has made no file call yet
         return None
-    node: Node | None = file_system.root
+    node: FileNode | None = file_system.root
     for name in filter(None, path.split("/")):
         if not isinstance(node, Directory):
             return None
@@ -38,7 +38,7 @@ def is_directory_of_host(path: str) -> bool:
     return isinstance(_node_of_host(path), Directory)
 
 
-def file_of_host(path: str) -> Node | None:
+def file_of_host(path: str) -> FileNode | None:
     """Return the regular file that the caller's host has created or changed at an absolute path, or None."""
     node = _node_of_host(path)
     return node if node is not None and node.kind == stat.S_IFREG else None

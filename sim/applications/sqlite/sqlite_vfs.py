@@ -32,7 +32,7 @@ from ...engine.escape_guard import is_guarded_thread, refuse
 from ...engine.seeds import stream
 from ...host_os.fs import directories, files, metadata
 from ...host_os.kernel import Kernel, current_kernel, current_process, machine_of
-from ...host_os.nodes import Node
+from ...host_os.nodes import FileNode
 from ...host_os.process import environment, threads
 from ...world.host import Process, ProcessDied
 
@@ -432,12 +432,12 @@ class _Vfs:
         self.kernel = kernel
         self._library = library
         self.entropy = stream(kernel.sim.seed, "sqlite")  # seeds SQLite's random generator
-        self._shared_by_node: dict[Node, _SharedFileState] = {}
+        self._shared_by_node: dict[FileNode, _SharedFileState] = {}
         #: SQLite commits by closing its rollback journal and then deleting it. This holds each journal
         #: between those two steps, by host and path, so that ``delete`` can recognize a commit.
-        self.closed_commit_journals: dict[tuple[str, str], Node] = {}
+        self.closed_commit_journals: dict[tuple[str, str], FileNode] = {}
         #: The journals whose removal was a commit, but was not synced. A power cut can restore them.
-        self._unsynced_commit_journals: set[Node] = set()
+        self._unsynced_commit_journals: set[FileNode] = set()
         self._temporary_file_numbers = count(1)
 
     @property
@@ -445,7 +445,7 @@ class _Vfs:
         """The calling process. Unlike a file, the VFS belongs to no process and acts for any caller."""
         return current_process()
 
-    def shared_state_of(self, node: Node) -> _SharedFileState:
+    def shared_state_of(self, node: FileNode) -> _SharedFileState:
         """Return what the connections to a file share, and create it for the first connection."""
         shared = self._shared_by_node.get(node)
         # After a power cut, the threads of dead processes may not have closed their files yet. Their locks
@@ -455,7 +455,7 @@ class _Vfs:
             self._shared_by_node[node] = shared
         return shared
 
-    def discard_if_unused(self, node: Node, shared: _SharedFileState) -> None:
+    def discard_if_unused(self, node: FileNode, shared: _SharedFileState) -> None:
         """Forget the state that the connections to a file have shared, if the last of them has closed it."""
         # A killed process may close its files only after a new process has opened the database with fresh
         # state. That state must stay.

@@ -23,7 +23,7 @@ from typing import Any, Final, NoReturn
 
 from ...engine.escape_guard import refuse
 from ..kernel import current_kernel, current_process, disk_error, os_error, report_io, system_call
-from ..nodes import Directory, Node
+from ..nodes import Directory, FileNode
 from .file_system import ROOT_UID, EntryEdit, FileSystem
 from .metadata import look_up, status
 from .paths import (
@@ -91,7 +91,7 @@ def _locate_new_entry(
     return location
 
 
-def _existing_node(location: Location) -> Node:
+def _existing_node(location: Location) -> FileNode:
     """Return the node at a location, or raise ``FileNotFoundError``."""
     node = location.find_node()
     if node is None:
@@ -100,7 +100,7 @@ def _existing_node(location: Location) -> Node:
 
 
 def _require_removable(
-    file_system: FileSystem, location: Location, node: Node, *, as_directory: bool
+    file_system: FileSystem, location: Location, node: FileNode, *, as_directory: bool
 ) -> None:
     """Raise ``OSError`` unless the caller may remove ``node`` from its ``location``.
 
@@ -122,13 +122,13 @@ def _require_removable(
         raise os_error(errno.EISDIR)
 
 
-def _reject_real_directory_or_device(node: Node) -> None:
+def _reject_real_directory_or_device(node: FileNode) -> None:
     """Raise ``OSError`` (EROFS) if the node shows a real directory or device, whose name cannot change."""
     if node.real_path is not None and node.kind not in (stat.S_IFREG, stat.S_IFLNK):
         raise OSError(errno.EROFS, "Real directories and devices are read-only in a simulation")
 
 
-def _reject_nonempty_directory(node: Node) -> None:
+def _reject_nonempty_directory(node: FileNode) -> None:
     """Raise ``OSError`` if the node is a directory that ``rmdir`` or ``rename`` must not remove.
 
     That is one with entries (ENOTEMPTY), or one of the real machine, which hosts can only read (EROFS).
@@ -164,7 +164,7 @@ def mknod(path: Any, mode: int = 0o600, device: int = 0, *, dir_fd: int | None =
     _create_empty_node(file_system, decoded_path, kind | stat.S_IMODE(mode), dir_fd)
 
 
-def _create_empty_node(file_system: FileSystem, path: str, mode: int, dir_fd: int | None = None) -> Node:
+def _create_empty_node(file_system: FileSystem, path: str, mode: int, dir_fd: int | None = None) -> FileNode:
     """Create an empty node within a system call that has begun. ``mode`` includes the file type."""
     location = _locate_new_entry(file_system, path, dir_fd)
     report_io("write", "mknod", location.path)
@@ -307,7 +307,9 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
     )
 
 
-def _require_compatible_paths(old: Location, new: Location, node: Node, replaced: Node | None) -> None:
+def _require_compatible_paths(
+    old: Location, new: Location, node: FileNode, replaced: FileNode | None
+) -> None:
     """Raise ``OSError`` if the paths do not allow ``node`` to move from ``old`` to ``new``.
 
     ``replaced`` is the node that is at ``new`` so far, or None.
@@ -325,7 +327,7 @@ def _require_compatible_paths(old: Location, new: Location, node: Node, replaced
 
 
 def _require_permitted_move(
-    file_system: FileSystem, old: Location, new: Location, node: Node, replaced: Node | None
+    file_system: FileSystem, old: Location, new: Location, node: FileNode, replaced: FileNode | None
 ) -> None:
     """Raise ``OSError`` unless the caller may move ``node`` from ``old`` to ``new``.
 
@@ -412,7 +414,7 @@ def listdir(path: Any = None) -> list[Any]:
 class _DirEntry:
     """Stands in for ``os.DirEntry``. Like that, it knows the file type and caches the results of ``stat``."""
 
-    def __init__(self, directory: Any, name: Any, node: Node) -> None:
+    def __init__(self, directory: Any, name: Any, node: FileNode) -> None:
         """Describe the entry ``name`` of ``directory``, the path or descriptor that ``scandir`` was given."""
         self.name = name
         self._dir_fd: int | None = None  # the directory to which ``path`` is relative, if it is open

@@ -6,9 +6,9 @@ The methods here change the tree without checks; the system calls make those fir
 The tree also shows the real files. A file that a program has created or changed is the host's *own*.
 
 Until it is durable, a change of names or attributes waits in the journal, and a write waits in the file's
-``contents``. The journal gives both kinds a sequence number. ``Node.last_change`` is the number of the last
-change of a node's names, size or attributes. If the journal ``is_ordered``, its changes become durable in the
-order of their numbers, as on ext4. ``contents.written`` counts a file's writes and size changes, and
+``contents``. The journal gives both kinds a sequence number. ``FileNode.last_change`` is the number of the
+last change of a node's names, size or attributes. If the journal ``is_ordered``, its changes become durable
+in the order of their numbers, as on ext4. ``contents.written`` counts a file's writes and size changes, and
 ``contents.commit(n)`` makes the first n of them durable.
 """
 
@@ -29,7 +29,7 @@ from ...engine.seeds import stream
 from ...world.journal import Journal
 from ...world.world import SimMachine
 from ..durations import Durations
-from ..nodes import Attributes, Directory, Node
+from ..nodes import Attributes, Directory, FileNode
 from .procfs import ProcDirectory
 
 #: The working directory in which each process starts.
@@ -54,13 +54,13 @@ class EntryEdit(NamedTuple):
 
     directory: Directory
     name: str
-    node: Node | None  # what the name refers to afterward; None removes the name
+    node: FileNode | None  # what the name refers to afterward; None removes the name
 
 
 class _NodeState(NamedTuple):
     """A node as programs saw it before or after a power cut."""
 
-    node: Node
+    node: FileNode
     attributes: Attributes
     data: bytearray
     size: int
@@ -81,7 +81,7 @@ class FileSystem:
     """
 
     def __init__(
-        self, machine: SimMachine, durations: Durations, open_nodes: Callable[[], Iterable[Node]]
+        self, machine: SimMachine, durations: Durations, open_nodes: Callable[[], Iterable[FileNode]]
     ) -> None:
         """Create the root and the special directories, and mount the file system on the host's disk."""
         self.machine = machine
@@ -110,7 +110,7 @@ class FileSystem:
         self._mount_empty_directory("proc", ProcDirectory)
         self._mount_empty_directory("sys")
         #: ``/dev/null``
-        self.null = Node(
+        self.null = FileNode(
             _NULL_INODE_NUMBER, _DEVICE, _owned_by_root(stat.S_IFCHR | 0o666), _INITIAL_TIMESTAMP_NS
         )
         #: ``/dev/shm``, which a power cut empties.
@@ -167,7 +167,7 @@ class FileSystem:
         ns_into_tick = (exact_ns - latest_process_start_ns) % self._tick_ns
         return exact_ns - ns_into_tick
 
-    def update_access_time(self, node: Node) -> None:
+    def update_access_time(self, node: FileNode) -> None:
         """Update the access time of a node that is being read, as the mount option ``relatime`` does."""
         now = self.now()
         has_changed_since_access = node.accessed <= max(node.modified, node.changed)
@@ -195,7 +195,7 @@ class FileSystem:
 
     # -- changes ----------------------------------------------------------------------------------
 
-    def create_unnamed(self, directory: Directory, mode: int) -> Node:
+    def create_unnamed(self, directory: Directory, mode: int) -> FileNode:
         """Return a node without a name, for ``directory``. ``mode`` includes the file type.
 
         The caller gives it a name with ``set_entries``, unless it is an ``O_TMPFILE`` file.
@@ -206,7 +206,7 @@ class FileSystem:
             gid = directory.attributes.gid
             if stat.S_ISDIR(mode):
                 mode |= stat.S_ISGID
-        kind = Directory if stat.S_ISDIR(mode) else Node
+        kind = Directory if stat.S_ISDIR(mode) else FileNode
         node = kind(self._last_inode_number, directory.device, Attributes(mode, self.uid, gid), self.now())
         # Until the node has a name, messages show it as "#" and its inode number, as Linux does.
         node.parent = directory
@@ -223,7 +223,7 @@ class FileSystem:
         # These two depend on the entries as they are before the edits, so compute them first.
         ordering_keys = _ordering_keys(edits)  # changes that share a key become durable in order
         deleted_directory = _directory_deleted_by(edits)
-        changed_nodes: list[Node] = []
+        changed_nodes: list[FileNode] = []
         for edit in edits:
             edit.directory.modified = now
             changed_nodes += self._apply_edit(edit)
@@ -238,10 +238,10 @@ class FileSystem:
             node.changed = now
             node.last_change = sequence  # tells an fsync of the node how much of the journal it must persist
 
-    def _apply_edit(self, edit: EntryEdit) -> list[Node]:
+    def _apply_edit(self, edit: EntryEdit) -> list[FileNode]:
         """Change one entry of a directory. Return the directory, and the nodes that lose or gain the name."""
         directory, name, new_node = edit
-        changed_nodes: list[Node] = [directory]
+        changed_nodes: list[FileNode] = [directory]
         old_node = directory.entries.pop(name, None)
         if old_node is not None:
             self._update_link_counts(directory, old_node, step=-1)
@@ -255,11 +255,11 @@ class FileSystem:
             changed_nodes.append(new_node)
         return changed_nodes
 
-    def _count_foreign_change(self, node: Node) -> None:
+    def _count_foreign_change(self, node: FileNode) -> None:
         if node.contents in self.disk.member_files:
             self.disk.foreign_changes += 1
 
-    def _update_link_counts(self, directory: Directory, node: Node, step: int) -> None:
+    def _update_link_counts(self, directory: Directory, node: FileNode, step: int) -> None:
         """Update the link counts after ``node`` has gained or lost a name.
 
         ``step`` is 1 for a new name in ``directory``, and -1 for a removed one.
@@ -270,7 +270,7 @@ class FileSystem:
             return
         node.links += step
 
-    def set_attributes(self, node: Node, attributes: Attributes) -> None:
+    def set_attributes(self, node: FileNode, attributes: Attributes) -> None:
         """Change the mode, the owner or the extended attributes."""
         node.attributes = attributes
         node.changed = self.now()
@@ -279,19 +279,19 @@ class FileSystem:
         # causes that. With ``keys``, the change cannot become durable before the node's earlier ones.
         node.last_change = self.journal.record(persist, owners=[node], keys=[node])
 
-    def make_own_copy(self, node: Node) -> None:
+    def make_own_copy(self, node: FileNode) -> None:
         """If the node shows a real file, give the host its own copy, which it can change."""
         if node.real_path is not None:
             node.load()
             node.real_path = None
 
-    def write(self, node: Node, offset: int, data: bytes) -> None:
+    def write(self, node: FileNode, offset: int, data: bytes) -> None:
         """Write to the page cache. The data is not durable yet."""
         old_size = node.contents.size
         node.contents.write(offset, data, self.journal.next_sequence())
         self._update_metadata_after_write(node, old_size)
 
-    def resize(self, node: Node, new_size: int) -> None:
+    def resize(self, node: FileNode, new_size: int) -> None:
         """Truncate or extend a file. Like a write, the change is not durable yet."""
         contents = node.contents
         old_size = contents.size
@@ -309,7 +309,7 @@ class FileSystem:
             node.write_count_at_resize = contents.written
         self._update_metadata_after_write(node, old_size)
 
-    def _journal_next_truncation(self, node: Node) -> int:
+    def _journal_next_truncation(self, node: FileNode) -> int:
         """Record in the journal that a file is about to be truncated, and return the sequence number.
 
         Shrinking a file frees blocks, which a journal like that of ext4 records. So the truncation becomes
@@ -319,7 +319,7 @@ class FileSystem:
         count_with_truncation = node.contents.written + 1
         return self.journal.record(partial(node.contents.commit, count_with_truncation))
 
-    def _update_metadata_after_write(self, node: Node, old_size: int) -> None:
+    def _update_metadata_after_write(self, node: FileNode, old_size: int) -> None:
         """Update the timestamps after a write to a file, or a change of its size."""
         node.modified = node.changed = self.now()
         self._count_foreign_change(node)
@@ -330,7 +330,7 @@ class FileSystem:
 
     # -- durability -------------------------------------------------------------------------------
 
-    def begin_sync(self, node: Node | None) -> Callable[[], None]:
+    def begin_sync(self, node: FileNode | None) -> Callable[[], None]:
         """Begin an fsync of ``node``, and return the function that completes it.
 
         If ``node`` is None, the whole file system is synced. The caller waits for the disk before it calls
@@ -354,13 +354,13 @@ class FileSystem:
 
         return complete
 
-    def persist_path(self, node: Node) -> None:
+    def persist_path(self, node: FileNode) -> None:
         """Make the path to ``node`` survive a power cut, as if each directory above it had been synced."""
         while node.parent is not None:
             node = node.parent
             self.journal.commit(self.journal.needed_by(node, node.last_change))
 
-    def fail_sync(self, node: Node) -> None:
+    def fail_sync(self, node: FileNode) -> None:
         """Apply the damage of a failed fsync of ``node``: some or all of its unsynced writes are lost.
 
         As on Linux, no later fsync persists those writes.
@@ -407,11 +407,11 @@ class FileSystem:
                 self._lose_unsynced_writes(node, mode, first_lost_sequence)
         return list(_describe_losses(before=states_before_cut, after=self._snapshot()))
 
-    def _restore_durable_entries(self) -> list[Node]:
+    def _restore_durable_entries(self) -> list[FileNode]:
         """Reset all directories to their durable entries, recount the links, and return the nodes in them."""
         self.root.entries = dict(self.root.durable_entries)
         self.root.attributes = self.root.durable_attributes
-        visited: dict[Node, None] = {}  # an ordered set
+        visited: dict[FileNode, None] = {}  # an ordered set
         # The walk yields a directory before it reads that directory's entries, so it sees the restored ones.
         for _, directory, name, node in self.root.walk():
             node.parent = directory
@@ -431,7 +431,7 @@ class FileSystem:
             visited[node] = None
         return list(visited)
 
-    def _lose_unsynced_writes(self, node: Node, mode: str, first_lost_sequence: int | None) -> None:
+    def _lose_unsynced_writes(self, node: FileNode, mode: str, first_lost_sequence: int | None) -> None:
         """Apply a power cut to a file's contents, which loses some or all of its unsynced writes.
 
         Args:
@@ -548,7 +548,7 @@ def _is_parent_lost_or_restored(
 
 
 def _describe_lost_name(
-    path: str, node: Node, remaining_path: str | None, before: dict[str, _NodeState]
+    path: str, node: FileNode, remaining_path: str | None, before: dict[str, _NodeState]
 ) -> str:
     """Return the line for a power cut that has removed the name ``path`` of ``node``.
 

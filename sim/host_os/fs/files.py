@@ -31,7 +31,7 @@ from ..kernel import (
     report_io,
     system_call,
 )
-from ..nodes import Directory, Node
+from ..nodes import Directory, FileNode
 from ..waiting import NEVER_READY, until
 from .directories import begin_disk_call, inject_disk_faults, require_creatable
 from .file_system import EntryEdit, FileSystem
@@ -94,7 +94,7 @@ class _FailedWrite(NamedTuple):
 class OpenFile(NodeDescription):
     """An open file or directory. ``inode`` has the contents of a file, and is None for a directory."""
 
-    def __init__(self, file_system: FileSystem, node: Node, flags: int) -> None:
+    def __init__(self, file_system: FileSystem, node: FileNode, flags: int) -> None:
         super().__init__()
         self.file_system = file_system  # the file system of its host
         self.node = node
@@ -365,7 +365,7 @@ def _require_space(file_system: FileSystem, growth: int) -> None:
         raise disk_error(errno.ENOSPC) from None
 
 
-def _resize(file_system: FileSystem, node: Node, size: int, call: str) -> None:
+def _resize(file_system: FileSystem, node: FileNode, size: int, call: str) -> None:
     """Set the size of a file for the system call ``call``, which is "truncate" or "fallocate"."""
     if size > _FILE_BYTES_MAX:
         raise os_error(errno.EFBIG)
@@ -379,7 +379,7 @@ def _resize(file_system: FileSystem, node: Node, size: int, call: str) -> None:
     file_system.resize(node, size)
 
 
-def _sync(file_system: FileSystem, node: Node | None, injected_error: OSError | None = None) -> None:
+def _sync(file_system: FileSystem, node: FileNode | None, injected_error: OSError | None = None) -> None:
     """Wait for the disk, and then make the earlier changes of ``node`` durable.
 
     If ``node`` is None, this syncs the whole file system, as ``os.sync`` does.
@@ -459,7 +459,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
 
 def _find_or_create_node(
     file_system: FileSystem, path: str, flags: int, permissions: int, dir_fd: int | None
-) -> Node:
+) -> FileNode:
     """Find or create the node for ``os.open``, with the checks of Linux in their order.
 
     ``permissions`` are those of a new file.
@@ -497,7 +497,7 @@ def _require_simulated_device(path: str, location: Location) -> None:
         refuse(f"open({path!r})", "devices are not simulated")
 
 
-def _create_file(file_system: FileSystem, location: Location, permissions: int) -> Node:
+def _create_file(file_system: FileSystem, location: Location, permissions: int) -> FileNode:
     """Create an empty regular file under a name that is not in use."""
     require_creatable(file_system, location)
     report_io("write", "create", location.path)
@@ -506,7 +506,7 @@ def _create_file(file_system: FileSystem, location: Location, permissions: int) 
     return node
 
 
-def _open_existing(file_system: FileSystem, node: Node, flags: int, permissions: int) -> Node:
+def _open_existing(file_system: FileSystem, node: FileNode, flags: int, permissions: int) -> FileNode:
     """Check that an existing node can be opened with these flags, and apply ``O_TRUNC``.
 
     Return the node. With ``O_TMPFILE``, the node is a directory, and the result is instead a new file in it
@@ -549,7 +549,7 @@ def _follow_links_for_create(resolver: PathResolver, location: Location, flags: 
     return location
 
 
-def _check_access_and_load(file_system: FileSystem, node: Node, needed_access: int) -> None:
+def _check_access_and_load(file_system: FileSystem, node: FileNode, needed_access: int) -> None:
     """Check that an existing node can be opened for ``needed_access``, such as ``os.W_OK``.
 
     If the node shows a file of the real machine, also read that file's contents into it.

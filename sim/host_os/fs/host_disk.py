@@ -13,7 +13,7 @@ from collections.abc import Callable
 from ...world.disk import SimDisk
 from ...world.inode import Inode
 from ...world.world import SimMachine
-from ..nodes import Directory, Node
+from ..nodes import Directory, FileNode
 from .file_system import EntryEdit, FileSystem
 from .paths import PathResolver, file_system_of, working_directory
 
@@ -27,7 +27,7 @@ class HostDisk(SimDisk):
     def _tree(self) -> FileSystem:
         return file_system_of(self.host)
 
-    def _node(self, path: str) -> Node | None:
+    def _node(self, path: str) -> FileNode | None:
         resolver = PathResolver(self._tree)
         try:
             return resolver.node_at(resolver.locate_from(self._tree.root, path), follow=True)
@@ -111,7 +111,7 @@ class HostDisk(SimDisk):
         self.host.stall(self._announce_and_start_sync())
         persist()
 
-    def _durable_entries(self, directory: str) -> dict[str, Node]:
+    def _durable_entries(self, directory: str) -> dict[str, FileNode]:
         """Return the entries of a directory that survive every power cut."""
         entries = self._tree.root.durable_entries
         for name in filter(None, directory.split("/")):

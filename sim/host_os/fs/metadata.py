@@ -17,7 +17,7 @@ from typing import Any, Final
 from ...engine.engine import SECOND
 from ...engine.escape_guard import refuse
 from ..kernel import current_kernel, os_error, report_io, system_call
-from ..nodes import Attributes, Node
+from ..nodes import Attributes, FileNode
 from .file_system import ROOT_UID, FileSystem
 from .paths import (
     NAME_MAX,
@@ -48,7 +48,7 @@ _NO_ATTRIBUTE: Final = errno.ENODATA
 _PATHCONF_LIMITS: Final = {"PC_NAME_MAX": NAME_MAX, "PC_PATH_MAX": PATH_MAX, "PC_PIPE_BUF": 4096}
 
 
-def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
+def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> FileNode:
     """Return the node of a path or descriptor. This begins a system call, except for a real file.
 
     A system call can delay or preempt the caller. Libraries cache what they read from real files, so only the
@@ -73,18 +73,18 @@ def status(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True
     return _stat_result(node)
 
 
-def _node_for_pipe_or_socket(descriptor: int) -> Node:
+def _node_for_pipe_or_socket(descriptor: int) -> FileNode:
     """Return a new node that describes a pipe or a socket, which has none in the file system."""
     file_system = current_file_system()
     kind = current_kernel().find(descriptor).file_type
     permissions = 0o777 if kind == stat.S_IFSOCK else 0o600
     attributes = Attributes(kind | permissions, file_system.uid, file_system.gid)
-    node = Node(number=descriptor, device=0, attributes=attributes, now=file_system.now())
+    node = FileNode(number=descriptor, device=0, attributes=attributes, now=file_system.now())
     node.links = 1
     return node
 
 
-def _stat_result(node: Node) -> os.stat_result:
+def _stat_result(node: FileNode) -> os.stat_result:
     """Return the metadata of a node as ``os.stat`` does."""
     mode, uid, gid, _ = node.attributes
     # As on ext4, a directory takes one block, and a symbolic link none, because it is stored in its inode.
@@ -176,18 +176,18 @@ def set_umask(mask: int, /) -> int:
     return previous
 
 
-def _begin_call_on_node(path: Any, dir_fd: int | None, follow: bool) -> tuple[FileSystem, Node]:
+def _begin_call_on_node(path: Any, dir_fd: int | None, follow: bool) -> tuple[FileSystem, FileNode]:
     """Begin a system call, and return the caller's file system and the node of a path or descriptor."""
     system_call()
     return current_file_system(), find_node(path, dir_fd, follow)
 
 
-def _has_owner_rights(file_system: FileSystem, node: Node) -> bool:
+def _has_owner_rights(file_system: FileSystem, node: FileNode) -> bool:
     """Return whether the user has an owner's rights. Root has them, and so has any user for a real file."""
     return file_system.uid in (ROOT_UID, node.attributes.uid) or node.real_path is not None
 
 
-def _change_attributes(file_system: FileSystem, node: Node, call: str, **fields: Any) -> None:
+def _change_attributes(file_system: FileSystem, node: FileNode, call: str, **fields: Any) -> None:
     """Replace these fields of the node's ``Attributes``, for the system call ``call``, such as "chmod"."""
     report_io("write", call, node.path)  # a fault can fail the call or kill the caller here
     file_system.set_attributes(node, node.attributes._replace(**fields))
@@ -201,7 +201,7 @@ def _without_set_id_bits(mode: int) -> int:
     return mode
 
 
-def clear_set_id_bits(file_system: FileSystem, node: Node) -> None:
+def clear_set_id_bits(file_system: FileSystem, node: FileNode) -> None:
     """Clear the set-user-ID and set-group-ID bits of a file that an ordinary user is about to change."""
     if file_system.uid == ROOT_UID:
         return
@@ -302,7 +302,7 @@ def _require_pair(parameter: str, value: Any) -> tuple[Any, Any]:
     return value
 
 
-def _require_xattr_access(file_system: FileSystem, node: Node, name: str, wanted: int) -> None:
+def _require_xattr_access(file_system: FileSystem, node: FileNode, name: str, wanted: int) -> None:
     """Raise ``OSError`` unless ``name`` is valid for an extended attribute, and the caller may access it.
 
     Args:

@@ -20,7 +20,7 @@ from tercet.net.common.portable import IS_UNIX
 from ...engine.escape_guard import NOT_ON_WINDOWS, refuse
 from ...world.world import SimMachine
 from ..kernel import Description, Kernel, current_kernel, current_process, machine_of, os_error
-from ..nodes import Directory, Node
+from ..nodes import Directory, FileNode
 from .file_system import HOME, ROOT_UID, FileSystem
 
 NAME_MAX: Final = 255  # the longest name, in bytes
@@ -33,7 +33,7 @@ _EXECUTE_BITS: Final = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 class NodeDescription(Description):
     """A description that refers to a node of the file system."""
 
-    node: Node
+    node: FileNode
 
 
 def current_file_system() -> FileSystem:
@@ -55,7 +55,7 @@ def file_system_of(machine: SimMachine) -> FileSystem:
     return file_system
 
 
-def _open_nodes(kernel: Kernel, machine: SimMachine) -> Iterator[Node]:
+def _open_nodes(kernel: Kernel, machine: SimMachine) -> Iterator[FileNode]:
     """Yield the nodes that the live processes of a host have open, once per descriptor."""
     for description in kernel.descriptors.values():
         if isinstance(description, NodeDescription):
@@ -101,7 +101,7 @@ def decode_path(path: Any) -> str:
     return decoded
 
 
-def is_permitted(file_system: FileSystem, node: Node, wanted: int) -> bool:
+def is_permitted(file_system: FileSystem, node: FileNode, wanted: int) -> bool:
     """Return whether the user has the ``wanted`` permissions, a sum of ``os.R_OK``, ``W_OK`` and ``X_OK``."""
     mode, uid, gid, _ = node.attributes
     # Root has every permission. So does any user for a file of the real machine, because a host changes only
@@ -121,7 +121,7 @@ def is_permitted(file_system: FileSystem, node: Node, wanted: int) -> bool:
     return granted & wanted == wanted
 
 
-def require_permission(file_system: FileSystem, node: Node, wanted: int) -> None:
+def require_permission(file_system: FileSystem, node: FileNode, wanted: int) -> None:
     """Raise ``PermissionError`` unless the user has the ``wanted`` permissions, such as ``os.W_OK``."""
     if not is_permitted(file_system, node, wanted):
         raise os_error(errno.EACCES)
@@ -154,7 +154,7 @@ class Location(NamedTuple):
         """The absolute path, without symbolic links."""
         return f"{self.directory.path.rstrip('/')}/{self.name}"
 
-    def find_node(self) -> Node | None:
+    def find_node(self) -> FileNode | None:
         """Return the node at this location, or None. Raise ENAMETOOLONG if no entry can have the name."""
         directory = self.directory
         if self.name == ".." and directory.parent is not None:
@@ -206,7 +206,7 @@ class PathResolver:
             require_permission(self._file_system, directory, os.X_OK)
         return Location(directory, last_name, has_trailing_slash=path[-1] == "/")
 
-    def follow_link(self, location: Location, link: Node) -> Location:
+    def follow_link(self, location: Location, link: FileNode) -> Location:
         """Return the target of the symbolic link at ``location``. Raise ELOOP after too many links."""
         self._links_followed += 1
         if self._links_followed > _SYMLINKS_MAX:
@@ -215,7 +215,7 @@ class PathResolver:
         # If the path of the link ends with a slash, its target must be a directory too.
         return target._replace(has_trailing_slash=True) if location.has_trailing_slash else target
 
-    def node_at(self, location: Location, *, follow: bool) -> Node:
+    def node_at(self, location: Location, *, follow: bool) -> FileNode:
         """Return the node at a location. ``follow`` tells whether to follow a symbolic link there."""
         node = location.find_node()
         # A trailing slash makes Linux follow the link even for a call such as ``lstat``.
@@ -230,7 +230,7 @@ class PathResolver:
         return node
 
 
-def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
+def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> FileNode:
     """Return the node of a path or of a descriptor.
 
     A relative path starts at the directory ``dir_fd``, if that is given. ``follow`` tells whether to follow a
@@ -249,7 +249,7 @@ def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node
     return resolver.node_at(location, follow=follow)
 
 
-def find_real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node | None:
+def find_real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> FileNode | None:
     """Return the node at ``path`` if it shows a file or directory of the real machine.
 
     The result is None for the host's own files, for a missing file, and for a descriptor. This is no system

@@ -18,7 +18,7 @@ from tercet.net.common.portable import credentials
 from ...engine.engine import SECOND
 from ...world.host import Process
 from ..kernel import current_kernel, current_process, machine_of
-from ..nodes import Attributes, Directory, Node
+from ..nodes import Attributes, Directory, FileNode
 from ..process_state import ProcessState
 from ..start_time import WALL_START_NS
 
@@ -50,7 +50,7 @@ _Content: TypeAlias = str | _Link | Mapping[str, "_Content"]
 class ProcDirectory(Directory):
     """``/proc``, or a directory below it."""
 
-    def get(self, name: str) -> Node | None:
+    def get(self, name: str) -> FileNode | None:
         """Return a new node with the current contents of an entry, or None if there is no such entry."""
         content = self._generate_entries().get(name)
         if content is None:
@@ -58,12 +58,12 @@ class ProcDirectory(Directory):
         # The inode number is derived from the path, so that each lookup gives the same one.
         number = crc32(f"{self.path}/{name}".encode())
         if isinstance(content, Mapping):
-            node: Node = ProcDirectory(number, _DEVICE, _DIRECTORY_ATTRIBUTES, now=self.changed)
+            node: FileNode = ProcDirectory(number, _DEVICE, _DIRECTORY_ATTRIBUTES, now=self.changed)
         elif isinstance(content, _Link):
-            node = Node(number, _DEVICE, _LINK_ATTRIBUTES, now=self.changed)
+            node = FileNode(number, _DEVICE, _LINK_ATTRIBUTES, now=self.changed)
             node.set_initial_contents(os.fsencode(content.target))
         else:
-            node = Node(number, _DEVICE, _FILE_ATTRIBUTES, now=self.changed)
+            node = FileNode(number, _DEVICE, _FILE_ATTRIBUTES, now=self.changed)
             node.set_initial_contents(os.fsencode(content))
         node.parent = self
         node.name = name

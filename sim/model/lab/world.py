@@ -3,7 +3,7 @@
 The event heap, the network, the faults and the invariants are those of ``random.world``. This subclass adds
 clients, the lab's actions and the lab's rules.
 
-A ``Node`` is the model checker's record of a server. Its ``state`` is None while the server is down.
+A ``ModelMember`` is the model checker's record of a server. Its ``state`` is None while the server is down.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tercet.sim.checkers.invariants import RuleViolation
 from ..disk import Survival
 from ..random.choices import Choices
 from ..random.schedule import Action, ActionKind, CrashOutcome, Settings, link_number
-from ..random.world import Node, World
+from ..random.world import ModelMember, World
 from .actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay, Split
 from .adapter import Envelope, PersistentState, ServerProcess, trace_label
 from .clients import Clients, HistoryCheck, describe_request
@@ -136,7 +136,7 @@ class LabWorld(World):
 
     # --- steps ----------------------------------------------------------------------------------------------
 
-    def start(self, node: Node) -> None:
+    def start(self, node: ModelMember) -> None:
         """Start or restart a server from its disk."""
         settings = self.settings
         me = node.node_id
@@ -154,13 +154,13 @@ class LabWorld(World):
         no_event = None  # the core has no event for a start
         self._run_step(node, no_event, ServerProcess.start, self._server_class, self._max_log_entries(me))
 
-    def shut_down(self, node: Node, reason: str) -> None:
+    def shut_down(self, node: ModelMember, reason: str) -> None:
         """Stop a server until it is started explicitly."""
         if self._lab_recorder is not None and node.state is not None:
             self._lab_recorder.record_stop(self.now, node.node_id, reason)
         self.stop(node, CrashOutcome(Survival.NOTHING))  # saves are atomic, so no write is in flight
 
-    def step(self, node: Node, event: Event) -> None:
+    def step(self, node: ModelMember, event: Event) -> None:
         """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
         if type(event) is Receive:
             self._delivered_count += 1
@@ -179,7 +179,7 @@ class LabWorld(World):
             raise RuleViolation("storm", f"{delivered} messages so far, the last one to n{receiver}")
 
     def _run_step(
-        self, node: Node, event: Event | None, method: Callable[..., None], *arguments: object
+        self, node: ModelMember, event: Event | None, method: Callable[..., None], *arguments: object
     ) -> None:
         """Take one step of a running server: call one of its handlers, check the result, and do its I/O.
 
@@ -240,7 +240,7 @@ class LabWorld(World):
             request, result = self._unchecked_responses.pop(0)
             self.rules.clients.check_response(server, request, result)
 
-    def _maybe_crash_after_save(self, node: Node) -> bool:
+    def _maybe_crash_after_save(self, node: ModelMember) -> bool:
         """Crash a server that has just saved, if a crash is due. Return whether it has crashed."""
         fault = self.choices.write(node.node_id, self.now)  # the fault for this disk write, if any
         # The fault may also be a slow write, which does not apply, because the lab's saves take no time.
@@ -251,7 +251,7 @@ class LabWorld(World):
         return True
 
     def _react_to_change(
-        self, node: Node, server: ServerProcess, before: RaftState, after: RaftState
+        self, node: ModelMember, server: ServerProcess, before: RaftState, after: RaftState
     ) -> None:
         """Restore an installed snapshot, schedule committed entries for applying, and announce a leader."""
         snapshot_index = server.in_memory.snapshot.last_index
@@ -276,7 +276,7 @@ class LabWorld(World):
                 link_history.append(SentMessage(self.now, envelope))
         self._send(sender.me, cast(Any, envelopes))  # the network reads only ``to``
 
-    def _applied(self, node: Node, index: int) -> None:
+    def _applied(self, node: ModelMember, index: int) -> None:
         """Apply the entries up to ``index`` one by one, and check that the server compacts its log.
 
         The model checker calls this some time after the server has committed those entries.
@@ -291,7 +291,7 @@ class LabWorld(World):
                 text = f"the log of n{server.me} holds {applied_in_log} applied entries"
                 raise RuleViolation("log size", f"{text}; max_log_entries is {limit}")
 
-    def _jump_clock(self, node: Node, ticks: int) -> None:
+    def _jump_clock(self, node: ModelMember, ticks: int) -> None:
         """Perform the model checker's HURRY action: the server's timer expires now, whatever ``ticks`` is."""
         self._run_step(node, _TICK, ServerProcess.expire_timer)
 

@@ -15,7 +15,7 @@ from tercet.sim.checkers.invariants import RuleViolation
 
 from ..disk import Survival
 from .schedule import Action, CrashOutcome, link_number, members_of
-from .world import Node, World
+from .world import ModelMember, World
 
 _LIVENESS_US = 30_000_000  # a majority alone must commit within this time
 # Without PreVote, progress is only probabilistic: a voter whose log is too short to win can repeatedly raise
@@ -40,7 +40,7 @@ def check_progress(world: World) -> None:
         _check_stable_leader(world, chosen)
 
 
-def _choose_quorum(world: World, finale: Action) -> list[Node]:
+def _choose_quorum(world: World, finale: Action) -> list[ModelMember]:
     """Return the nodes that keep running, and record them in the trace.
 
     The FINALE action names a majority of all nodes. After membership changes, that need not be a quorum, so
@@ -59,7 +59,7 @@ def _end_faults(world: World) -> None:
     world.drop_in_flight(_carries_conf_change)
 
 
-def _run_only(world: World, chosen: Sequence[Node]) -> None:
+def _run_only(world: World, chosen: Sequence[ModelMember]) -> None:
     """End all pauses, start the chosen nodes that are down, and stop all other nodes."""
     for node in world.nodes[1:]:
         node.paused_until = 0
@@ -80,7 +80,7 @@ def _carries_conf_change(event: Event) -> bool:
     return False
 
 
-def _check_commit(world: World, chosen: Sequence[Node], limit_us: int) -> None:
+def _check_commit(world: World, chosen: Sequence[ModelMember], limit_us: int) -> None:
     """Propose at all chosen nodes until a proposal commits. Raise ``RuleViolation`` after ``limit_us``."""
     committed_before = len(world.invariants.committed)
     deadline_us = world.now + limit_us
@@ -95,7 +95,7 @@ def _check_commit(world: World, chosen: Sequence[Node], limit_us: int) -> None:
         world.run_until(world.now + _POLL_INTERVAL_US)
 
 
-def _check_catch_up(world: World, chosen: Sequence[Node], limit_us: int) -> None:
+def _check_catch_up(world: World, chosen: Sequence[ModelMember], limit_us: int) -> None:
     """Check that every chosen member learns the commit index in time."""
     goal_index = len(world.invariants.committed)
     deadline_us = world.now + limit_us
@@ -109,12 +109,12 @@ def _check_catch_up(world: World, chosen: Sequence[Node], limit_us: int) -> None
         world.run_until(world.now + _POLL_INTERVAL_US)
 
 
-def _is_behind(world: World, node: Node, goal_index: int) -> bool:
+def _is_behind(world: World, node: ModelMember, goal_index: int) -> bool:
     assert node.state is not None
     return node.state.commit_index < goal_index and world.configurations.is_member(node.node_id)
 
 
-def _check_stable_leader(world: World, chosen: Sequence[Node]) -> None:
+def _check_stable_leader(world: World, chosen: Sequence[ModelMember]) -> None:
     """Cut the link between the leader and one follower. With PreVote and CheckQuorum the leader must stay.
 
     In-flight messages from the fault phase are dropped first, because a late leadership transfer, or a vote
@@ -146,7 +146,7 @@ def _check_stable_leader(world: World, chosen: Sequence[Node]) -> None:
         raise RuleViolation("stable leader", description)
 
 
-def _newest_leader(nodes: Sequence[Node]) -> Node | None:
+def _newest_leader(nodes: Sequence[ModelMember]) -> ModelMember | None:
     """Return the leader with the highest term among ``nodes``, or None if none of them leads."""
     leader_terms = {}
     for node in nodes:

@@ -107,8 +107,8 @@ class Recorder(Protocol):
         """Record that an action takes effect."""
 
 
-class Node:
-    """One node: its disk and, while it is up, its Raft state."""
+class ModelMember:
+    """One member: its disk and, while it is up, its Raft state."""
 
     __slots__ = (
         "applied",
@@ -160,7 +160,7 @@ class World:
         self.now = 0
         self.steps = 0
         self.digest = settings.seed & _DIGEST_MASK
-        self.nodes = [Node(node_id) for node_id in range(settings.nodes + 1)]  # position 0 is unused
+        self.nodes = [ModelMember(node_id) for node_id in range(settings.nodes + 1)]  # position 0 is unused
         self._heap: list[tuple[int, int, int, int, Any]] = []  # time, sequence, kind, node ID, payload
         self._next_sequence = count(1).__next__  # tie-breaker for simultaneous events
         self.links = Links()
@@ -233,7 +233,7 @@ class World:
             else:
                 self._dispatch(kind, node, payload)
 
-    def _dispatch(self, kind: int, node: Node, payload: Any) -> None:
+    def _dispatch(self, kind: int, node: ModelMember, payload: Any) -> None:
         """Handle an event other than a tick or a delivery. Ignore those of an earlier process."""
         if kind == _WRITTEN:
             if payload == node.start_count and node.state is not None:
@@ -260,7 +260,7 @@ class World:
 
     # --- steps and effects -----------------------------------------------------------------------------
 
-    def step(self, node: Node, event: Event) -> None:
+    def step(self, node: ModelMember, event: Event) -> None:
         """Apply ``event`` to a running node, check the invariants and start the effects."""
         before = node.state
         assert before is not None
@@ -297,7 +297,7 @@ class World:
         if has_changes_to_check:
             self.invariants.observe(node.node_id, after, effects)
 
-    def _run_effects(self, node: Node, effects: Effects) -> None:
+    def _run_effects(self, node: ModelMember, effects: Effects) -> None:
         """Send a step's messages, start its write and its apply, and check its reads."""
         if effects.send:
             self._send(node.node_id, effects.send)
@@ -315,7 +315,7 @@ class World:
         if effects.soft_state is not None and effects.soft_state.role == Role.LEADER:
             self._elected(node)
 
-    def _elected(self, node: Node) -> None:
+    def _elected(self, node: ModelMember) -> None:
         """Remember a new leader, and schedule the actions that react to its election."""
         self._leader = node.node_id
         if self.in_fault_phase:
@@ -323,7 +323,7 @@ class World:
                 # Sequence 0 puts an action before the nodes' events at its time.
                 heappush(self._heap, (reaction.at, 0, _REACTION, 0, reaction))
 
-    def _begin_write(self, node: Node) -> None:
+    def _begin_write(self, node: ModelMember) -> None:
         """Start the node's queued write, unless one is in flight. Schedule its end, or a crash during it."""
         state = node.state
         assert state is not None
@@ -343,7 +343,7 @@ class World:
                     latency_us = action.amount
         self._push(self.now + latency_us, _WRITTEN, node.node_id, node.start_count)
 
-    def _complete_write(self, node: Node) -> None:
+    def _complete_write(self, node: ModelMember) -> None:
         """Make the write in flight durable, send the messages that waited for it, and start the next one.
 
         The core learns only of the last entries or snapshot in the write, which imply the earlier ones.
@@ -360,13 +360,13 @@ class World:
                 self.step(node, Persisted(entries[-1].index, entries[-1].term, batch.term))
                 break
 
-    def _begin_apply(self, node: Node, last: Entry) -> None:
+    def _begin_apply(self, node: ModelMember, last: Entry) -> None:
         """Schedule the apply of the entries up to ``last``. Raise ``RuleViolation`` if it is not durable."""
         if node.disk.term_at(last.index) != last.term:
             raise RuleViolation("applied before durable", f"node {node.node_id} may apply entry {last.index}")
         self._schedule_apply(node, last.index)
 
-    def _schedule_apply(self, node: Node, index: int) -> None:
+    def _schedule_apply(self, node: ModelMember, index: int) -> None:
         """Schedule the end of an apply up to ``index``, after the applies that are already in flight."""
         latency_us = self.settings.apply_us
         if self.in_fault_phase:
@@ -379,7 +379,7 @@ class World:
         node.apply_end = max(node.apply_end, self.now) + latency_us
         self._push(node.apply_end, _APPLIED, node.node_id, (node.start_count, index))
 
-    def _applied(self, node: Node, index: int) -> None:
+    def _applied(self, node: ModelMember, index: int) -> None:
         """Report an applied index, and periodically take a snapshot and compact the log."""
         state = node.state
         assert state is not None
@@ -390,7 +390,7 @@ class World:
         self.step(node, Applied(index))
         self._take_snapshot_if_due(node)
 
-    def _take_snapshot_if_due(self, node: Node) -> None:
+    def _take_snapshot_if_due(self, node: ModelMember) -> None:
         """Take a snapshot and compact the log, if enough entries were applied since the last snapshot."""
         state = node.state
         assert state is not None
@@ -481,7 +481,7 @@ class World:
                 continue
             heappush(heap, (arrival + extra_delay[to], next_sequence(), _DELIVER, to, Receive(message)))
 
-    def _check_promise(self, node: Node, message: Message) -> None:
+    def _check_promise(self, node: ModelMember, message: Message) -> None:
         """Check that an outgoing vote or acknowledgment is backed by durable state."""
         disk = node.disk
         durable = disk.hard_state
@@ -525,11 +525,11 @@ class World:
         elif self._is_responsive(node):
             self._perform_at_responsive_node(node, action)
 
-    def _is_responsive(self, node: Node) -> bool:
+    def _is_responsive(self, node: ModelMember) -> bool:
         """Return whether a node is neither down nor paused."""
         return node.state is not None and node.paused_until <= self.now
 
-    def _perform_at_responsive_node(self, node: Node, action: Action) -> None:
+    def _perform_at_responsive_node(self, node: ModelMember, action: Action) -> None:
         """Pass a request or a clock jump to the core of a node that is neither down nor paused."""
         act = action.act
         if act == ActionKind.PROPOSE:
@@ -551,7 +551,7 @@ class World:
         """Return the time at which a fault ends that starts now. It is even, like that of every event."""
         return _even(self.now) + action.amount
 
-    def _propose(self, node: Node, entry_count: int) -> None:
+    def _propose(self, node: ModelMember, entry_count: int) -> None:
         """Propose entries whose data are the next numbers, so that each is unique in the run."""
         first = self._proposal_count + 1
         self._proposal_count += entry_count
@@ -562,21 +562,21 @@ class World:
         if self.recorder is not None:
             self.recorder.note(self.now, action)
 
-    def _jump_clock(self, node: Node, ticks: int) -> None:
+    def _jump_clock(self, node: ModelMember, ticks: int) -> None:
         for _ in range(ticks):
             self.step(node, _TICK_EVENT)
 
-    def _read(self, node: Node) -> None:
+    def _read(self, node: ModelMember) -> None:
         self._read_count += 1
         self.invariants.read_requested(node.node_id, self._read_count)
         self.step(node, ReadIndex(self._read_count))
 
-    def _crash(self, node: Node, action: Action) -> None:
+    def _crash(self, node: ModelMember, action: Action) -> None:
         if node.state is not None:
             self.stop(node, crash_outcome_of(action))
             self._push(self._end_of(action), _RESTART, node.node_id, node.start_count)
 
-    def _wipe(self, node: Node, action: Action) -> None:
+    def _wipe(self, node: ModelMember, action: Action) -> None:
         """Wipe a node's disk, unless it is a member, was ever a voter, or a leader still tracks it."""
         node_id = node.node_id
         # Raft assumes that a voter keeps its disk, and a leader assumes that its members keep the entries
@@ -590,7 +590,7 @@ class World:
         node.applied = 0
         self._push(self._end_of(action), _RESTART, node.node_id, node.start_count)
 
-    def stop(self, node: Node, outcome: CrashOutcome) -> None:
+    def stop(self, node: ModelMember, outcome: CrashOutcome) -> None:
         """Crash ``node``, and report it as unreachable to the others. No restart is scheduled."""
         if node.state is not None:
             noticed_at = _even(self.now) + self.settings.latency_us
@@ -605,7 +605,7 @@ class World:
         if self.recorder is not None:  # the node may restart before any other node takes a step
             self.recorder.update(self.now)
 
-    def start(self, node: Node) -> None:
+    def start(self, node: ModelMember) -> None:
         """Start a process of ``node`` from its disk."""
         config = self._config_of(node)
         if self.settings.lease and self.settings.mixed_timing:
@@ -631,7 +631,7 @@ class World:
         if self.recorder is not None:
             self.recorder.step(self.now, None, NO_EFFECTS, node.state)
 
-    def _config_of(self, node: Node) -> Config:
+    def _config_of(self, node: ModelMember) -> Config:
         """Return the core's configuration that the settings of the run give to a node."""
         settings = self.settings
         return Config(
@@ -654,7 +654,7 @@ def _even(time_us: int) -> int:
     return time_us - time_us % 2
 
 
-def _is_durable(node: Node, reply: AppendReply) -> bool:
+def _is_durable(node: ModelMember, reply: AppendReply) -> bool:
     """Return whether the disk has the acknowledged entries, not merely a log of that length.
 
     Entries that a snapshot has replaced on the disk count as durable.
@@ -680,7 +680,7 @@ def _describe_broken_promise(message: Message, disk: Disk) -> str:
     return f"{claim}, but has {on_disk} on disk"
 
 
-def _leads_member(node: Node, member: int) -> bool:
+def _leads_member(node: ModelMember, member: int) -> bool:
     """Return whether a node is a running leader that has ``member`` in its configuration."""
     state = node.state
     return state is not None and state.leadership is not None and member in state.configuration.members
@@ -739,7 +739,7 @@ class Links:
         self.extra_delay = [0] * len(self.extra_delay)
 
 
-def _with_individual_timing(config: Config, node: Node) -> Config:
+def _with_individual_timing(config: Config, node: ModelMember) -> Config:
     """Give node 1 a long election timeout and the others a short one. After a restart, it is random."""
     rng = random.Random(f"{config.seed}/timing/{node.node_id}/{node.start_count}")
     has_restarted = node.start_count > 0

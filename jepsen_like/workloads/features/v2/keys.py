@@ -36,7 +36,7 @@ _OTHER_INDEX: Final = 1  # older than every file, because the root directory is 
 _PUT_ACTIONS: Final = {"": "set", "true": "update", "false": "create"}
 
 
-class _Node(msgspec.Struct, frozen=True):
+class _FileOrDirectory(msgspec.Struct, frozen=True):
     """A file, or a directory if ``value`` is None."""
 
     value: str | None
@@ -80,7 +80,7 @@ class _Tree(AnyMember):
         super().__init__(feature)
         self.root = "/" + feature.name()
         feature.involve(ObjectId.prefix(self.root), ObjectId.component(Component.V2))
-        self.nodes: dict[str, _Node] = {}
+        self.nodes: dict[str, _FileOrDirectory] = {}
         self.responses: list[dict[str, Any]] = []  # the response of each change
         self.index = 0  # that of the last change
         self.serial = 0
@@ -196,11 +196,11 @@ class _Tree(AnyMember):
         """Model a successful PUT. An update keeps the node's created index, and whether it is a directory."""
         self._create_parents(path, index)
         if not is_update:
-            self.nodes[path] = _Node(value, created=index, modified=index)
+            self.nodes[path] = _FileOrDirectory(value, created=index, modified=index)
             return
         old = self.nodes[path]
         new_value = None if old.is_dir else (value or "")
-        self.nodes[path] = _Node(new_value, created=old.created, modified=index)
+        self.nodes[path] = _FileOrDirectory(new_value, created=old.created, modified=index)
 
     def _put_error(self, path: str, value: str | None, prev_exist: str) -> int:
         """Return the error code that a PUT must get, or 0 if it must succeed."""
@@ -219,7 +219,7 @@ class _Tree(AnyMember):
         """Model the implicit creation of parent directories."""
         parent = _parent_of(path)
         while parent not in self.nodes and parent.startswith(self.root):
-            self.nodes[parent] = _Node(None, index, index)
+            self.nodes[parent] = _FileOrDirectory(None, index, index)
             parent = _parent_of(parent)
 
     def _remove_subtree(self, path: str) -> None:
@@ -259,13 +259,13 @@ class _Tree(AnyMember):
         if deletes:
             self._check_deletion(reply, "compareAndDelete", path, prev_node)
         else:
-            self.nodes[path] = _Node(new_value, node.created, reply.index)
+            self.nodes[path] = _FileOrDirectory(new_value, node.created, reply.index)
             self.check_change(reply, "compareAndSwap", path, prev_node)
 
     def _check_deletion(self, reply: V2Reply, action: str, path: str, prev_node: dict[str, Any]) -> None:
         """Check the response to a deletion, which shows the node without its value, and update the model."""
         old = self.nodes[path]
-        self.nodes[path] = _Node(old.value, old.created, reply.index)
+        self.nodes[path] = _FileOrDirectory(old.value, old.created, reply.index)
         expected = self.shown(path)
         expected.pop("value", None)
         self._remove_subtree(path)
@@ -303,7 +303,7 @@ class _Tree(AnyMember):
             return self.expect_error(reply, _NOT_DIR, f"POST {path}")
         name = f"{path}/{reply.index:020}"
         self._create_parents(name, reply.index)
-        self.nodes[name] = _Node(value, reply.index, reply.index)
+        self.nodes[name] = _FileOrDirectory(value, reply.index, reply.index)
         self.check_change(reply, "create", name, prev_node=None)
 
     # -- verification -----------------------------------------------------------------------------
