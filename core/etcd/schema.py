@@ -31,7 +31,6 @@ from ..data_format import (
     UnsupportedFormat,
     missing_format,
 )
-from ..mvcc.record import Record
 from ..versions import read_version_rows, storage_version, version_rows
 from ..wire.proto import auth_pb2, kv_pb2, stored_pb2
 from ..wire.proto import rpc_pb2 as rpc
@@ -146,14 +145,6 @@ def encode_revision(revision: int, sub: int) -> bytes:
 def encode_revisions(revisions: Iterable[int], subs: Iterable[int]) -> list[bytes]:
     """Like ``encode_revision``, for many revisions."""
     return list(map(_REVISION_KEY.pack, revisions, repeat(b"_"), subs))
-
-
-def key_entries(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
-    """Convert records with encoded values, in revision order, to entries of the ``key`` bucket."""
-    for record in records:
-        assert record.data is not None, record
-        name = encode_revision(record.mod_revision, record.sub)
-        yield (name, record.data) if record.version else tombstone_entry(name, record.key)
 
 
 def tombstone_entry(revision_key: bytes, key: bytes) -> tuple[bytes, bytes]:

@@ -115,12 +115,6 @@ class Run:
             elif peer.held_writes is not None:
                 self._run_command(f"disk release {node}")
 
-    def delivery_of(self, position: int) -> str:
-        """Return the arguments of ``deliver`` for the message at a position in ``env.in_flight``."""
-        name = _name_of(self.env.in_flight[position])
-        age = sum(1 for message in self.env.in_flight[position:] if _name_of(message) == name)
-        return name if age == 1 else f"{name} {age}"
-
     def is_leader(self, node: int) -> bool:
         """Return whether a node is running, and believes that it is the leader."""
         state = self.env.peers[node].state
@@ -169,7 +163,7 @@ class Run:
             is_copy: Leave the message in flight.
         """
         link = name.split()[0]
-        on_link = [_name_of(message) for message in self.env.in_flight if _link_of(message) == link]
+        on_link = [message_name(message) for message in self.env.in_flight if _link_of(message) == link]
         positions = [position for position, sent in enumerate(on_link, 1) if sent == name]
         if len(positions) < age:
             return
@@ -211,7 +205,8 @@ def _link_of(message: Message) -> str:
     return f"{message.sender}->{message.to}"
 
 
-def _name_of(message: Message) -> str:
+def message_name(message: Message) -> str:
+    """Return the link and the type of a message, as the event ``deliver`` names them."""
     return f"{_link_of(message)} {type(message).__name__}"
 
 

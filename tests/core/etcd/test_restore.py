@@ -12,14 +12,14 @@ from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta, load_
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.restore import RestoreJob
-from tercet.core.etcd.schema import EtcdState, StoredAuth, StoredLease, key_entries
+from tercet.core.etcd.schema import EtcdState, StoredAuth, StoredLease
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
 from tercet.core.members import MemberView
 from tercet.core.mvcc.chunks import data_in
 from tercet.core.mvcc.record import Record, make_record
 
-from tests.support.core.etcd.snapshots import FULL, history, load, plain, save
+from tests.support.core.etcd.snapshots import FULL, history, key_entries, load, plain, save
 
 MEMBERS = [
     MemberView(7, "a", ("http://a:1",)),

@@ -18,12 +18,11 @@ from tercet.core.etcd.schema import (
     decode_state,
     encode_revision,
     encode_state,
-    key_entries,
 )
 from tercet.core.etcd.snapshot import HASH_BYTES, DatabaseHash, has_hash, snapshot_status
 from tercet.core.wire.proto import kv_pb2
 
-from tests.support.core.etcd.snapshots import FULL, history, load, plain, save
+from tests.support.core.etcd.snapshots import FULL, history, key_entries, load, plain, save
 
 
 @pytest.mark.parametrize("count", [0, 5, 3000])

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Message
 from tercet.sim.common.ddmin import ddmin
-from tercet.sim.model.harm.run import Run, Scope, replay
+from tercet.sim.model.harm.run import Run, Scope, message_name, replay
 from tercet.sim.model.transcript.commands import Without
 
 _MAX_ATTEMPTS: Final = 4_000
@@ -140,7 +140,7 @@ class _Attempt:
         if not delayed:
             return
         position = self._random.randrange(len(delayed))
-        run.apply(f"deliver {run.delivery_of(position)}")
+        run.apply(f"deliver {_delivery_of(run, position)}")
         message = delayed[position]
         self._exchange(self._random_group_with({message.sender, message.to}), delayed, may_stop=True)
 
@@ -195,7 +195,7 @@ class _Attempt:
             if not positions or run.harm is not None:
                 return
             successes_before = self._count_successes()
-            run.apply(f"deliver {run.delivery_of(positions[0])}")
+            run.apply(f"deliver {_delivery_of(run, positions[0])}")
             has_succeeded = self._count_successes() > successes_before
             p_stop = _P_STOP_AFTER_SUCCESS if has_succeeded else _P_STOP
             if may_stop and self._random.random() < p_stop:
@@ -259,3 +259,10 @@ class _Shrinker:
             if shorter is not None:
                 return shorter
         return None
+
+
+def _delivery_of(run: Run, position: int) -> str:
+    """Return the arguments of ``deliver`` for the message at a position in ``run.env.in_flight``."""
+    name = message_name(run.env.in_flight[position])
+    age = sum(1 for message in run.env.in_flight[position:] if message_name(message) == name)
+    return name if age == 1 else f"{name} {age}"

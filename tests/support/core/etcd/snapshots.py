@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -11,8 +11,9 @@ from tercet.core.etcd.schema import (
     StoredAuth,
     StoredLease,
     StoredMember,
+    encode_revision,
     encode_state,
-    key_entries,
+    tombstone_entry,
 )
 from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import
 from tercet.core.mvcc.record import Record, make_record, make_tombstone
@@ -53,6 +54,14 @@ def history(count: int) -> list[Record]:
     records.append(make_record(b"a", count + 3, count + 3, 0, 1, b"one", 0))
     records.append(make_record(b"b", count + 3, count + 3, 1, 1, b"two", 0))
     return records
+
+
+def key_entries(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
+    """Convert records with encoded values, in revision order, to entries of the ``key`` bucket."""
+    for record in records:
+        assert record.data is not None, record
+        name = encode_revision(record.mod_revision, record.sub)
+        yield (name, record.data) if record.version else tombstone_entry(name, record.key)
 
 
 def save(state: EtcdState, records: Sequence[Record], chunk_bytes: int = 32_768) -> bytes:
